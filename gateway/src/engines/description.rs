@@ -1,4 +1,4 @@
-//! The data-parallel ranks and the KV events of an engine, which vLLM and SGLang report in different ways.
+//! The data-parallel ranks, the cache size and the KV events of an engine, which vLLM and SGLang report in different ways.
 //!
 //! *Source*: `/kv_event_sources` and the metric `cache_config_info` of vLLM 0.32; `/server_info` of SGLang 0.5.23.
 
@@ -20,6 +20,8 @@ pub struct EngineDescription {
     pub publishers: BTreeMap<u32, EventPublisher>,
     /// Tokens in a block of these events.
     pub block_tokens: Option<u32>,
+    /// Capacity of the KV cache of each rank in tokens.
+    cache_tokens: Option<u32>,
     /// The folder of the tokenizer, or its name on a model hub, if the list of models lacks it.
     pub tokenizer: Option<String>,
     /// The numbers of the ranks in ascending order. They start above 0 if other servers have the lower ones.
@@ -40,6 +42,9 @@ struct SglangInfo {
     tokenizer_path: Option<String>,
     dp_size: Option<u16>,
     attn_dp_size: Option<u16>,
+    max_total_num_tokens: Option<u32>,
+    /// If true, the cache is a multiple of `max_total_num_tokens`.
+    enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
 }
 
@@ -86,6 +91,11 @@ impl Engine {
 }
 
 impl EngineDescription {
+    /// Returns the capacity of the KV cache of each rank in blocks, if the engine reports it.
+    pub fn cache_blocks(&self) -> Option<u32> {
+        self.cache_tokens?.checked_div(self.block_tokens?)
+    }
+
     fn of_vllm(publishers: BTreeMap<u32, EventPublisher>, metrics: &str) -> Self {
         // One line for each rank, also if the engine publishes no events.
         let caches = || metrics.lines().filter_map(|line| Some(line.split_once("cache_config_info{")?.1));
@@ -101,7 +111,10 @@ impl EngineDescription {
         let block_tokens = caches().find_map(|labels| {
             number(labels, "effective_attention_block_size").or_else(|| number(labels, "block_size"))
         });
-        Self { publishers, block_tokens, tokenizer: None, ranks: ranks.into_iter().take(RANKS_MAX).collect() }
+        // `num_gpu_blocks` is the sum of all ranks, and in hybrid models also of all groups of layers.
+        let cache_tokens = caches().find_map(|labels| number(labels, "kv_cache_size_tokens"));
+        let ranks = ranks.into_iter().take(RANKS_MAX).collect();
+        Self { publishers, block_tokens, cache_tokens, tokenizer: None, ranks }
     }
 
     fn of_sglang(info: SglangInfo) -> Self {
@@ -116,8 +129,33 @@ impl EngineDescription {
         Self {
             publishers: ranks.iter().filter_map(publisher).collect(),
             block_tokens: info.kv_events.map(|events| events.block_size),
+            cache_tokens: info.max_total_num_tokens.filter(|_| info.enable_kv_cache_sharding != Some(true)),
             tokenizer: info.tokenizer_path,
             ranks,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_cache_size_is_that_of_one_rank_in_blocks_of_the_events() {
+        let vllm = |labels: &str| {
+            let metrics =
+                format!("vllm:cache_config_info{{block_size=\"16\",num_gpu_blocks=\"800\",{labels}}} 1.0");
+            EngineDescription::of_vllm(BTreeMap::new(), &metrics).cache_blocks()
+        };
+        assert_eq!(vllm(r#"effective_attention_block_size="32",kv_cache_size_tokens="6400""#), Some(200));
+        assert_eq!(vllm(r#"kv_cache_size_tokens="None""#), None);
+        let sglang = |is_sharded: bool| {
+            let events = json!({ "endpoint_host": "*", "endpoint_port_base": 2, "block_size": 64 });
+            let info = json!({ "max_total_num_tokens": 3_200, "enable_kv_cache_sharding": is_sharded, "kv_events": events });
+            EngineDescription::of_sglang(serde_json::from_value(info).expect("valid")).cache_blocks()
+        };
+        assert_eq!([false, true].map(sglang), [Some(50), None]);
     }
 }

@@ -326,15 +326,28 @@ impl FollowedEngine {
         }
         self.fleet.assign(&self.engine, &served, settings.engine_requests);
         // Adapters have the blocks of their model.
-        for model in models.iter().filter(|model| model.parent.is_none()) {
-            let Some(node) = settings.register_at.as_ref().filter(|_| is_described) else { continue };
-            let (tls, name) = (self.fleet.tls(), &self.engine.name);
-            let registered = registration::register(tls, node, name, &model.id, &self.description);
+        for model in models.iter().filter(|model| is_described && model.parent.is_none()) {
+            let registered = self.register(settings.register_at.as_deref(), &model.id);
             if let Some(Err(error)) = self.removed.run_until_cancelled(registered).await {
                 problem = format!("the router does not follow its blocks: {error:#}");
             }
         }
         self.report(problem);
+    }
+
+    /// Registers the engine at `node`, if there is one, and reports the size of its cache.
+    async fn register(&self, node: Option<&str>, model: &str) -> anyhow::Result<()> {
+        let engine = &self.engine.name;
+        if let Some(node) = node {
+            registration::register(self.fleet.tls(), node, engine, model, &self.description).await?;
+        }
+        if let Some(hearth) = &self.fleet.hearth
+            && let Err(error) =
+                registration::report_cache_size(hearth, engine, model, &self.description).await
+        {
+            tracing::debug!(engine, %error, "the router has not received the size of the cache");
+        }
+        Ok(())
     }
 
     /// Logs a problem, unless it is the same as before.

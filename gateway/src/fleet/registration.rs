@@ -1,10 +1,12 @@
-//! Registers engines with Hearth's router, so that it follows their blocks.
+//! Registers engines with Hearth's router, so that it follows their blocks and knows the sizes of their caches.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use axum::body::Bytes;
+use hearth_client::{Client, RouteError};
+use hearth_proto::router::ReportRequest;
 use hearth_tls::Tls;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Method, Request, Uri, header};
@@ -19,6 +21,8 @@ use crate::engines::EngineDescription;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Limit for its size. The list of engines is the longest one.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Limit for a report. The next check of the engine's health waits for it.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Makes a node's router follow the KV events of each rank of an engine, unless it does already: a second registration would
 /// discard what it knows about the rank. `node` is the HTTP address of the node.
@@ -66,6 +70,31 @@ pub(super) async fn register(
             "endpoint": publisher.endpoint, "replay_endpoint": publisher.replay_endpoint,
         });
         call(tls, node, "register", Some(worker)).await?;
+    }
+    Ok(())
+}
+
+/// Reports the size of the cache of each rank, with which the router spreads long sessions. Routers lose it when they restart,
+/// so the caller repeats the report.
+///
+/// # Errors
+/// The router does not know the engine, or does not answer.
+pub(super) async fn report_cache_size(
+    hearth: &Client,
+    engine: &str,
+    model: &str,
+    description: &EngineDescription,
+) -> Result<(), RouteError> {
+    let Some(blocks) = description.cache_blocks() else { return Ok(()) };
+    for &dp_rank in description.publishers.keys() {
+        let report = ReportRequest {
+            model: model.to_owned(),
+            instance: engine.to_owned(),
+            dp_rank,
+            blocks_max: Some(blocks.into()),
+            ..ReportRequest::default()
+        };
+        hearth.routing().report(report, Some(REPORT_TIMEOUT)).await?;
     }
     Ok(())
 }

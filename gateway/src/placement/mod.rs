@@ -282,7 +282,7 @@ impl Placement {
             }
             Err(error) => {
                 tracing::debug!(%error, "placed by the session instead");
-                if !matches!(error, RouteError::Unanswered { .. }) {
+                if matches!(error, RouteError::Unknown { .. } | RouteError::Full { .. }) {
                     // The engines may have restarted with another size.
                     self.block_tokens.store(0, Ordering::Relaxed);
                 }
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_block_size_survives_a_timeout_but_not_a_refusal() {
+    async fn the_block_size_survives_a_timeout_but_not_a_router_without_it() {
         let connect =
             |address: String| Client::new(ClientConfig::new([address].as_slice())).expect("an address");
         assert!(keeps_block_size(&connect("127.0.0.1:9".into())).await);

@@ -333,13 +333,22 @@ async fn workers(node: &Node) -> Vec<Value> {
     answer.expect("the node answers").json().await.unwrap_or_default()
 }
 
+/// Returns the answer of the router for a prompt of this length.
+async fn place(node: &Node, prompt_tokens: u32) -> String {
+    let chain = json!({ "model": MODEL, "token_ids": [1] });
+    let body = json!({ "chain": chain, "prompt_tokens": prompt_tokens, "output_tokens": 0, "dry_run": true });
+    let request = reqwest::Client::new().post(format!("http://{}/v1/place", node.endpoints().http));
+    request.json(&body).send().await.expect("the node answers").text().await.expect("text")
+}
+
 async fn check_placement_of_subagents(node: &Node, settings: &str) {
     let mut publisher = PubSocket::new();
     let endpoint = publisher.bind("tcp://127.0.0.1:0").await.expect("a free port").to_string();
     let describe = |folder: &Path| {
-        plain(folder)
-            .route("/kv_event_sources", get(Json(json!({ "0": { "endpoint": endpoint } }))))
-            .route("/metrics", get("vllm:cache_config_info{block_size=\"16\"} 1\n"))
+        plain(folder).route("/kv_event_sources", get(Json(json!({ "0": { "endpoint": endpoint } })))).route(
+            "/metrics",
+            get("vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"512000\"} 1\n"),
+        )
     };
     let (release, released) = watch::channel(true);
     let answer = move |_| {
@@ -352,6 +361,12 @@ async fn check_placement_of_subagents(node: &Node, settings: &str) {
     let engines = RawEngines::start(4, settings, describe, answer).await;
     until(async || workers(node).await.iter().filter(|worker| worker["status"] == "active").count() == 4)
         .await;
+    // The router knows the size of all caches.
+    until(async || {
+        place(node, 512_001).await.contains("4 are too small")
+            && place(node, 512_000).await.contains("engine-")
+    })
+    .await;
     // A quarter is near by chance. Late answers of the router separate some, so a round can be repeated.
     let mut sessions = 0..;
     until(async || {

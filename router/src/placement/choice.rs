@@ -15,6 +15,9 @@ use crate::cost::PLACEMENT_SECONDS_MAX;
 
 /// Candidates for one request.
 const PLACEMENT_CANDIDATES_MAX: usize = 4_096;
+/// Ratio of working set to memory above which the cost of eviction stops growing. Such a worker loses most blocks
+/// before their next use.
+const PRESSURE_MAX: f64 = 2.0;
 
 /// A worker that could serve a request.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,6 +41,8 @@ pub struct CostTerms {
     pub queue_s: f64,
     /// Generating the expected output in the worker's batch.
     pub decode_s: f64,
+    /// Loading or computing the blocks of other sessions again, which the request displaces.
+    pub eviction_s: f64,
     /// Bonus for the worker that served the session before. It is subtracted.
     pub affinity_s: f64,
     /// The total cost.
@@ -339,12 +344,16 @@ impl ScoredCandidate {
             (worker.load.sequences.saturating_add(1), worker.load.blocks.saturating_add(blocks));
         let decode_s = f64::from(output_tokens) * worker.decode.token_s(sequences, total_blocks);
         let affinity_s = if request.preferred == Some(worker.id) { affinity_s } else { 0.0 };
-        let total_s = cut.load_s + cut.compute_s + queue_s + decode_s - affinity_s;
+        let restore_s = cut.load_s + cut.compute_s;
+        let eviction_s =
+            f64::from(settings.eviction_percent) / 100.0 * pressure(request, candidate, blocks) * restore_s;
+        let total_s = restore_s + queue_s + decode_s + eviction_s - affinity_s;
         let terms = CostTerms {
             load_s: cut.load_s,
             compute_s: cut.compute_s,
             queue_s,
             decode_s,
+            eviction_s,
             affinity_s,
             total_s,
         };
@@ -392,6 +401,16 @@ impl ScoredCandidate {
 
 fn expected_output(request: &PlacementRequest, settings: &PlacementSettings) -> u32 {
     request.output_tokens.unwrap_or(settings.output_tokens).min(PLACEMENT_OUTPUT_TOKENS_MAX)
+}
+
+/// Returns the ratio of a worker's working set to its memory, with the blocks that a request of `blocks` adds.
+fn pressure(request: &PlacementRequest, candidate: &Candidate<'_>, blocks: u64) -> f64 {
+    let worker = candidate.worker;
+    let added = blocks.saturating_sub(u64::from(candidate.prefix.resident_blocks()));
+    let working_set_blocks = worker.working_set_tokens / u64::from(request.prompt.block_tokens());
+    // Requests without a session are only in the load.
+    let used = working_set_blocks.max(worker.load.blocks).saturating_add(added);
+    (used as f64 / worker.blocks_max.max(1) as f64).min(PRESSURE_MAX)
 }
 
 fn check_capacity(

@@ -11,6 +11,10 @@ pub struct PlacementSettings {
     /// itself pays this time once. Requests behind it in the queue wait for it too, and blocks that it displaces must
     /// be loaded or computed again.
     pub move_percent: u32,
+    /// Percentage of the time for loading and computing that is added as the cost of eviction, on a worker whose working
+    /// set just fills its memory. The cost is proportional to the working set. It exceeds 100, because sessions that do
+    /// not fit into the memory together evict each other in every turn.
+    pub eviction_percent: u32,
     /// Randomness of the choice: a worker that is slower by this time is chosen `e` times less often. With zero the
     /// fastest worker is always chosen.
     pub temperature: Seconds,
@@ -37,11 +41,12 @@ pub enum WhenFull {
 }
 
 impl Default for PlacementSettings {
-    /// `move_percent` and `memory_percent` are results of simulations with traces (`hearth-bench router-simulation`).
+    /// The percentages are results of simulations with traces (`hearth-bench router-simulation`).
     fn default() -> Self {
         Self {
             affinity: Seconds::from_ms(500),
             move_percent: 200,
+            eviction_percent: 400,
             temperature: Seconds::ZERO,
             queue_max: Seconds::from_ms(60_000),
             memory_percent: 200,

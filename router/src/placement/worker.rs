@@ -27,6 +27,8 @@ pub struct Worker {
     pub decode: DecodeSpeed,
     /// The current load.
     pub load: WorkerLoad,
+    /// Prompt tokens of its active sessions, including those between two requests.
+    pub working_set_tokens: u64,
     /// Capacity of the GPU memory in blocks.
     pub blocks_max: u64,
     /// True if it accepts no new requests.

@@ -1,7 +1,7 @@
 //! State of the workers, and the entry point for placements.
 //!
 //! The module owns the speeds that are learned from reports, the load that workers report and that placements add,
-//! the last worker of each session, and the transfers in flight. It does not know which worker holds which blocks;
+//! the last worker of each session, the working sets, and the transfers in flight. It does not know which worker holds which blocks;
 //! the caller passes this with the candidates.
 //!
 //! It has no clock and no connections. The caller passes in the time in milliseconds since 1970, and sends the
@@ -15,6 +15,7 @@ mod sessions;
 #[cfg(test)]
 mod tests;
 mod worker_state;
+mod working_sets;
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -30,6 +31,7 @@ pub use self::request::{ClusterPrefix, RoutingDecision, RoutingError, RoutingReq
 pub use self::sessions::Sessions;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
 use self::worker_state::{WorkerModels, WorkerState};
+pub use self::working_sets::WorkingSets;
 use crate::catalog::TierPrefix;
 use crate::placement::{
     Candidate, ChangeOutcome, DecodeSpeed, Explanation, LoadSource, LoadStep, Origin,
@@ -42,6 +44,8 @@ use crate::placement::{
 const ROUTER_WORKERS_MAX: usize = 65_536;
 /// Size of a block until a worker or a request states it.
 const BLOCK_BYTES_DEFAULT: u64 = 2 << 20;
+/// Capacity of a worker that has not reported it. Every request fits.
+const BLOCKS_MAX_UNKNOWN: u64 = u32::MAX as u64;
 
 const _: () = assert!(BLOCK_BYTES_DEFAULT <= PLACEMENT_BLOCK_BYTES_MAX);
 
@@ -55,6 +59,7 @@ pub struct Fleet {
     load_paths: LoadPaths,
     reservations: ReservationTable,
     sessions: Sessions,
+    working_sets: WorkingSets,
     loads_in_flight: LoadsInFlight,
 }
 
@@ -68,6 +73,7 @@ impl Fleet {
             load_paths: LoadPaths::new(priors),
             reservations: ReservationTable::default(),
             sessions: Sessions::default(),
+            working_sets: WorkingSets::default(),
             loads_in_flight: LoadsInFlight::default(),
         }
     }
@@ -113,10 +119,11 @@ impl Fleet {
         self.load_paths.remove_worker(worker);
     }
 
-    /// Removes a worker that restarted, and its reservations.
+    /// Removes a worker that restarted, with its reservations and its working set.
     pub fn reset_worker(&mut self, worker: WorkerId) {
         self.remove_worker(worker);
         self.reservations.withdraw_all(worker);
+        self.working_sets.remove_worker(worker);
     }
 
     /// Removes the models of a family, after its last worker was removed.
@@ -176,17 +183,26 @@ impl Fleet {
         now_ms: u64,
     ) -> Result<ChangeOutcome, ReserveError> {
         self.loads_in_flight.expire(&mut self.load_paths, now_ms);
+        self.working_sets.expire(now_ms);
         match change {
-            ReservationChange::Reserve(Reservation { worker, .. }) => {
+            ReservationChange::Reserve(reservation) => {
                 if let Some(session) = session {
-                    self.sessions.record(session, worker);
+                    self.record_session(session, &reservation, now_ms);
                 }
             }
             ReservationChange::PrefillDone(request) | ReservationChange::Complete(request) => {
                 self.loads_in_flight.end(request, &mut self.load_paths);
             }
         }
-        self.reservations.apply(change, now_ms)
+        let outcome = self.reservations.apply(change, now_ms);
+        // The completion of a request can arrive before its reservation.
+        if let ReservationChange::Reserve(Reservation { request, .. }) | ReservationChange::Complete(request) =
+            change
+            && self.reservations.is_over(request)
+        {
+            self.working_sets.complete(request, now_ms);
+        }
+        outcome
     }
 
     /// Returns the live reservations, ordered by time of expiry, each with whether its prompt is computed.
@@ -224,6 +240,7 @@ impl Fleet {
     /// Returns the state of a worker for placements.
     pub fn worker(&self, worker: WorkerRef, now_ms: u64) -> Worker {
         let expected = self.reservations.load(worker.id);
+        let working_set_tokens = self.working_sets.tokens(worker.id);
         let Some(state) = self.workers.get(&worker.id) else {
             let family = self.families.get(&worker.family);
             return Worker {
@@ -231,7 +248,8 @@ impl Fleet {
                 prefill: family.map_or(PrefillCurve::PRIOR, |models| models.prefill.curve()),
                 decode: family.map_or(DecodeSpeed::PRIOR, |models| models.decode.speed()),
                 load: expected,
-                blocks_max: u64::from(u32::MAX),
+                working_set_tokens,
+                blocks_max: BLOCKS_MAX_UNKNOWN,
                 is_draining: false,
                 is_offline: false,
             };
@@ -241,7 +259,8 @@ impl Fleet {
             prefill: state.models.prefill.curve(),
             decode: state.models.decode.speed(),
             load: state.load(expected, now_ms),
-            blocks_max: state.blocks_max.unwrap_or(u64::from(u32::MAX)),
+            working_set_tokens,
+            blocks_max: state.blocks_max.unwrap_or(BLOCKS_MAX_UNKNOWN),
             is_draining: state.is_draining,
             is_offline: state.is_offline,
         }
@@ -256,6 +275,7 @@ impl Fleet {
         place: impl FnOnce(&mut Self, Option<WorkerId>) -> Result<T, RoutingError>,
     ) -> Result<T, RoutingError> {
         self.reservations.expire(now_ms);
+        self.working_sets.expire(now_ms);
         self.loads_in_flight.expire(&mut self.load_paths, now_ms);
         let before = if routing_request.is_dry_run {
             None
@@ -297,11 +317,17 @@ impl Fleet {
             tie_break: routing_request.session.unwrap_or(routing_request.first_block),
             seed: routing_request.request.0 as u64,
         };
-        let workers = worker_candidates
+        let workers: Vec<_> = worker_candidates
             .iter()
             .map(|worker_candidate| self.worker(worker_candidate.worker, now_ms))
             .collect();
-        Ok((request, routing_request.settings(self.settings), workers))
+        let mut settings = routing_request.settings(self.settings);
+        // A worker of unknown size would appear empty, and receive all new sessions.
+        let mut available = workers.iter().filter(|worker| !worker.is_offline && !worker.is_draining);
+        if available.any(|worker| worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
+            settings.eviction_percent = 0;
+        }
+        Ok((request, settings, workers))
     }
 
     fn candidates<'a>(
@@ -368,9 +394,14 @@ impl Fleet {
             self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_paths, now_ms);
         }
         if let Some(session) = routing_request.session {
-            self.sessions.record(session, placement.worker);
+            self.record_session(session, &reservation, now_ms);
         }
         RoutingDecision { placement, reservation: is_reserved.then_some(reservation) }
+    }
+
+    fn record_session(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
+        self.sessions.record(session, reservation.worker);
+        self.working_sets.record(session, reservation, now_ms);
     }
 
     fn request_loads(&mut self, worker: WorkerId, steps: &[LoadStep], block_bytes: u64) -> RequestLoads {

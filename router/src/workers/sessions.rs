@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::placement::WorkerId;
 
 /// Sessions whose last worker a router remembers.
-const ROUTER_SESSIONS_MAX: usize = 131_072;
+pub(super) const ROUTER_SESSIONS_MAX: usize = 131_072;
 
 /// A bounded map from session ids to workers. It can be collected from pairs of session and worker, the latest last.
 #[derive(Clone, Debug, Default)]

@@ -328,3 +328,48 @@ fn reservations_report_whether_the_prompt_is_computed() {
         fleet.reservations().map(|(live, is_prefilled)| (live.request.0, is_prefilled)).collect();
     assert_eq!(reservations, [(1, false), (2, true)]);
 }
+
+/// Serves a request of a session at once, and returns its worker.
+fn serve(fleet: &mut Fleet, session: u64, candidates: &[WorkerCandidate], now_ms: u64) -> WorkerId {
+    let request =
+        RoutingRequest { session: Some(session), ..ask(u128::from(session) << 64 | u128::from(now_ms)) };
+    let placed = fleet.place(&request, candidates, ClusterPrefix::default(), now_ms).unwrap();
+    fleet.apply_change(ReservationChange::Complete(request.request), None, now_ms).unwrap();
+    placed.placement.worker
+}
+
+#[test]
+fn a_long_session_avoids_the_worker_of_one_that_runs_a_tool() {
+    // Worker 0 has space for one of the sessions. Worker 1 computes a short prompt.
+    let second_worker = |sized_workers: &[u32], pause_ms| {
+        let mut fleet = fleet();
+        let report = WorkerReport { blocks_max: Some(180), ..WorkerReport::default() };
+        sized_workers.iter().for_each(|number| drop(fleet.apply_report(worker(*number), &report, NOW_MS)));
+        serve(&mut fleet, 1, &idle(1), NOW_MS);
+        let short = RoutingRequest { prompt_tokens: 500, ..ask(1) };
+        fleet.place(&short, &idle(2)[1..], ClusterPrefix::default(), NOW_MS + pause_ms).unwrap();
+        serve(&mut fleet, 2, &idle(2), NOW_MS + pause_ms)
+    };
+    assert_eq!(second_worker(&[0, 1], 5_000), worker(1).id);
+    assert_eq!(second_worker(&[0, 1], 3_600_000), worker(0).id, "the first session has ended");
+    assert_eq!(second_worker(&[0], 5_000), worker(0).id, "a worker of unknown size is not preferred");
+}
+
+#[test]
+fn sessions_of_other_routers_count_until_they_are_idle_or_their_worker_restarts() {
+    let placed = fleet().place(&ask(1), &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+    let reserve = ReservationChange::Reserve(placed.reservation.unwrap());
+    let complete = ReservationChange::Complete(RequestId(1));
+    for changes in [[reserve, complete], [complete, reserve]] {
+        let mut fleet = fleet();
+        for change in changes {
+            fleet.apply_change(change, Some(7), NOW_MS).unwrap();
+        }
+        let tokens = |fleet: &Fleet| fleet.worker(worker(0), NOW_MS).working_set_tokens;
+        assert_eq!(tokens(&fleet), 6_400);
+        let mut restarted = fleet.clone();
+        restarted.reset_worker(worker(0).id);
+        fleet.apply_change(complete, None, NOW_MS + 60_000).unwrap();
+        assert_eq!([tokens(&fleet), tokens(&restarted)], [0, 0]);
+    }
+}

@@ -28,12 +28,13 @@ fn worker() -> impl Strategy<Value = Worker> {
         blocks,
     });
     let availability = (prop::bool::weighted(0.1), prop::bool::weighted(0.1));
-    (curve(), decode, load, 1_000..60_000_u64, availability).prop_map(
-        |(prefill, decode, load, blocks_max, (is_draining, is_offline))| Worker {
+    (curve(), decode, load, 0..2_000_000_u64, 1_000..60_000_u64, availability).prop_map(
+        |(prefill, decode, load, working_set_tokens, blocks_max, (is_draining, is_offline))| Worker {
             id: WorkerId(0),
             prefill,
             decode,
             load,
+            working_set_tokens,
             blocks_max,
             is_draining,
             is_offline,
@@ -84,11 +85,12 @@ fn settings() -> impl Strategy<Value = PlacementSettings> {
     )
 }
 
-/// A small bonus, no overcommitment of memory, and full workers are never chosen.
+/// A small bonus, no cost of eviction, no overcommitment of memory, and full workers are never chosen.
 fn strict() -> PlacementSettings {
     PlacementSettings {
         affinity: Seconds::from_ms(50),
         move_percent: 0,
+        eviction_percent: 0,
         memory_percent: 100,
         when_full: WhenFull::Refuse,
         ..PlacementSettings::default()
@@ -129,11 +131,11 @@ proptest! {
             let Ok(considered) = &one.outcome else { continue };
             prop_assert!(considered.score_s >= best);
             best = considered.score_s;
-            let CostTerms { load_s, compute_s, queue_s, decode_s, affinity_s, total_s } = considered.terms;
-            for term in [load_s, compute_s, queue_s, decode_s, affinity_s] {
+            let CostTerms { load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s, total_s } = considered.terms;
+            for term in [load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s] {
                 prop_assert!(term.is_finite() && term >= 0.0);
             }
-            let sum = load_s + compute_s + queue_s + decode_s - affinity_s;
+            let sum = load_s + compute_s + queue_s + decode_s + eviction_s - affinity_s;
             prop_assert!((total_s - sum).abs() <= 1e-9 * (1.0 + sum.abs()));
             prop_assert!(affinity_s == 0.0 || request.preferred == Some(one.worker));
             prop_assert!(settings.move_percent > 0 || affinity_s <= settings.affinity.value());
@@ -183,6 +185,7 @@ fn idle(id: u64) -> Worker {
         prefill: PrefillCurve::PRIOR,
         decode: DecodeSpeed::new(0.01, 1e-4, 1e-7).unwrap(),
         load: WorkerLoad::default(),
+        working_set_tokens: 0,
         blocks_max: 10_000,
         is_draining: false,
         is_offline: false,
@@ -375,4 +378,22 @@ fn affinity_grows_with_the_cost_of_moving() {
     // A single worker has no alternative.
     let alone = place(&stay, &candidates(&workers(480)[..1]), &settings).unwrap().terms;
     assert!((alone.affinity_s - 0.05).abs() < 1e-12);
+}
+
+#[test]
+fn new_blocks_avoid_a_full_memory_but_cached_ones_stay() {
+    let settings = PlacementSettings::default();
+    let workers = |working_set_tokens, blocks_max, resident| {
+        [
+            (Worker { working_set_tokens, blocks_max, ..idle(1) }, WorkerPrefix::resident(resident)),
+            (
+                Worker { working_set_tokens: 32_000, ..with_queue(2, Urgency::Normal, 2_000) },
+                WorkerPrefix::resident(0),
+            ),
+        ]
+    };
+    assert_eq!(chosen(&simple(), &workers(32_000, 10_000, 0), &settings), WorkerId(1));
+    assert_eq!(chosen(&simple(), &workers(158_000, 10_000, 0), &settings), WorkerId(2));
+    assert_eq!(chosen(&simple(), &workers(158_000, 50_000, 0), &settings), WorkerId(1), "a larger memory");
+    assert_eq!(chosen(&simple(), &workers(u64::MAX, 10_000, 480), &settings), WorkerId(1));
 }

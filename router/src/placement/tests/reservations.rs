@@ -248,6 +248,7 @@ fn a_placement_is_reserved_as_planned() {
         prefill: PrefillCurve::PRIOR,
         decode: DecodeSpeed::default(),
         load: WorkerLoad::default(),
+        working_set_tokens: 0,
         blocks_max: 10_000,
         is_draining: false,
         is_offline: false,

@@ -178,8 +178,8 @@ impl<'a> PlacementCandidates<'a> {
 }
 
 fn terms(terms: &CostTerms) -> router::CostTerms {
-    let CostTerms { load_s, compute_s, queue_s, decode_s, affinity_s, total_s } = *terms;
-    router::CostTerms { queue_s, load_s, compute_s, decode_s, affinity_s, total_s }
+    let CostTerms { load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s, total_s } = *terms;
+    router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s }
 }
 
 fn plan(plan: &LoadPlan) -> router::LoadPlan {

@@ -8,6 +8,7 @@ use hearth_router::placement::{
     PlacementSettings, PrefillCurve, PrefillModel, Prompt, RequestId, Reservation, ReservationTable, Worker,
     WorkerId, WorkerPrefix, place,
 };
+use hearth_router::workers::WorkingSets;
 
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
@@ -28,6 +29,7 @@ pub(crate) struct HearthRouter {
     settings: PlacementSettings,
     /// The last worker of each session.
     last_workers: BTreeMap<u32, WorkerId>,
+    working_sets: WorkingSets,
     block_bytes: u64,
     blocks_max: u64,
     /// Number of requests for which all workers were full or overloaded.
@@ -56,6 +58,7 @@ impl HearthRouter {
             reservations: ReservationTable::default(),
             settings,
             last_workers: BTreeMap::new(),
+            working_sets: WorkingSets::default(),
             block_bytes: hardware.token_bytes * u64::from(block_tokens),
             blocks_max: hardware.gpu_tokens / u64::from(block_tokens),
             crowded_requests: 0,
@@ -80,6 +83,7 @@ impl HearthRouter {
             prefill: self.prefill.curve(),
             decode: self.decode,
             load: self.reservations.load(id),
+            working_set_tokens: self.working_sets.tokens(id),
             blocks_max: self.blocks_max,
             is_draining: false,
             is_offline: false,
@@ -107,6 +111,7 @@ impl RequestRouter for HearthRouter {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
         let now_ms = incoming.now_ns / 1_000_000;
         self.blocks.find(&arrivals.hashes(incoming.chain));
+        self.working_sets.expire(now_ms);
         let request = self.request(incoming, arrivals);
         let workers: Vec<Worker> = (0..self.workers).map(|number| self.worker(number)).collect();
         let held = (0..self.workers).map(|number| self.held(number));
@@ -121,6 +126,7 @@ impl RequestRouter for HearthRouter {
             .reserve(reservation, now_ms)
             .expect("request ids are unique, and there are fewer requests than the limit");
         self.last_workers.insert(incoming.job.session, placement.worker);
+        self.working_sets.record(u64::from(incoming.job.session), &reservation, now_ms);
         placement.worker.0 as usize
     }
 
@@ -146,6 +152,7 @@ impl RequestRouter for HearthRouter {
             }
             FleetNotification::Ended { job } => {
                 self.reservations.complete(RequestId(u128::from(*job)), now_ms);
+                self.working_sets.complete(RequestId(u128::from(*job)), now_ms);
             }
             FleetNotification::Stored { .. } | FleetNotification::Removed { .. } => {}
         }
@@ -155,6 +162,7 @@ impl RequestRouter for HearthRouter {
         serde_json::json!({
             "affinity_s": self.settings.affinity.value(),
             "affinity_percent_of_what_moving_takes": self.settings.move_percent,
+            "eviction_percent": self.settings.eviction_percent,
             "memory_percent": self.settings.memory_percent,
             "blocks_max": self.blocks_max,
             "requests_when_all_were_full_or_busy": self.crowded_requests,

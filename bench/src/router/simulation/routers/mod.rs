@@ -51,7 +51,7 @@ pub(super) enum RouterKind {
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
-    /// Hearth, but only with the cost of the request itself. It ignores the effects of a move on other
+    /// Hearth, but only with the cost of the request itself. It ignores its effects on other
     /// requests, and it does not exceed the memory of a worker while others have capacity.
     HearthOwnCost,
     /// Hearth with its default settings.
@@ -105,6 +105,7 @@ impl RouterKind {
                 let settings = PlacementSettings {
                     affinity: Seconds::from_ms(50),
                     move_percent: 0,
+                    eviction_percent: 0,
                     memory_percent: 100,
                     ..PlacementSettings::default()
                 };

@@ -24,6 +24,9 @@ pub(super) fn describe_terms(terms: &CostTerms) -> String {
         format_ms(terms.compute_s),
         format_ms(terms.decode_s)
     );
+    if terms.eviction_s != 0.0 {
+        text += &format!(" + eviction {}", format_ms(terms.eviction_s));
+    }
     if terms.affinity_s != 0.0 {
         text += &format!(" - affinity {}", format_ms(terms.affinity_s));
     }
@@ -233,7 +236,7 @@ mod tests {
         let terms = CostTerms { queue_s: 0.0015, total_s: 1.0, ..CostTerms::default() };
         assert_eq!(describe_terms(&terms), "queue 1.50 + load 0.00 + compute 0.00 + decode 0.00");
         assert_eq!(format_ms(-0.0), "0.00");
-        let affine = CostTerms { affinity_s: 0.25, ..terms };
-        assert!(describe_terms(&affine).ends_with(" - affinity 250.00"), "{}", describe_terms(&affine));
+        let text = describe_terms(&CostTerms { eviction_s: 0.5, affinity_s: 0.25, ..terms });
+        assert!(text.ends_with(" + eviction 500.00 - affinity 250.00"), "{text}");
     }
 }

@@ -220,7 +220,7 @@ fn describe_ends(answer: &router::ExplainResponse, now_ms: u64) -> Vec<String> {
 
 fn print_candidates(candidates: &[router::Candidate]) {
     output::print_table(
-        &["WORKER", "RANK", "QUEUE MS", "LOAD", "COMPUTE", "DECODE", "AFFINITY", "TOTAL", "PLAN"],
+        &["WORKER", "RANK", "QUEUE MS", "LOAD", "COMPUTE", "DECODE", "EVICTION", "AFFINITY", "TOTAL", "PLAN"],
         candidates.iter().map(candidate_row),
     );
 }
@@ -228,13 +228,12 @@ fn print_candidates(candidates: &[router::Candidate]) {
 fn candidate_row(candidate: &router::Candidate) -> Vec<String> {
     let mut row = vec![candidate.instance.clone(), candidate.dp_rank.to_string()];
     if candidate.excluded.is_empty() {
-        let terms = candidate.terms.unwrap_or_default();
-        let (load_s, affinity_s) = (terms.load_s, -terms.affinity_s);
-        let seconds = [terms.queue_s, load_s, terms.compute_s, terms.decode_s, affinity_s, terms.total_s];
-        row.extend(seconds.map(format_ms));
+        let router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s } =
+            candidate.terms.unwrap_or_default();
+        row.extend([queue_s, load_s, compute_s, decode_s, eviction_s, -affinity_s, total_s].map(format_ms));
         row.push(describe_plan(&candidate.plan.clone().unwrap_or_default()));
     } else {
-        row.extend(std::iter::repeat_n(String::new(), 6));
+        row.extend(std::iter::repeat_n(String::new(), 7));
         row.push(format!("excluded: {}", candidate.excluded));
     }
     row
@@ -326,18 +325,19 @@ mod tests {
             load_s: 0.002,
             compute_s: 0.1,
             decode_s: 2.0,
+            eviction_s: 0.2,
             affinity_s: 0.5,
-            total_s: 1.603,
+            total_s: 1.803,
         };
         let plan = LoadPlan { new_tokens: 8, ..LoadPlan::default() };
         let taken =
             Candidate { instance: "a".into(), terms: Some(terms), plan: Some(plan), ..Candidate::default() };
         let row = candidate_row(&taken);
-        assert_eq!(row[..8], ["a", "0", "1.00", "2.00", "100.00", "2000.00", "-500.00", "1603.00"]);
-        assert_eq!(row[8], "computes 8 tokens");
+        assert_eq!(row[..9], ["a", "0", "1.00", "2.00", "100.00", "2000.00", "200.00", "-500.00", "1803.00"]);
+        assert_eq!(row[9], "computes 8 tokens");
         let out =
             Candidate { instance: "b".into(), excluded: "it is draining".into(), ..Candidate::default() };
         let row = candidate_row(&out);
-        assert_eq!((row.len(), row[8].as_str()), (9, "excluded: it is draining"));
+        assert_eq!((row.len(), row[9].as_str()), (10, "excluded: it is draining"));
     }
 }

@@ -1,0 +1,227 @@
+//! The working set of each worker: the prompts of its sessions that are likely to continue.
+//!
+//! An agent has no request in flight while it runs a tool, but it needs its blocks again afterwards. The router does
+//! not learn of the end of a session. A session therefore counts until it has been idle for several usual pauses.
+//!
+//! *Source*: Denning, "The working set model for program behavior", CACM 1968.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::sessions::ROUTER_SESSIONS_MAX;
+use crate::placement::{RequestId, Reservation, WorkerId};
+
+/// Mean pauses for which an idle session counts. At most a third of all pauses can be longer.
+const WINDOW_PAUSES: f64 = 3.0;
+/// A longer pause counts as this one, because the session of a person can continue after days.
+const PAUSE_MS_MAX: u64 = 300_000;
+/// The mean pause until one is measured.
+const PAUSE_MS_PRIOR: f64 = 10_000.0;
+/// Newer pauses after which the weight of an older one has dropped to about a third.
+const PAUSE_WINDOW_COUNT: u32 = 256;
+/// Sessions that one call expires, because a placement waits for it.
+const EXPIRED_PER_CALL_MAX: usize = 1_024;
+
+/// The tokens of the active sessions of each worker.
+///
+/// *Units*: times are in milliseconds since 1970. The caller passes in the current time.
+///
+/// *Invariants*: each session is either in `active` or in `inactive`. The [`tokens`](Self::tokens) of a worker are
+/// exactly the sum of its active sessions. A prefix that sessions share is counted for each of them.
+#[derive(Clone, Debug)]
+pub struct WorkingSets {
+    sessions: BTreeMap<u64, SessionUse>,
+    /// The session of each request that is the latest of its session and not complete.
+    requests: BTreeMap<RequestId, u64>,
+    /// Sessions by the end of their latest request.
+    active: BTreeSet<(u64, u64)>,
+    /// Likewise. They are remembered to measure long pauses.
+    inactive: BTreeSet<(u64, u64)>,
+    tokens: BTreeMap<WorkerId, u64>,
+    pause_mean_ms: f64,
+    /// Pauses in the mean, with the prior, up to `PAUSE_WINDOW_COUNT`.
+    pause_count: u32,
+}
+
+/// The latest request of a session.
+#[derive(Clone, Copy, Debug)]
+struct SessionUse {
+    request: RequestId,
+    worker: WorkerId,
+    tokens: u32,
+    /// The end of the request or, while it runs, of its reservation.
+    end_ms: u64,
+}
+
+impl Default for WorkingSets {
+    fn default() -> Self {
+        Self {
+            sessions: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            active: BTreeSet::new(),
+            inactive: BTreeSet::new(),
+            tokens: BTreeMap::new(),
+            pause_mean_ms: PAUSE_MS_PRIOR,
+            pause_count: 1,
+        }
+    }
+}
+
+impl WorkingSets {
+    /// Records a placed request. It replaces the earlier request of its session.
+    pub fn record(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
+        let Reservation { request, worker, expires_ms, .. } = *reservation;
+        let mut tokens = reservation.new_tokens.saturating_add(reservation.cached_tokens);
+        if let Some(earlier) = self.remove(session) {
+            // Agents send short requests between their turns, for example to generate a title.
+            tokens = tokens.max(earlier.tokens / 2);
+            // Retries and parallel requests have no pause.
+            if let Some(pause_ms) = now_ms.checked_sub(earlier.end_ms) {
+                self.pause_count = (self.pause_count + 1).min(PAUSE_WINDOW_COUNT);
+                let difference_ms = pause_ms.min(PAUSE_MS_MAX) as f64 - self.pause_mean_ms;
+                self.pause_mean_ms += difference_ms / f64::from(self.pause_count);
+            }
+        } else if self.sessions.len() >= ROUTER_SESSIONS_MAX
+            && let Some(&(_, oldest)) = self.inactive.first().or(self.active.first())
+        {
+            self.remove(oldest);
+        }
+        self.requests.insert(request, session);
+        self.insert(session, SessionUse { request, worker, tokens, end_ms: expires_ms });
+    }
+
+    /// Records the end of a request, with which the pause of its session begins.
+    pub fn complete(&mut self, request: RequestId, now_ms: u64) {
+        if let Some(&session) = self.requests.get(&request)
+            && let Some(latest) = self.remove(session)
+        {
+            self.insert(session, SessionUse { end_ms: now_ms, ..latest });
+        }
+    }
+
+    /// Stops counting sessions that have been idle for too long. Call it before [`tokens`](Self::tokens).
+    pub fn expire(&mut self, now_ms: u64) {
+        let window_ms = (WINDOW_PAUSES * self.pause_mean_ms) as u64;
+        let is_idle = |(end_ms, _): &&(u64, u64)| now_ms.saturating_sub(*end_ms) > window_ms;
+        for _ in 0..EXPIRED_PER_CALL_MAX {
+            let Some(&(end_ms, session)) = self.active.first().filter(is_idle) else { break };
+            self.deactivate(session, self.sessions[&session]);
+            self.inactive.insert((end_ms, session));
+        }
+    }
+
+    /// Returns the size of a worker's working set in tokens.
+    pub fn tokens(&self, worker: WorkerId) -> u64 {
+        self.tokens.get(&worker).copied().unwrap_or_default()
+    }
+
+    /// Removes the sessions of a worker that has lost its blocks. The call visits all sessions.
+    pub(super) fn remove_worker(&mut self, worker: WorkerId) {
+        if self.tokens.contains_key(&worker) {
+            let of_worker = self.sessions.iter().filter(|(_, latest)| latest.worker == worker);
+            for session in of_worker.map(|(session, _)| *session).collect::<Vec<_>>() {
+                self.remove(session);
+            }
+        }
+    }
+
+    fn insert(&mut self, session: u64, latest: SessionUse) {
+        self.sessions.insert(session, latest);
+        self.active.insert((latest.end_ms, session));
+        *self.tokens.entry(latest.worker).or_default() += u64::from(latest.tokens);
+    }
+
+    fn remove(&mut self, session: u64) -> Option<SessionUse> {
+        let latest = self.sessions.remove(&session)?;
+        self.requests.remove(&latest.request);
+        if !self.inactive.remove(&(latest.end_ms, session)) {
+            self.deactivate(session, latest);
+        }
+        Some(latest)
+    }
+
+    fn deactivate(&mut self, session: u64, latest: SessionUse) {
+        self.active.remove(&(latest.end_ms, session));
+        match self.tokens(latest.worker) - u64::from(latest.tokens) {
+            0 => self.tokens.remove(&latest.worker),
+            rest => self.tokens.insert(latest.worker, rest),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::Urgency;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    fn reservation(request: u64, worker: u64, tokens: u32) -> Reservation {
+        Reservation {
+            request: RequestId(request.into()),
+            worker: WorkerId(worker),
+            urgency: Urgency::Normal,
+            new_tokens: tokens,
+            cached_tokens: 0,
+            blocks: 1_000,
+            expires_ms: 1 << 40,
+        }
+    }
+
+    #[test]
+    fn an_idle_session_counts_for_longer_than_the_usual_pause() {
+        for pause_ms in [1_000, 200_000] {
+            let mut sets = WorkingSets::default();
+            for turn in 0..=100 {
+                sets.expire(turn * pause_ms);
+                sets.record(7, &reservation(turn, 1, 10), turn * pause_ms);
+                sets.complete(RequestId(turn.into()), turn * pause_ms);
+            }
+            sets.expire(102 * pause_ms);
+            assert_eq!(sets.tokens(WorkerId(1)), 10);
+            sets.expire(104 * pause_ms);
+            assert_eq!(sets.tokens(WorkerId(1)), 0);
+        }
+    }
+
+    #[test]
+    fn a_short_request_only_halves_a_session_and_a_running_one_never_expires() {
+        let mut sets = WorkingSets::default();
+        sets.record(7, &reservation(1, 1, 100), 0);
+        sets.record(7, &reservation(2, 1, 4), 0);
+        sets.complete(RequestId(1), 0);
+        sets.expire(3_600_000);
+        assert_eq!((sets.tokens(WorkerId(1)), sets.pause_count), (50, 1));
+    }
+
+    #[test]
+    fn only_the_latest_sessions_are_kept() {
+        let (mut sets, max) = (WorkingSets::default(), ROUTER_SESSIONS_MAX as u64);
+        for session in 0..max + 10 {
+            sets.record(session, &reservation(session, u64::from(session >= 10), 1), session);
+        }
+        assert_eq!([0, 1].map(|worker| sets.tokens(WorkerId(worker))), [0, max]);
+        assert_eq!([sets.sessions.len(), sets.requests.len()], [ROUTER_SESSIONS_MAX; 2]);
+    }
+
+    proptest! {
+        /// Request ids repeat, and the clock jumps in both directions.
+        #[test]
+        fn the_tokens_of_a_worker_are_those_of_its_active_sessions(
+            steps in prop::collection::vec((0..3, 0..6_u64, 0..9_u64, 0..3_u64, 0..5_u32, 0..200_000_u64), 0..80),
+        ) {
+            let mut sets = WorkingSets::default();
+            for (kind, session, request, worker, tokens, now_ms) in steps {
+                match kind {
+                    0 => sets.record(session, &reservation(request, worker, tokens), now_ms),
+                    1 => sets.complete(RequestId(request.into()), now_ms),
+                    _ => sets.expire(now_ms),
+                }
+                let active = sets.active.iter().map(|(_, session)| sets.sessions[session]);
+                let sum = active.filter(|latest| latest.worker.0 == worker).map(|latest| latest.tokens).sum::<u32>();
+                prop_assert_eq!(sets.tokens(WorkerId(worker)), u64::from(sum));
+                prop_assert_eq!(sets.active.len() + sets.inactive.len(), sets.sessions.len());
+                prop_assert!(sets.requests.len() <= sets.sessions.len());
+            }
+        }
+    }
+}
