@@ -1,5 +1,7 @@
 //! A minimal HTTP client with a persistent connection.
 
+use std::io::ErrorKind;
+
 use anyhow::{Context, bail, ensure};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -9,6 +11,7 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 
 /// A persistent connection to an HTTP server on loopback.
 pub(super) struct HttpConnection {
+    port: u16,
     stream: TcpStream,
     buffer: Vec<u8>,
 }
@@ -17,12 +20,21 @@ impl HttpConnection {
     pub(super) async fn open(port: u16) -> anyhow::Result<Self> {
         let stream = TcpStream::connect(("127.0.0.1", port)).await?;
         stream.set_nodelay(true)?;
-        Ok(Self { stream, buffer: Vec::new() })
+        Ok(Self { port, stream, buffer: Vec::new() })
+    }
+
+    /// Opens the connection again if the server has closed it, as it does with idle ones.
+    async fn reopen_if_closed(&mut self) -> anyhow::Result<()> {
+        if !self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == ErrorKind::WouldBlock) {
+            *self = Self::open(self.port).await?;
+        }
+        Ok(())
     }
 
     /// Sends a request and returns the body of the response, which must have status 200 and a
     /// `Content-Length`.
     pub(super) async fn post(&mut self, request: &[u8]) -> anyhow::Result<&[u8]> {
+        self.reopen_if_closed().await?;
         self.stream.write_all(request).await?;
         self.buffer.clear();
         let head = loop {
