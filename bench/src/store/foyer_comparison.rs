@@ -68,7 +68,7 @@ fn print_replay(engine: CacheEngine, from: &str, result: &ReplayResult) {
         "foyer: {engine:?}, {from}: {:.2}% hit of {} blocks, {:.1} s, read {:.1} GB, wrote {:.1} GB, \
          {} lost, {} errors, {} wrong",
         result.hit_percent,
-        result.working_set_tokens,
+        result.working_set_blocks,
         result.elapsed_s,
         result.bytes_read as f64 / 1e9,
         result.bytes_written as f64 / 1e9,
@@ -105,7 +105,7 @@ fn figures(plan: &FoyerPlan, ours: &[EngineRuns], foyer: &[EngineRuns]) -> anyho
         Some((ours, foyer)) => Figure::new(name, unit, value(&ours)).with_peer(PEER, value(&foyer)),
         None => Figure::new(name, unit, value(first)).with_absent_peer(PEER, PEER_ABSENT),
     };
-    let working_set = first.cold.working_set_tokens as f64 * plan.block_bytes as f64;
+    let working_set = first.cold.working_set_blocks as f64 * plan.block_bytes as f64;
     let bound = first.cold.bound_percent;
     Ok(vec![
         Figure::new("different bytes of the trace", "GB", working_set / 1e9),

@@ -121,7 +121,7 @@ pub(crate) struct ReplayResult {
     pub(crate) hit_percent: f64,
     pub(crate) bound_percent: f64,
     /// Number of different requested blocks.
-    pub(crate) working_set_tokens: u64,
+    pub(crate) working_set_blocks: u64,
     /// Number of blocks that a lookup found but a get did not return.
     pub(crate) lost: u64,
     pub(crate) wrong: u64,
@@ -259,7 +259,7 @@ impl ReplayResult {
             put_gb_per_s: report.put_gb_per_s,
             hit_percent: report.hit_rate_percent,
             bound_percent: report.bound_percent,
-            working_set_tokens: total.blocks - total.bound_blocks,
+            working_set_blocks: total.blocks - total.bound_blocks,
             lost: total.lost_blocks,
             wrong: total.wrong_blocks,
             errors: total.errors.iter().map(|error| error.count).sum(),
@@ -312,7 +312,7 @@ mod tests {
         assert!(result.bytes_read > 0 && result.bytes_written > 0);
         assert!(result.hit_percent > 0.0 && result.hit_percent <= result.bound_percent);
         // The blocks of the last answers are written, but never requested.
-        assert!(result.working_set_tokens > 0 && result.working_set_tokens * 4_096 <= result.bytes_written);
+        assert!(result.working_set_blocks > 0 && result.working_set_blocks * 4_096 <= result.bytes_written);
         let text = serde_json::to_string(&output).unwrap();
         let again: TrialOutput = serde_json::from_str(&text).unwrap();
         assert_eq!(again.replayed.unwrap().bytes_read, result.bytes_read);
