@@ -117,13 +117,13 @@ impl Fleet {
     pub fn remove_worker(&mut self, worker: WorkerId) {
         self.workers.remove(&worker);
         self.load_paths.remove_worker(worker);
+        self.working_sets.remove_worker(worker);
     }
 
-    /// Removes a worker that restarted, with its reservations and its working set.
+    /// Removes a worker that restarted, and its reservations.
     pub fn reset_worker(&mut self, worker: WorkerId) {
         self.remove_worker(worker);
         self.reservations.withdraw_all(worker);
-        self.working_sets.remove_worker(worker);
     }
 
     /// Removes the models of a family, after its last worker was removed.
@@ -194,15 +194,10 @@ impl Fleet {
                 self.loads_in_flight.end(request, &mut self.load_paths);
             }
         }
-        let outcome = self.reservations.apply(change, now_ms);
-        // The completion of a request can arrive before its reservation.
-        if let ReservationChange::Reserve(Reservation { request, .. }) | ReservationChange::Complete(request) =
-            change
-            && self.reservations.is_over(request)
-        {
+        if let ReservationChange::Complete(request) = change {
             self.working_sets.complete(request, now_ms);
         }
-        outcome
+        self.reservations.apply(change, now_ms)
     }
 
     /// Returns the live reservations, ordered by time of expiry, each with whether its prompt is computed.
@@ -402,6 +397,10 @@ impl Fleet {
     fn record_session(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
         self.sessions.record(session, reservation.worker);
         self.working_sets.record(session, reservation, now_ms);
+        // The completion of a request can arrive before its placement.
+        if self.reservations.is_over(reservation.request) {
+            self.working_sets.complete(reservation.request, now_ms);
+        }
     }
 
     fn request_loads(&mut self, worker: WorkerId, steps: &[LoadStep], block_bytes: u64) -> RequestLoads {

@@ -373,3 +373,18 @@ fn sessions_of_other_routers_count_until_they_are_idle_or_their_worker_restarts(
         assert_eq!([tokens(&fleet), tokens(&restarted)], [0, 0]);
     }
 }
+
+#[test]
+fn sessions_become_idle_although_a_request_id_is_reused() {
+    let mut fleet = fleet();
+    let complete = ReservationChange::Complete(RequestId(1));
+    for session in [1, 2, 3] {
+        if session == 3 {
+            fleet.apply_change(complete, None, NOW_MS).unwrap();
+        }
+        let request = RoutingRequest { session: Some(session), ..ask(1) };
+        fleet.place(&request, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+    }
+    serve(&mut fleet, 4, &idle(2)[1..], NOW_MS + 60_000);
+    assert_eq!(fleet.worker(worker(0), NOW_MS).working_set_tokens, 0);
+}

@@ -85,6 +85,8 @@ impl WorkingSets {
         {
             self.remove(oldest);
         }
+        // Another session may have used this id.
+        self.complete(request, now_ms);
         self.requests.insert(request, session);
         self.insert(session, SessionUse { request, worker, tokens, end_ms: expires_ms });
     }
