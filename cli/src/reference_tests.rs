@@ -22,7 +22,7 @@ fn cli_page_is_current() {
         .to_owned();
     add_command(&mut command, &mut page);
 
-    let path = Path::new("../../docs/reference/cli.md");
+    let path = Path::new("../docs/reference/cli.md");
     if std::env::var_os("HEARTH_WRITE_DOCS").is_some() {
         std::fs::write(path, page).expect("the page can be written");
         return;
