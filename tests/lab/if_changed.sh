@@ -8,7 +8,7 @@ root="$here/../.."
 folder="$1"
 devices="$2"
 case "$devices" in
-  rdma) sources=(fabric proto tls tests/lab) ;;
+  rdma) sources=(fabric proto crypto/tls tests/lab) ;;
   nvme) sources=(store/src/nvme/device tests/lab) ;;
   *) sed -n 's/^# \(Usage: .*\)/\1/p' "$0" >&2; exit 2 ;;
 esac
