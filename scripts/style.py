@@ -80,7 +80,7 @@ WORDS_IGNORED = re.compile(r"^bench/results/|/hearth\.h$|^scripts/style\.py$")
 # Language and start of a comment, by file name extension.
 LANGUAGES = {
     ".rs": ("Rust", "//"), ".c": ("C", "//"), ".h": ("C", "//"), ".proto": ("Protobuf", "//"),
-    ".py": ("Python", "#"), ".pyi": ("Python", "#"), ".sh": ("Shell", "#"),
+    ".py": ("Python", "#"), ".pyi": ("Python", "#"), ".sh": ("Shell", "#"), ".js": ("JavaScript", "//"),
 }
 
 
@@ -147,6 +147,7 @@ def report(files):
     }
     return {
         "Summary": summary,
+        "Lines of source files": lines_by_purpose(files),
         "Lines of code without comments": ranked(code_lines),
         f"Source folders with more than {FOLDER_ENTRIES_MAX} entries": ranked(entries, FOLDER_ENTRIES_MAX),
         "Largest import cycle of each crate": ranked(cycles),
@@ -156,6 +157,31 @@ def report(files):
         f"Files over {FILE_LINES_MAX} lines": ranked(file_lines, FILE_LINES_MAX),
         f"Functions over {FUNCTION_LINES_MAX} lines": ranked(function_lines, FUNCTION_LINES_MAX),
     }
+
+
+# The workload crate was at the top level in earlier revisions.
+BENCHMARK_PATH = re.compile(r"^(bench|workload|client/python/bench)/")
+TEST_PATH = re.compile(r"(^|/)(tests|\w+_tests|chaos|fuzz|fake-\w+|sim|sim_\w+|planted[-_]bugs)(/|\.rs$)")
+
+
+def lines_by_purpose(files):
+    """Returns the number of lines of the product, the tests and the benchmarks, with comments and empty lines.
+
+    The path of a source file decides. Rust items with `#[cfg(test)]` in the product's files count as tests.
+    """
+    lines = {"product": 0, "tests": 0, "benchmarks": 0}
+    for path, text in files.items():
+        if not path.endswith(tuple(LANGUAGES)):
+            continue
+        if BENCHMARK_PATH.search(path):
+            lines["benchmarks"] += text.count("\n")
+        elif TEST_PATH.search(path):
+            lines["tests"] += text.count("\n")
+        else:
+            test_lines = sum(item[0].count("\n") + 1 for item in TEST_ITEM.finditer(text))
+            lines["tests"] += test_lines
+            lines["product"] += text.count("\n") - test_lines
+    return {**lines, "total": sum(lines.values())}
 
 
 def ranked(values, above=0):
