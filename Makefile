@@ -61,7 +61,7 @@ help:
 	@echo "make test-deploy  tests packaging, chart, alerts, traces and console with real programs (needs PyPI and Debian)"
 	@echo "make build   builds the binaries hearthd, hearth and hearth-bench"
 	@echo "make gateway builds the binary hearth-gateway, for agents"
-	@echo "make wheel   builds the Python package hearth, to install for an engine"
+	@echo "make wheel   builds the Python package hearth-kv, to install for an engine"
 
 setup:
 	@scripts/setup.sh
@@ -88,7 +88,7 @@ gateway: setup
 
 wheel: setup-python
 	@JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
-	@ls "$(PYTHON_DIR)"/wheel/hearth-*.whl
+	@ls "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 
 dist:
 	@scripts/setup.sh python dist
@@ -176,7 +176,7 @@ test-indexers: setup setup-python
 vllm-environment: setup setup-vllm
 	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth
 	JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
-	tests/engines/vllm/install.sh "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth-*.whl
+	tests/engines/vllm/install.sh "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 
 # vLLM computes on the CPU. PYTEST_FLAGS="-k tier" selects tests.
 test-vllm: vllm-environment
@@ -186,7 +186,7 @@ test-vllm: vllm-environment
 
 # Tests SGLang's cache and its controller without a GPU or a model. SGLang compiles a module for this in the first run.
 test-sglang: setup-python-dev vllm-environment
-	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth-*.whl
+	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 	cd tests/engines/sglang && HEARTHD="$(DEBUG_DIR)/hearthd" CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 		env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(SGLANG_DIR)/pycache" \
@@ -194,7 +194,7 @@ test-sglang: setup-python-dev vllm-environment
 
 # Tests LMCache's servers and its adapters for plugins, native clients and Redis on the CPU.
 test-lmcache: vllm-environment
-	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth-*.whl
+	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
 	cd tests/engines/lmcache && HEARTHD="$(DEBUG_DIR)/hearthd" CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 		LMCACHE_TRACK_USAGE=false env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(LMCACHE_DIR)/pycache" \
 		"$(LMCACHE_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)

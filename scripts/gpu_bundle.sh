@@ -17,7 +17,7 @@ mkdir -p "$folder/bundle/wheels"
 for binary in "$target"/release/{hearthd,hearth-bench} "$tests"; do
   strip -o "$folder/bundle/$(basename "${binary/%gpu-*/gpu-tests}")" "$binary"
 done
-cp "$python"/wheel/hearth-*.whl "$folder/bundle/wheels"
+cp "$python"/wheel/hearth_kv-*.whl "$folder/bundle/wheels"
 "$python/venv/bin/python" -m pip --disable-pip-version-check --quiet download --only-binary :all: \
   -d "$folder/bundle/wheels" "$(grep '^pytest==' client/python/tests/requirements.txt)"
 mkdir "$folder/bundle/tests"

@@ -63,17 +63,19 @@ class Release:
 
     def write_wheel(self) -> None:
         """The Python package, and the programs as its scripts."""
-        tree, source, name = self.work / "wheel", ROOT / "client/python", f"hearth-{self.version}"
+        tree, source = self.work / "wheel", ROOT / "client/python"
+        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
+        # In the names of a wheel's files, a hyphen separates the fields.
+        name = f"{project['name'].replace('-', '_')}-{self.version}"
         shutil.copytree(source / "python", tree, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)
         info = tree / f"{name}.dist-info"
         install(ROOT / "LICENSE", info / "licenses/LICENSE")
-        project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
         classifiers = "".join(f"Classifier: {classifier}\n" for classifier in project["classifiers"])
         (info / "METADATA").write_text(
-            f"Metadata-Version: 2.4\nName: hearth\nVersion: {self.version}\nSummary: {DESCRIPTION}\n"
+            f"Metadata-Version: 2.4\nName: {project['name']}\nVersion: {self.version}\nSummary: {DESCRIPTION}\n"
             f"License-Expression: {project['license']}\nLicense-File: LICENSE\n"
             f"Requires-Python: {project['requires-python']}\n{classifiers}Description-Content-Type: text/markdown\n\n"
             + (source / "README.md").read_text()

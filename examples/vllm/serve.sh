@@ -3,7 +3,7 @@
 #
 #     HEARTH_ADDR=127.0.0.1:7400 examples/vllm/serve.sh MODEL [FLAGS OF VLLM]...
 #
-# It needs a running node, `hearth` in the PATH, and the Python package `hearth` in the environment of vLLM. See
+# It needs a running node, `hearth` in the PATH, and the Python package `hearth-kv` in the environment of vLLM. See
 # docs/integrations/vllm.md for its installation, further settings, and how to see a hit.
 set -euo pipefail
 

@@ -77,7 +77,7 @@ pub(crate) async fn run(args: QuickstartArgs) -> anyhow::Result<bool> {
 
     let mut shell = NewcomerShell { home, ports: [free_port(), free_port(), free_port()], commands: 0 };
     let began = Instant::now();
-    shell.output("pip install --no-index hearth-*.whl").await?;
+    shell.output("pip install --no-index hearth_kv-*.whl").await?;
     let log = home.join("hearthd.log");
     let mut node =
         shell.command("hearthd").stdout(Stdio::null()).stderr(std::fs::File::create(&log)?).spawn()?;

@@ -18,7 +18,7 @@ use crate::ReportArgs;
 
 #[derive(Debug, Args)]
 pub(crate) struct ServeArgs {
-    /// The program `vllm`, in an environment with the package hearth.
+    /// The program `vllm`, in an environment with the package hearth-kv.
     #[arg(long, default_value = "vllm", value_name = "PROGRAM")]
     vllm: PathBuf,
     /// The program `lmcache`. Without it, Hearth is not compared with LMCache.

@@ -4,11 +4,11 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EngineCommand {
-    /// Prints the flags for `vllm serve`. The Python package `hearth` must be installed with vLLM.
+    /// Prints the flags for `vllm serve`. The Python package `hearth-kv` must be installed with vLLM.
     Vllm(VllmArgs),
-    /// Prints the flags for `sglang serve`. The Python package `hearth` must be installed with SGLang.
+    /// Prints the flags for `sglang serve`. The Python package `hearth-kv` must be installed with SGLang.
     Sglang(SglangArgs),
-    /// Prints the flag for `lmcache server`. The Python package `hearth` must be installed with LMCache,
+    /// Prints the flag for `lmcache server`. The Python package `hearth-kv` must be installed with LMCache,
     /// except with --resp. To connect vLLM to that server, use `hearth engine-config vllm --lmcache`.
     Lmcache(LmcacheArgs),
 }

@@ -1,4 +1,4 @@
-//! The native module of the Python package `hearth`: access to the memory of Python objects, and jobs that
+//! The native module of the Python package `hearth-kv`: access to the memory of Python objects, and jobs that
 //! move blocks.
 //!
 //! The threads that move blocks never take the interpreter's lock. The public Python API in `python/hearth/`

@@ -13,4 +13,4 @@ rm -rf "$folder/wheel"
 CARGO_TARGET_DIR="$folder/target" CARGO_BUILD_JOBS="${JOBS:-2}" "$folder/venv/bin/maturin" build --quiet \
   --release --locked --manifest-path "$here/../Cargo.toml" --out "$folder/wheel"
 "$folder/venv/bin/python" -m pip --disable-pip-version-check --quiet install --force-reinstall --no-deps \
-  "$folder"/wheel/hearth-*.whl
+  "$folder"/wheel/hearth_kv-*.whl

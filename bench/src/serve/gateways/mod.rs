@@ -28,7 +28,7 @@ const SUBAGENT_WORDS: usize = 1_100;
 
 #[derive(Debug, Args)]
 pub(crate) struct GatewaysArgs {
-    /// The program `vllm`, in an environment with the package hearth.
+    /// The program `vllm`, in an environment with the package hearth-kv.
     #[arg(long, default_value = "vllm", value_name = "PROGRAM")]
     vllm: PathBuf,
     /// The program `hearth-gateway` [default: beside this one].
