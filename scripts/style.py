@@ -245,7 +245,7 @@ def violations(files):
 # Each banned form with the first form and the replacement of its entry.
 FORMS = {form: (forms.split("|")[0], usual) for forms, usual in BANNED for form in forms.split("|")}
 # Phrases may continue on the next line of a comment.
-BANNED_FORM = re.compile(r"(?<![a-z])(%s)s?(?![a-z])" % "|".join(FORMS).replace(" ", r"[\s_/!#*]+"))
+BANNED_FORM = re.compile(r"(?<![a-z])({})s?(?![a-z])".format("|".join(FORMS).replace(" ", r"[\s_/!#*]+")))
 
 
 def banned_words(files):
@@ -298,7 +298,7 @@ def broken_links(files):
                 continue
             target = posixpath.normpath(posixpath.join(posixpath.dirname(path), file)) if file else path
             has_anchor = not anchor or not target.endswith(".md") or anchor in anchors(files.get(target, ""))
-            if target not in files and target not in folders or not has_anchor:
+            if (target not in files and target not in folders) or not has_anchor:
                 yield path, line_of(match), match[1]
 
 

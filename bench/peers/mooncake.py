@@ -98,7 +98,7 @@ class Worker:
             self.memory = mmap.mmap(-1, REGISTERED_BYTES)
             self.address = ctypes.addressof(ctypes.c_char.from_buffer(self.memory))
             self.store.register_buffer(self.address, REGISTERED_BYTES)
-        codes = [self.store.put(each, value) for each, value in zip(self.stored, self.payloads)]
+        codes = [self.store.put(each, value) for each, value in zip(self.stored, self.payloads, strict=True)]
         return {"stored": codes.count(0)}
 
     def transfer(self, request):
@@ -110,8 +110,8 @@ class Worker:
         slots = [view[self.size * index : self.size * (index + 1)] for index in range(len(keys))]
         names = [self.stored[key] for key in keys] if request["gets"] else self.new_names(len(keys))
         if not request["gets"]:
-            self.put_names += zip(names, keys)
-            for key, slot in zip(keys, slots):
+            self.put_names += zip(names, keys, strict=True)
+            for key, slot in zip(keys, slots, strict=True):
                 slot[:] = self.payloads[key]
         move = self.store.batch_get_into if request["gets"] else self.store.batch_put_from
         wall, cpu = time.perf_counter(), time.process_time()
@@ -119,7 +119,7 @@ class Worker:
         elapsed = {"wall_s": time.perf_counter() - wall, "cpu_s": time.process_time() - cpu}
         if any(code != (self.size if request["gets"] else 0) for code in codes):
             return {"error": f"the transfer returned {sorted(set(codes))}"}
-        return elapsed | {"wrong": sum(slot != self.payloads[key] for key, slot in zip(keys, slots))}
+        return elapsed | {"wrong": sum(slot != self.payloads[key] for key, slot in zip(keys, slots, strict=True))}
 
     def verify_puts(self, request):
         """Verifies and removes all blocks that transfers have put."""

@@ -34,7 +34,7 @@ class Gateway:
         until(lambda: is_ready(f"{self.url}/ready"))
 
     def requests(self) -> list[dict[str, Any]]:
-        """Returns the prompts that the engine received, each with the number of its tokens and of those that were known before."""
+        """Returns the prompts that the engine received, each with its numbers of tokens and of cached tokens."""
         with urllib.request.urlopen(f"{self._engine_url}/requests") as answer:
             return json.load(answer)
 

@@ -164,7 +164,8 @@ def main(vllm: str, binaries: Path) -> None:
         for name, agent in (("OpenAI", run_openai_agent), ("Anthropic", run_anthropic_agent)):
             for number, turn in enumerate(agent(f"http://{listen}"), 1):
                 measured.append(turn)
-                print("{}, turn {}: {:,} tokens in the prompt, {:,} cached, first token after {:.2f} s".format(name, number, *turn))
+                line = "{}, turn {}: {:,} tokens in the prompt, {:,} cached, first token after {:.2f} s"
+                print(line.format(name, number, *turn))
     prompts, cached = (sum(values) for values in list(zip(*measured, strict=True))[:2])
     print(f"hit rate: {cached / prompts:.1%}; {cached:,} of {prompts:,} prompt tokens were not computed again")
 

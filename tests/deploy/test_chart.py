@@ -171,7 +171,9 @@ def test_a_second_release_in_a_namespace_is_refused(tmp_path: Path) -> None:
         resources = objects.setdefault(path, {"groupVersion": version, "resources": []})["resources"]
         resources.append({"name": f"{kind.lower()}s", "kind": kind, "namespaced": True, "verbs": ["get"]})
     groups = {version.removesuffix("/v1") for version in kinds.values()} - {"v1"}
-    objects["/apis"] = {"groups": [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in groups]}
+    objects["/apis"] = {
+        "groups": [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in groups]
+    }
     with api_server(objects, ("127.0.0.1", 0)) as port:
         (config := tmp_path / "kubeconfig").touch()
         flags = ["--dry-run=server", f"--kubeconfig={config}", f"--kube-apiserver=http://127.0.0.1:{port}"]

@@ -192,7 +192,7 @@ def test_the_cluster_recovers_from_each_event(release: Release) -> None:
                 cluster.issue(item["spec"])
         for name in cluster.wanted_pods():
             address = (cluster.pods[name].ip, 7402)
-            cluster.wait(lambda: ssl.get_server_certificate(address) == cluster.secrets["hearth-node"]["tls.crt"])
+            cluster.wait(lambda address=address: ssl.get_server_certificate(address) == cluster.secrets["hearth-node"]["tls.crt"])
 
     def lose_volume() -> None:
         cluster.pods[VOTERS[1]].kill()

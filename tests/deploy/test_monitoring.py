@@ -26,7 +26,7 @@ import msgpack
 import pytest
 import yaml
 import zmq
-from nodes import Node, free_port, three_nodes, until
+from nodes import free_port, three_nodes, until
 
 import hearth
 

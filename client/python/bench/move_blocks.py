@@ -22,8 +22,8 @@ import hearth
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 
-from mooncake import Mooncake, cpu_seconds  # noqa: E402
-from nodes import Node  # noqa: E402
+from mooncake import Mooncake, cpu_seconds
+from nodes import Node
 
 BATCH = 64
 ROUNDS = 9

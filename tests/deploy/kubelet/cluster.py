@@ -133,7 +133,7 @@ class Cluster:
         def roll(workload: dict) -> None:
             for name in reversed([name for name, wanted in outdated.items() if wanted == workload["spec"]["template"]]):
                 pod = self.replace(name)
-                self.wait(lambda: pod.is_ready)
+                self.wait(lambda pod=pod: pod.is_ready)
                 time.sleep(workload["spec"].get("minReadySeconds", 0))
 
         in_parallel(roll, [self.voters, self.storage])

@@ -49,7 +49,7 @@ class Engine:
                 counts[0] += self._misses(client, prompts)
                 counts[1] += len(prompts) * BLOCKS
 
-        self._readers = [threading.Thread(target=read, args=pair) for pair in zip(self._clients, self._counts)]
+        self._readers = [threading.Thread(target=read, args=pair) for pair in zip(self._clients, self._counts, strict=True)]
         for reader in self._readers:
             reader.start()
         return True
@@ -65,7 +65,7 @@ class Engine:
         misses = 0
         for prompt in prompts:
             buffers = [bytearray(BLOCK_BYTES) for _ in range(BLOCKS)]
-            for key, buffer, is_hit in zip(keys(prompt), buffers, client.get_into(keys(prompt), buffers)):
+            for key, buffer, is_hit in zip(keys(prompt), buffers, client.get_into(keys(prompt), buffers), strict=True):
                 if is_hit and buffer != payload(key):
                     print(f"INV-BYTES: block {key.hex()} has wrong bytes", flush=True)
                     os._exit(1)

@@ -67,7 +67,7 @@ class Server:
             ran = subprocess.run(
                 command, env=environment, input=json.dumps(prompt) + "\n", stdout=subprocess.PIPE, stderr=log, text=True
             )
-        ready, answer = ran.stdout.splitlines()
+        _ready, answer = ran.stdout.splitlines()
         return json.loads(answer)
 
     def end(self) -> None:

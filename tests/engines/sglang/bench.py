@@ -19,10 +19,10 @@ import torch
 
 sys.path.append(str(Path(__file__).parents[3] / "client/python/tests"))
 
-from engine import Engine, hashes_of  # noqa: E402
-from models import PAGE_TOKENS  # noqa: E402
-from nodes import Node  # noqa: E402
-from sglang.srt.mem_cache.hicache_storage import PoolName  # noqa: E402
+from engine import Engine, hashes_of
+from models import PAGE_TOKENS
+from nodes import Node
+from sglang.srt.mem_cache.hicache_storage import PoolName
 
 PAGES = 64
 ROUNDS = 9

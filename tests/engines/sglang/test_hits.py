@@ -3,8 +3,9 @@
 import random
 
 import pytest
-from hearth.sglang.prefix_hits import loadable_prefixes
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
+
+from hearth.sglang.prefix_hits import loadable_prefixes
 
 PAGES = 12
 

@@ -1,7 +1,7 @@
 """A program with one vLLM engine and a tiny model, whose generated weights are the same in every run.
 
-Usage: engine.py MODELS_FOLDER MODEL ENGINE_OPTIONS. `models.py` has the models. Each line of stdin is a list of token ids, for which the program prints a
-line with the result. An empty list clears the engine's own cache.
+Usage: engine.py MODELS_FOLDER MODEL ENGINE_OPTIONS. `models.py` has the models. Each line of stdin is a list of token
+ids, for which the program prints a line with the result. An empty list clears the engine's own cache.
 """
 
 import json

@@ -35,7 +35,7 @@ class Follower:
                 # Fields by position, as in vLLM's array format.
                 if tag == "BlockStored" and set(fields[2]) <= self._prompt_tokens:
                     event = BlockStored(*fields)
-                    self.stored[event.medium].update({block: event for block in event.block_hashes})
+                    self.stored[event.medium].update(dict.fromkeys(event.block_hashes, event))
         return {medium: _joined(blocks.values()) for medium, blocks in self.stored.items()}
 
 

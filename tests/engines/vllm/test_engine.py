@@ -182,7 +182,7 @@ def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
         # Saves are asynchronous: an engine reports their results in its next step.
         later.other.serve([3, 4, 5])
         for event in router.take_stored_blocks():
-            published[event.medium].update({block: event for block in event.block_hashes})
+            published[event.medium].update(dict.fromkeys(event.block_hashes, event))
         return len(published["STORAGE"]) >= 4
 
     until(is_published)

@@ -165,7 +165,7 @@ def _differences(where: str, replies: list[Reply], statuses: tuple[int, int] | N
 
 def _is_error(reply: Reply) -> bool:
     # Bodies that are too long are refused before they are parsed.
-    return reply.status == 413 or isinstance(reply.body, dict) and isinstance(reply.body.get("error"), str)
+    return reply.status == 413 or (isinstance(reply.body, dict) and isinstance(reply.body.get("error"), str))
 
 
 def _missing(theirs: Any, ours: Any, path: str) -> list[str]:

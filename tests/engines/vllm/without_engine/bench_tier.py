@@ -17,9 +17,9 @@ import numpy as np
 
 sys.path += [str(Path(__file__).parents[1]), str(Path(__file__).parents[4] / "client/python/tests")]
 
-import test_tier  # noqa: E402
-from nodes import Node  # noqa: E402
-from vllm.v1.kv_offload.base import ReqContext  # noqa: E402
+import test_tier
+from nodes import Node
+from vllm.v1.kv_offload.base import ReqContext
 
 CHUNK_BYTES, CHUNKS, ROUNDS = 1 << 20, 64, 9
 

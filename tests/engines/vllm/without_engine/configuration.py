@@ -10,7 +10,11 @@ COMMIT = "a" * 40
 
 
 def served(
-    dtype: str = "bfloat16", model: str = "hub/tiny", commit: str | None = COMMIT, hashing: str = "sha256", skipped: Sequence[str] = ()
+    dtype: str = "bfloat16",
+    model: str = "hub/tiny",
+    commit: str | None = COMMIT,
+    hashing: str = "sha256",
+    skipped: Sequence[str] = (),
 ) -> SimpleNamespace:
     """Returns the parts of an engine's configuration that the tier reads."""
     revision = ResolvedRevision(commit) if commit else None

@@ -82,7 +82,7 @@ def store(node: Node, request: Request) -> None:
     for layout in WORKERS:
         with hearth.Client(node.addr, layout=layout, deadline_ms=10_000) as client:
             client.put_from(request.block_hashes, [bytes(4_096)] * BLOCKS)
-            until(lambda: client.lookup(request.block_hashes).prefix == BLOCKS)  # noqa: B023
+            until(lambda: client.lookup(request.block_hashes).prefix == BLOCKS)
 
 
 def test_blocks_that_one_worker_failed_to_load_are_not_retried(cluster, scheduler, asked):

@@ -5,12 +5,13 @@ The engine publishes events itself, or nodes publish them, which receive the nam
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import msgspec
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent, KVConnectorKVEvents
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash
-from vllm.v1.kv_offload.base import Locality, Medium, OffloadKey, OffloadingEvent
+from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
 
 from .. import BlockNames, Client
 from ..client import key_batches
@@ -169,10 +170,7 @@ class BlockNamer:
 
     def _name_part(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
         starts = [index * self._block_tokens for index in range(first, first + len(keys) + 1)]
-        extra_keys = [
-            generate_block_hash_extra_keys(request, start, end, 0)[0]
-            for start, end in zip(starts, starts[1:], strict=False)
-        ]
+        extra_keys = [generate_block_hash_extra_keys(request, start, end, 0)[0] for start, end in pairwise(starts)]
         published = event_extra_keys(extra_keys)
         lora = request.lora_request
         self._client.name_blocks(
