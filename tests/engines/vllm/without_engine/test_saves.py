@@ -103,7 +103,7 @@ def test_pages_are_read_after_the_whole_step_is_computed():
     layers, client = caches(), Mock()
     client.with_trace.return_value = client
     connector, worker = object.__new__(HearthConnector), object.__new__(Worker)
-    connector._worker = worker
+    connector._part = worker
     worker._savers = [BlockSaver(client, CachePages([layers], [1]), SETTINGS, HearthStats(), BLOCKS)]
     connector.bind_connector_metadata(TransferPlan([], [move([os.urandom(32) for _ in range(BLOCKS)], 0, BLOCKS)]))
     for number, cache in enumerate(layers):
@@ -117,8 +117,8 @@ def test_pages_are_read_after_the_whole_step_is_computed():
 
 def test_nothing_is_saved_after_a_step_that_failed():
     connector, saver = object.__new__(HearthConnector), Mock()
-    connector._worker = object.__new__(Worker)
-    connector._worker._savers = [saver]
+    connector._part = object.__new__(Worker)
+    connector._part._savers = [saver]
     connector.bind_connector_metadata(TransferPlan([], []))
     with pytest.raises(RuntimeError), step_context(connector):
         raise RuntimeError("the model failed")

@@ -92,7 +92,7 @@ class Hint:
     delay_ms: int = 0
     """Time after the end of the request, such as the expected one of a tool."""
     node: int | None = None
-    tier: str = "host"
+    tier: Literal["host", "nvme"] = "host"
     request: str | None = None
     """Name of the request, for a hint of the one that continues it."""
     previous: str | None = None
@@ -191,7 +191,7 @@ def _read_hint(action: str, payload: Mapping[str, Any]) -> Hint:
         if type(value) is not int or not 0 <= value <= LIMITS[name]:
             raise ValueError(f"{name} is {value!r}; use a whole number from 0 to {LIMITS[name]}")
     names = {key: str(payload[key]) for key in ("request", "previous") if payload.get(key) is not None}
-    hint = Hint(action, tier=payload.get("tier", "host"), **names, **values)
+    hint = Hint(action, tier=payload.get("tier", "host"), request=names.get("request"), previous=names.get("previous"), **values)
     if hint.tier not in TIERS:
         raise ValueError(f"the tier is {hint.tier!r}; use one of {TIERS}")
     if names and action != "demote":

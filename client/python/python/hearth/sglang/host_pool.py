@@ -94,5 +94,6 @@ def key_of(name: str) -> bytes:
 
 def _memory(address: int, size: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:
     memory = (ctypes.c_ubyte * size).from_address(address)
-    memory.owner = owner
+    # The array keeps the owner of its memory alive.
+    vars(memory)["owner"] = owner
     return memory

@@ -36,6 +36,11 @@ class RetryingLookup:
                 self.job = self._submit(self._timeout_ms - passed_ms)
         return self._results
 
+    def finished_results(self) -> BlockResults:
+        """Returns the results of a lookup for which `results` has already returned them."""
+        assert self._results is not None, "the lookup is still running"
+        return self._results
+
     def cancel(self) -> None:
         """Cancels the lookup."""
         self.job.cancel()

@@ -1,10 +1,10 @@
 """All differences between the releases of vLLM that the integration supports."""
 
-from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 import vllm
 from vllm.config import VllmConfig
+from vllm.distributed.kv_transfer.kv_connector.v1 import base as connector_base
 from vllm.v1 import kv_cache_interface
 from vllm.v1.core import kv_cache_utils
 from vllm.v1.core.sched.output import KVConnectorBlockState
@@ -25,21 +25,8 @@ WITHOUT_DRAFT_MODEL = {"ngram", "ngram_gpu", "suffix"}
 
 FULL_ATTENTION: type | None = getattr(kv_cache_interface, "FullAttentionSpec", None)
 
-try:
-    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults as TransferResults
-
-    IS_RESTART_POSSIBLE = True
-    """Whether a request can be computed from the start after a load has failed."""
-except ImportError:
-    # 0.29.
-    IS_RESTART_POSSIBLE = False
-
-    @dataclass
-    class TransferResults:
-        """The loads that have ended."""
-
-        finished_recving: set[str] = field(default_factory=set)
-        failed_recving: set[str] = field(default_factory=set)
+IS_RESTART_POSSIBLE = hasattr(connector_base, "KVConnectorTransferResults")
+"""Whether a request can be computed from the start after a load has failed. Release 0.29 cannot do that."""
 
 
 def check_release() -> None:
@@ -91,6 +78,11 @@ def failed_loads(output: KVConnectorOutput) -> set[str]:
     return getattr(output, "failed_recving", None) or set()
 
 
+def transfer_results(finished: set[str], failed: set[str]) -> "connector_base.KVConnectorTransferResults":
+    """Returns a worker's report of the loads that have ended. Release 0.29 has no such class and never requests one."""
+    return connector_base.KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
+
+
 def hash_tokens(cache: KVCacheConfig) -> int | None:
     """Returns the number of tokens per block hash; `None` if it is that of a block."""
     return getattr(cache, "hash_block_size", None)
@@ -110,7 +102,10 @@ class PageTables:
 
     def of(self, request: str) -> tuple[list[int], ...]:
         """Returns the pages of a request that runs in this step."""
-        return self._changed[request] if request in self._changed else self._state.get_block_ids(request)
+        if request in self._changed:
+            return self._changed[request]
+        assert self._state is not None, "`update` begins each step"
+        return self._state.get_block_ids(request)
 
     def forget(self, request: str) -> None:
         """Removes a finished request."""

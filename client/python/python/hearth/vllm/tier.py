@@ -28,7 +28,7 @@ from vllm.v1.request import Request
 
 from .. import Client, CompletionQueue, Job
 from ..client import BLOCK_BYTES_MAX, key_batches
-from ..engine.hints import FinishedHints, Hints
+from ..engine.hints import FinishedHints, Hints, Urgency
 from ..engine.traces import FailedLoads, traceparent_of
 from ..errors import ConfigError
 from .kv_events import BlockNamer, PublishedChunks
@@ -152,7 +152,7 @@ class HearthTier(SecondaryTierManager):
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         context, deadline_ms = job_metadata.req_context, self._settings.load_timeout_ms
         client, hints, origin = self._client_of(context), context.get_state(Hints), context.get_state(RequestOrigin)
-        urgency = "normal" if hints is None else hints.urgency(origin.request.priority if origin else 0)
+        urgency: Urgency = "normal" if hints is None else hints.urgency(origin.request.priority if origin else 0)
         for run, keys, chunks in self._prepare(job_metadata):
             job = client.submit_get(keys, chunks, deadline_ms=deadline_ms, urgency=urgency, queue=self._queue)
             self._transfers[job] = transfer, run.keys

@@ -21,7 +21,7 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ...errors import ConfigError
 from ..kv_events import StoredBlocks
-from ..releases import IS_RESTART_POSSIBLE, TransferResults, check_release, has_all_pages, stores_states
+from ..releases import IS_RESTART_POSSIBLE, check_release, has_all_pages, stores_states, transfer_results
 from ..settings import Settings
 from .metrics import HearthPromMetrics, HearthStats
 from .plan import StagingReport, TransferPlan
@@ -29,6 +29,7 @@ from .scheduler import Scheduler
 from .worker import Worker
 
 if TYPE_CHECKING:
+    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
     from vllm.forward_context import ForwardContext
     from vllm.v1.attention.backend import AttentionMetadata
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
@@ -51,13 +52,12 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         super().__init__(vllm_config, role, kv_cache_config)
         check_supported(vllm_config, kv_cache_config)
         settings = Settings.read(self._kv_transfer_config.kv_connector_extra_config)
-        self._scheduler: Scheduler | None = None
-        self._worker: Worker | None = None
+        self._part: Scheduler | Worker
         if role == KVConnectorRole.SCHEDULER:
             check_release()
-            self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
+            self._part = Scheduler(vllm_config, kv_cache_config, settings)
         else:
-            self._worker = Worker(vllm_config, kv_cache_config, settings)
+            self._part = Worker(vllm_config, kv_cache_config, settings)
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -65,9 +65,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     def shutdown(self) -> None:
-        for part in (self._worker, self._scheduler):
-            if part is not None:
-                part.close()
+        self._part.close()
 
     # Methods in the scheduler.
 
@@ -130,9 +128,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def wait_for_save(self) -> None:
         self._worker.save(self._plan)
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> TransferResults:
-        finished, failed = self._worker.finished_loads()
-        return TransferResults(finished_recving=finished, failed_recving=failed)
+    def get_transfer_results(self, finished_req_ids: set[str]) -> "KVConnectorTransferResults":
+        return transfer_results(*self._worker.finished_loads())
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """The form of `get_transfer_results` in vLLM 0.29."""
@@ -151,7 +148,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     # Metrics.
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
-        return (self._worker or self._scheduler).take_stats()
+        return self._part.take_stats()
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats:
@@ -160,6 +157,16 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     @classmethod
     def build_prom_metrics(cls, *args: Any) -> HearthPromMetrics:
         return HearthPromMetrics(*args)
+
+    @property
+    def _scheduler(self) -> Scheduler:
+        assert isinstance(self._part, Scheduler), "vLLM calls this method only in the scheduler"
+        return self._part
+
+    @property
+    def _worker(self) -> Worker:
+        assert isinstance(self._part, Worker), "vLLM calls this method only in a worker"
+        return self._part
 
     @property
     def _plan(self) -> TransferPlan:

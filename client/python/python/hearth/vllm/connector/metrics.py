@@ -19,6 +19,8 @@ COUNTERS = {
 class HearthStats(KVConnectorStats):
     """Counters since the last report. vLLM sends them from the workers to the scheduler and to the logging process."""
 
+    data: dict[str, int]
+
     def count(self, **counts: int) -> None:
         """Increments counters."""
         for name, count in counts.items():

@@ -58,19 +58,19 @@ class RequestLookup:
         """
         if any(lookup.results() is None for lookup in chain(*self.blocks, *self.states)):
             return None
-        blocks = [[lookup.results() for lookup in each] for each in self.blocks]
+        blocks = [[lookup.finished_results() for lookup in each] for each in self.blocks]
         return self.first + self.with_states(min(map(_prefix, blocks)) - dropped_blocks)
 
     def with_states(self, count: int) -> int:
         """Returns the largest number of blocks up to `count` after which all states are stored."""
-        states = [list(chain(*(lookup.results() for lookup in each))) for each in self.states]
+        states = [list(chain(*(lookup.finished_results() for lookup in each))) for each in self.states]
         while count > 0 and not all(stored[count - 1] for stored in states):
             count -= 1
         return max(0, count)
 
     def tiers(self) -> list[str]:
         """Returns the tier of each block, once all lookups have finished."""
-        return list(chain(*(lookup.results().statuses for lookup in self.blocks[0])))
+        return list(chain(*(lookup.finished_results().statuses for lookup in self.blocks[0])))
 
 
 def _prefix(results: list[BlockResults]) -> int:
@@ -163,15 +163,15 @@ class Scheduler:
         if first >= last:
             return 0
         now = time.monotonic()
-        is_new = tracked.lookup is None or first < tracked.lookup.first
-        if is_new:
+        lookup, is_new = tracked.lookup, False
+        if lookup is None or first < lookup.first:
             if now < self._cost.lookups_from:
                 return 0
             keys = self._keys(request, first, last)
             blocks = [self._lookups(client, keys, tracked) for client, *_ in self._clients]
             states = [self._lookups(client, keys, tracked) for _, *clients in self._clients for client in clients]
-            tracked.lookup = RequestLookup(first, blocks, states, now, self._steps.count)
-        lookup = tracked.lookup
+            lookup = tracked.lookup = RequestLookup(first, blocks, states, now, self._steps.count)
+            is_new = True
         if lookup.chosen is None:
             for each in chain(*lookup.blocks, *lookup.states):
                 self._wait_for(each.job, is_new)
@@ -194,7 +194,7 @@ class Scheduler:
         its own to compute, or other engines do not store them fast enough.
         """
         is_new = tracked.turn is None
-        if is_new:
+        if tracked.turn is None:
             request = tracked.request
             keys = self._keys(request, end, last)
             tracked.turn = self._shared.begin(self._clients[0][0], request.request_id, keys, end, time.monotonic())
@@ -221,6 +221,7 @@ class Scheduler:
             return
         tracked = self._tracked(request)
         lookup, tracked.lookup = tracked.lookup, None
+        assert lookup is not None, "vLLM loads only tokens that `loadable_tokens` has found"
         first, tracked.loaded = tracked.computed // self._block_tokens, tracked.computed + tokens
         pages, end = blocks.get_block_ids(), tracked.loaded // self._block_tokens
         transfers = [self._block_transfer(tracked, pages, first, end)]
@@ -231,8 +232,7 @@ class Scheduler:
         tiers = lookup.tiers()[first - lookup.first : end - lookup.first]
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
         urgency = tracked.hints.urgency(request.priority)
-        of_load = {"tier": max(tiers), "compute_seconds": seconds, "urgency": urgency}
-        self._loads += [replace(transfer, **of_load) for transfer in transfers]
+        self._loads += [replace(transfer, tier=max(tiers), compute_seconds=seconds, urgency=urgency) for transfer in transfers]
         # A restarted node has blocks without their names.
         self._namer.name_blocks(request, first, transfers[0].keys, self._parent(request, first))
 

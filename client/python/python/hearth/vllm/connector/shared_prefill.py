@@ -134,8 +134,9 @@ class SharedPrefill:
 
     def _claim(self, turn: PrefillTurn, keys: list[bytes], deadline_ms: int) -> Job:
         ttl_ms = int(1_000 * max(CLAIM_SECONDS_MIN, CLAIM_STEPS * self._step_seconds(turn)))
-        limits = {"ttl_ms": min(ttl_ms, DEADLINE_MS_MAX), "deadline_ms": min(deadline_ms, DEADLINE_MS_MAX)}
-        return turn.client.submit_claim(keys, turn.claimant, **limits)
+        return turn.client.submit_claim(
+            keys, turn.claimant, ttl_ms=min(ttl_ms, DEADLINE_MS_MAX), deadline_ms=min(deadline_ms, DEADLINE_MS_MAX)
+        )
 
     def _step_seconds(self, turn: PrefillTurn) -> float:
         """Returns the time to compute the next step of the prompt."""
