@@ -71,7 +71,7 @@ BANNED = [
 EXEMPTIONS = [
     ("CHANGELOG.md", "words", "lists names that were replaced"),
     ("chaos/src/linearizability/history.rs", "words", "the format of stored histories has a field `said`"),
-    ("server/src/router/kv_events/zmtp.rs", "words", "the ZMTP specification calls its handshake a greeting"),
+    ("server/common/src/zmtp.rs", "words", "the ZMTP specification calls its handshake a greeting"),
 ]
 
 # Records of measurements, generated code, and the list above.

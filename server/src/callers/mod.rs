@@ -2,9 +2,7 @@
 //! requests that web pages send.
 
 mod access;
-mod blocking_work;
 mod browser;
-mod memory_budget;
 mod message_limits;
 mod metered_body;
 mod server;
@@ -13,7 +11,5 @@ pub use access::without_names;
 pub(crate) use access::{AccessControl, client_call};
 #[cfg(test)]
 pub(crate) use access::{CALLS, has_access};
-pub(crate) use blocking_work::run_blocking;
 pub use browser::{OwnHosts, refuse_web_pages};
-pub(crate) use memory_budget::{BudgetPermit, MemoryBudget, receive_bytes_max};
 pub use server::{HttpPeer, HttpServer};

@@ -4,8 +4,8 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use hearth_proto::NamespaceId;
+use hearth_server_common::grpc::status::refused;
 
-use super::status::refused;
 use crate::callers::AccessControl;
 
 /// The namespace of a caller. It is an extension of the request.

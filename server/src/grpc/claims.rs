@@ -7,6 +7,8 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, WatchResult}
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, CLAIMANT_BYTES_MAX};
 use hearth_proto::v1::claims_server::Claims;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
+use hearth_server_common::grpc::request::{deadline_of, key_of, keys_of};
+use hearth_server_common::grpc::status::{malformed, status_of};
 use hearth_store::Store;
 use rustc_hash::FxHashSet;
 use tonic::{Request, Response, Status};
@@ -15,8 +17,6 @@ use v1::renew_response::Result as Renewed;
 use v1::watch_response::Result as Watched;
 
 use super::auth::namespace_of;
-use super::request::{deadline_of, key_of, keys_of};
-use super::status::{malformed, status_of};
 use crate::peers::AnnouncedBlocks;
 
 /// Finds missing blocks with the directory, the local store and the announcements of other nodes. Claims

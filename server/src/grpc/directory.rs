@@ -7,14 +7,15 @@ use hearth_proto::limits::{CHAIN_BLOCKS_MAX, DIRECTORY_GROUPS_MAX};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, DirectoryGroups, GroupId, LogIndex, NamespaceId, v1};
+use hearth_server_common::grpc::request::deadline_of;
+use hearth_server_common::peers::is_serving;
 use hearth_store::Store;
 use rustc_hash::{FxHashMap, FxHashSet};
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
-use super::request::deadline_of;
 use crate::metrics::lookups::{LookupOutcome, miss_reason};
-use crate::peers::{AnnouncedBlocks, is_serving};
+use crate::peers::AnnouncedBlocks;
 
 /// Answers from this node's copy of the directory and from its store. It calls other nodes only if a lookup
 /// requires a fresher answer.

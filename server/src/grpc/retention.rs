@@ -3,12 +3,12 @@
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, Priority, Retention, Tier, v1};
+use hearth_server_common::grpc::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
+use hearth_server_common::grpc::status::{malformed, status_of};
 use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
-use super::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
-use super::status::{malformed, status_of};
 use crate::replication::{PrefetchTarget, Prefetcher};
 
 /// Commits pins and retentions by Raft. The store of each node receives them when the node

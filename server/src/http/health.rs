@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
+use hearth_server_common::MemoryBudget;
 use hearth_store::Store;
 use metrics::gauge;
 
-use crate::callers::MemoryBudget;
 use crate::metrics::NodeMetrics;
 use crate::replication::ReplicationCounters;
 

@@ -14,6 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use hearth_server_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
@@ -46,7 +47,7 @@ impl HttpState {
         self.metrics.render(|| {
             self.health.refresh_metrics();
             self.routing.refresh_metrics();
-            self.prometheus.render() + &crate::metrics::latency::render_histograms()
+            self.prometheus.render() + &render_histograms()
         })
     }
 }

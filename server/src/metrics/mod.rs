@@ -2,18 +2,18 @@
 //! `/metrics` is read. The submodules record requests while they are served.
 
 mod faults;
-pub(crate) mod latency;
 pub(crate) mod lookups;
 pub(crate) mod transfers;
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hearth_cluster::Cluster;
+use hearth_server_common::MemoryBudget;
+use hearth_server_common::metrics::{latency, set_budget};
 use hearth_store::Store;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use self::faults::FaultHistory;
-use crate::callers::MemoryBudget;
 use crate::replication::ReplicationCounters;
 
 /// Sources of the exported metrics.
@@ -121,12 +121,6 @@ impl NodeMetrics {
         gauge!("hearth_store_index_bytes").set(s.index_bytes as f64);
         gauge!("hearth_pinned_bytes").set(s.pinned_bytes as f64);
     }
-}
-
-/// Copies the usage of a memory budget into the exporter.
-pub(crate) fn set_budget(name: &'static str, used_bytes: usize, limit_bytes: usize) {
-    gauge!("hearth_budget_used_bytes", "budget" => name).set(used_bytes as f64);
-    gauge!("hearth_budget_limit_bytes", "budget" => name).set(limit_bytes as f64);
 }
 
 /// Registers the descriptions of the metrics.

@@ -5,9 +5,10 @@ use std::time::Instant;
 
 use hearth_fabric::BlockStatus;
 use hearth_proto::{AckLevel, Tier};
+use hearth_server_common::metrics::latency::{
+    GET_SECONDS, LatencyHistogram, LatencyMetric, LatencyTimer, PUT_SECONDS,
+};
 use metrics::{Counter, counter, describe_counter};
-
-use super::latency::{GET_SECONDS, LatencyHistogram, LatencyMetric, LatencyTimer, PUT_SECONDS};
 
 /// Gets that returned no block.
 pub(crate) static GET_MISSES: FailureCounts = FailureCounts::new(

@@ -11,13 +11,14 @@ use hearth_fabric::{
 };
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
 use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier};
+use hearth_server_common::metrics::latency::LatencyTimer;
+use hearth_server_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOutcome, ReserveError, SlotMut, Store,
 };
 
 use super::{process, telemetry};
-use crate::callers::{AccessControl, BudgetPermit, MemoryBudget, receive_bytes_max};
-use crate::metrics::latency::LatencyTimer;
+use crate::callers::AccessControl;
 use crate::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 use crate::peers::Announcer;
 use crate::replication::NewBlocks;

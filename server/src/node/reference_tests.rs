@@ -10,13 +10,13 @@ use hearth_cluster::{CommandError, ProposeError, UnreachableVoters};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{Classified, ErrorKind, GroupId};
+use hearth_server_common::grpc::status::status_of;
 use hearth_tls::CertificateRole;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use serde_json::Value;
 
 use crate::callers::{CALLS, has_access};
 use crate::config::Flags;
-use crate::grpc::status::status_of;
 use crate::router::openapi;
 use crate::router::{self, kv_events};
 

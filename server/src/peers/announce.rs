@@ -17,13 +17,13 @@ use hearth_cluster::{Cluster, Member};
 use hearth_proto::v1::announce_client::AnnounceClient;
 use hearth_proto::v1::announce_server::Announce;
 use hearth_proto::{BlockId, BlockKey, Incarnation, NamespaceId, NodeId, v1};
+use hearth_server_common::peers::open_channel;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::announce_cache::{AnnounceCache, AnnouncedReplica};
-use super::channel;
 
 /// Largest number of blocks in one announcement.
 const ANNOUNCE_BLOCKS_MAX: usize = 8_192;
@@ -144,7 +144,7 @@ impl AnnounceTask {
 
 impl AnnouncePeer {
     fn new(cluster: &Cluster, address: String) -> Option<Self> {
-        let channel = channel::open(cluster, &address, PEER_PAUSE)?;
+        let channel = open_channel(cluster, &address, PEER_PAUSE)?;
         Some(Self { address, channel, paused_until: None })
     }
 

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots, split_tls_stream};
 use hearth_proto::NamespaceId;
+use hearth_server_common::receive_bytes_max;
 use hearth_tls::{PeerCertificate, Tls};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
@@ -21,7 +22,7 @@ use super::limits::{
     CONNECTIONS_MAX, DRAIN_TIMEOUT, KEEP_ALIVE_IDLE, LINGER_TIMEOUT, REFUSAL_TIMEOUT, TLS_HANDSHAKE_TIMEOUT,
 };
 use super::values::Values;
-use crate::callers::{AccessControl, receive_bytes_max};
+use crate::callers::AccessControl;
 
 /// Time between two checks of the password file.
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -6,10 +6,10 @@ use futures::future::join_all;
 use hearth_cluster::Cluster;
 use hearth_fabric::{BlockBuf, BlockStatus, Connection, GetItem, TierBits, Transport};
 use hearth_proto::{BlockKey, Incarnation, NamespaceId, NodeId, Urgency};
+use hearth_server_common::peers::is_serving;
 use smallvec::SmallVec;
 
 use crate::peers::AnnouncedBlocks;
-use crate::peers::is_serving;
 use crate::peers::{BlockPeer, BlockPeers};
 
 /// Client for the values on other nodes.

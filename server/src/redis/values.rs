@@ -14,6 +14,8 @@ use hearth_cluster::Cluster;
 use hearth_fabric::{BlockBuf, BlockStatus};
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId};
+use hearth_server_common::metrics::latency::LatencyTimer;
+use hearth_server_common::{BudgetPermit, MemoryBudget};
 use hearth_store::{
     BlockMetadata, GetOutcome, Lease, PutError, PutMeta, PutOutcome, ReserveError, SlotMut, Store, StoreStats,
 };
@@ -21,8 +23,6 @@ use tokio::sync::Mutex;
 
 use super::limits::{ARENA_DIVISOR, REMOTE_VALUE_BYTES_MAX};
 use super::remote_values::{RemoteValues, UnconfirmedRemoval};
-use crate::callers::{BudgetPermit, MemoryBudget};
-use crate::metrics::latency::LatencyTimer;
 use crate::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::replication::drain::PutAdmission;

@@ -6,13 +6,12 @@ use std::time::Instant;
 use hearth_proto::router::Miss;
 use hearth_router::catalog::{EvictionCounts, PoolKey};
 use hearth_router::placement::LoadPlan;
+use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
+use hearth_server_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use super::Routing;
 use super::pool_names::model_and_salt;
-use crate::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
-use crate::metrics::lookups::{BoundedLabel, reason_label};
-use crate::metrics::set_budget;
 
 /// Records lookups and placements.
 pub(super) struct RouterMetrics {
@@ -26,7 +25,7 @@ impl RouterMetrics {
         Self {
             lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
             place_seconds: PLACE_SECONDS.register(&[]),
-            models: BoundedLabel::new(),
+            models: BoundedLabel::default(),
         }
     }
 

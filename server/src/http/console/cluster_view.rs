@@ -12,6 +12,7 @@ use hearth_cluster::Cluster;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
+use hearth_server_common::peers::open_channel;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
@@ -19,7 +20,6 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::lock;
-use crate::peers::channel;
 use crate::replication::drain::ProgressTracker;
 
 /// Longest time for the answer of a node, and for the refresh of the directory before a scan.
@@ -129,7 +129,7 @@ impl ClusterView {
             // Channels to addresses that are no longer in use close with `previous`.
             let (mut previous, mut calls) = (std::mem::take(&mut channels), Vec::new());
             for v1::Node { node_id, control_address: address, .. } in &nodes {
-                let open = || channel::open(&self.cluster, address, CALL_TIMEOUT);
+                let open = || open_channel(&self.cluster, address, CALL_TIMEOUT);
                 let channel = previous.remove(address).unwrap_or_else(open);
                 channels.insert(address.clone(), channel.clone());
                 calls.push(self.ask(*node_id, channel));

@@ -17,13 +17,14 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use hearth_proto::router::MissReason;
+use hearth_server_common::run_blocking;
 use serde::Deserialize;
 use serde_json::json;
 
 pub(crate) use self::cluster_view::ClusterView;
 use self::history::{CounterHistory, SAMPLE_INTERVAL, tokens_by_model};
 use super::{HttpState, offload};
-use crate::callers::{refuse_web_pages, run_blocking};
+use crate::callers::refuse_web_pages;
 
 /// Time for which all viewers receive the same status.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);

@@ -7,11 +7,11 @@ use std::time::Instant;
 use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::{BlockId, NodeId, Tier, v1};
+use hearth_server_common::peers::open_channel;
 use hearth_store::Store;
 use tonic::{Code, Request};
 
 use super::{BlockTotals, PutAdmission};
-use crate::peers::channel;
 
 /// Number of blocks that are looked up at a time.
 const BATCH_BLOCKS: usize = 1_024;
@@ -53,7 +53,7 @@ impl HandoffCheck {
         let time_left = deadline.saturating_duration_since(Instant::now());
         let no_answer = |detail: &str| HandoffError::NoAnswer(detail.to_owned());
         let address = &node.control_address;
-        let channel = channel::open(&self.cluster, address, time_left)
+        let channel = open_channel(&self.cluster, address, time_left)
             .ok_or_else(|| no_answer("its address is invalid"))?;
         let mut request = Request::new(v1::UnreportedRequest {});
         request.set_timeout(time_left);

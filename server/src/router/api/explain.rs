@@ -16,13 +16,13 @@ use hearth_proto::routers::{DepartedRequest, EvictionRecord};
 use hearth_proto::v1::{self, NodeState};
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use hearth_router::catalog::{Pool, PrefixEnd, Query, QueryResult};
+use hearth_server_common::peers::open_channel;
+use hearth_server_common::run_blocking;
 
 use super::super::Routing;
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
 use super::{ApiError, reasons};
-use crate::callers::run_blocking;
-use crate::peers::channel;
 
 /// Largest number of other pools that are searched for one chain.
 const EXPLAIN_POOLS_MAX: usize = 64;
@@ -206,7 +206,7 @@ impl Routing {
                 keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
             };
             // The call is too rare to keep a connection open for it.
-            let channel = channel::open(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
+            let channel = open_channel(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
             let mut peer = RouterPeersClient::new(channel);
             let answer = tokio::time::timeout_at(deadline.into(), peer.departed(request)).await.ok()?.ok()?;
             answer.into_inner().blocks

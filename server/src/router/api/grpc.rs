@@ -8,13 +8,13 @@ use hearth_proto::router::{
     CompleteRequest, CompleteResponse, EventsRequest, EventsResponse, ExplainRequest, ExplainResponse,
     LookupRequest, LookupResponse, PlaceRequest, PlaceResponse, ReportRequest, ReportResponse, WatchRequest,
 };
+use hearth_server_common::grpc::request::deadline_of;
+use hearth_server_common::run_blocking;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::Routing;
 use super::ApiError;
-use crate::callers::run_blocking;
-use crate::grpc::request::deadline_of;
 use crate::router::ROUTER_SHORT_REQUEST_BYTES;
 use crate::telemetry::PlacedWorker;
 

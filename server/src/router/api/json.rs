@@ -9,13 +9,13 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
 use futures::{Stream, StreamExt};
+use hearth_server_common::run_blocking;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::super::Routing;
 use super::ApiError;
 use super::explain::EXPLAIN_MS_MAX;
-use crate::callers::run_blocking;
 use crate::router::ROUTER_SHORT_REQUEST_BYTES;
 use crate::router::http::parse_json;
 use crate::telemetry::PlacedWorker;

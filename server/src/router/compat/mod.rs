@@ -16,6 +16,7 @@ use axum::{Json, Router};
 use hearth_cluster::CommandError;
 use hearth_proto::v1::RefusalReason;
 use hearth_router::catalog::{Pool, Query, QueryError, QueryResult, SelectError, hashes};
+use hearth_server_common::run_blocking;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -28,7 +29,6 @@ use super::http::{ErrorResponse, parse_json};
 use super::ingest::FollowError;
 use super::pool_names::model_and_salt;
 use super::{ROUTER_SHORT_REQUEST_BYTES, Routing};
-use crate::callers::run_blocking;
 
 /// Returns the compatible routes.
 pub(super) fn routes(routing: Routing) -> Router {

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hearth_router::catalog::StateLoss;
 use hearth_router::events::{ClearReason, EventMessage, EventStream, StreamAction, replay_request};
+use hearth_server_common::zmtp::{PUBLISHER_CONNECT_MS, PUBLISHER_IDLE_MS, ZmtpError, ZmtpSocket};
+use hearth_server_common::{BudgetPermit, MemoryBudget};
 use metrics::counter;
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, sleep_until};
@@ -19,8 +21,6 @@ use tokio_util::sync::CancellationToken;
 use super::super::{Clock, Routing};
 use super::status::SourceStatus;
 use super::{EngineFeed, PublisherAddress};
-use crate::callers::{BudgetPermit, MemoryBudget};
-use crate::router::kv_events::zmtp::{PUBLISHER_CONNECT_MS, PUBLISHER_IDLE_MS, ZmtpError, ZmtpSocket};
 
 /// Pause between two attempts to connect.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use hearth_proto::limits::{BLOCK_TOKENS_MAX, CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, POOL_NAME_BYTES_MAX};
 use hearth_proto::{BlockId, NamespaceId, v1};
 use hearth_router::events::is_extra_keys_list;
+use hearth_server_common::grpc::request::key_of;
+use hearth_server_common::grpc::status::malformed;
 use smallvec::SmallVec;
 use tonic::Status;
 
 use super::name_table::PUBLISHED_BATCH_BYTES;
-use crate::grpc::request::key_of;
-use crate::grpc::status::malformed;
 
 /// Largest number of parts of a block. Each worker of an engine stores one.
 const BLOCK_PARTS_MAX: usize = 256;

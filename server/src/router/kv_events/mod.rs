@@ -18,7 +18,6 @@ mod subscribers;
 #[cfg(test)]
 mod tests;
 mod tier_set;
-pub(crate) mod zmtp;
 
 use std::sync::Arc;
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots};
+use hearth_server_common::zmtp::{PeerRole, ZmtpError, ZmtpSocket};
 use metrics::counter;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
@@ -17,7 +18,6 @@ use tokio_util::sync::CancellationToken;
 use super::EventPublisher;
 use super::batch_log::BatchLookup;
 use super::publisher::{PublisherCommand, StoredSnapshot};
-use super::zmtp::{PeerRole, ZmtpError, ZmtpSocket};
 
 /// Largest number of connections.
 const FOLLOWERS_MAX: usize = 256;

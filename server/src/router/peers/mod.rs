@@ -18,6 +18,8 @@ use hearth_proto::routers::router_peers_client::RouterPeersClient;
 use hearth_proto::routers::{Change, TellRequest};
 use hearth_proto::{NodeId, limits, v1};
 use hearth_router::placement;
+use hearth_server_common::metrics::latency::PEER_UPDATE_SECONDS;
+use hearth_server_common::peers::{is_serving, open_channel};
 use metrics::counter;
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
@@ -27,8 +29,6 @@ use tonic::transport::Channel;
 
 pub(crate) use self::service::RouterPeersService;
 use super::Routing;
-use crate::metrics::latency::PEER_UPDATE_SECONDS;
-use crate::peers::{channel, is_serving};
 
 /// Largest number of updates that wait to be sent. Further ones are dropped.
 const PEER_UPDATES_QUEUED_MAX: usize = 16_384;
@@ -253,7 +253,7 @@ impl PeerSet {
 impl RouterPeer {
     fn start(cluster: &Cluster, node: v1::Node, tasks: &mut JoinSet<()>) -> Option<Self> {
         let call_timeout = Duration::from_millis(PEER_CALL_MS_MAX);
-        let channel = channel::open(cluster, &node.control_address, call_timeout)?;
+        let channel = open_channel(cluster, &node.control_address, call_timeout)?;
         let (batches, mut waiting) = mpsc::channel::<TellRequest>(PEER_CALLS_QUEUED_MAX);
         let (reachability, is_reachable) = tokio::sync::watch::channel(false);
         let service_channel = channel.clone();

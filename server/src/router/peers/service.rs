@@ -9,13 +9,13 @@ use hearth_proto::routers::{
 };
 use hearth_proto::{ClusterId, NodeId};
 use hearth_router::placement;
+use hearth_server_common::grpc::request::keys_of;
 use metrics::counter;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::ingest::EventResponses;
 use super::super::{Routing, unix_ms};
 use super::{PEER_UPDATES_PER_CALL_MAX, wire};
-use crate::grpc::request::keys_of;
 
 /// The gRPC service.
 #[derive(Clone)]

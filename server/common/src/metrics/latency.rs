@@ -14,28 +14,33 @@ const BOUNDS_US: [u64; 17] = [
     1_000_000, 5_000_000,
 ];
 
-pub(crate) static GET_SECONDS: LatencyMetric = LatencyMetric::new(
+/// Durations of gets.
+pub static GET_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_get_seconds",
     "Time from the search for a block until it is sent, or until a client on this host has read it, by tier and transport",
 );
-pub(crate) static PUT_SECONDS: LatencyMetric = LatencyMetric::new(
+/// Durations of puts.
+pub static PUT_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_put_seconds",
     "Time to reserve memory for a block, receive it and store it, by transport; tier nvme counts durable puts",
 );
-pub(crate) static LOOKUP_SECONDS: LatencyMetric = LatencyMetric::new(
+/// Durations of lookups.
+pub static LOOKUP_SECONDS: LatencyMetric = LatencyMetric::new(
     "hearth_lookup_seconds",
     "Time to look up a chain, by index: the directory of stored blocks, or the router's index of engines",
 );
-pub(crate) static PLACE_SECONDS: LatencyMetric =
+/// Durations of placements.
+pub static PLACE_SECONDS: LatencyMetric =
     LatencyMetric::new("hearth_place_seconds", "Time to select a worker for a request, its lookup included");
-pub(crate) static PEER_UPDATE_SECONDS: LatencyMetric =
+/// Durations of calls that send updates to another router.
+pub static PEER_UPDATE_SECONDS: LatencyMetric =
     LatencyMetric::new("hearth_router_peer_update_seconds", "Time to send updates to another router");
 
 static METRICS: [&LatencyMetric; 5] =
     [&GET_SECONDS, &PUT_SECONDS, &LOOKUP_SECONDS, &PLACE_SECONDS, &PEER_UPDATE_SECONDS];
 
 /// The histograms with one name.
-pub(crate) struct LatencyMetric {
+pub struct LatencyMetric {
     name: &'static str,
     description: &'static str,
     histograms: Mutex<Vec<(Vec<Label>, &'static LatencyHistogram)>>,
@@ -47,14 +52,14 @@ type Label = (&'static str, &'static str);
 /// The durations of one kind of operation. It has cache lines of its own, because many threads write to it.
 #[derive(Default)]
 #[repr(align(64))]
-pub(crate) struct LatencyHistogram {
+pub struct LatencyHistogram {
     sum_ns: AtomicU64,
     /// The last bucket has no upper bound.
     counts: [AtomicU64; BOUNDS_US.len() + 1],
 }
 
 /// An operation in progress. Dropping it records its duration.
-pub(crate) struct LatencyTimer {
+pub struct LatencyTimer {
     histogram: &'static LatencyHistogram,
     started_at: Instant,
 }
@@ -65,7 +70,7 @@ impl LatencyMetric {
     }
 
     /// Returns the histogram with these labels. The call takes a lock, so the caller keeps the result.
-    pub(crate) fn register(&self, labels: &[Label]) -> &'static LatencyHistogram {
+    pub fn register(&self, labels: &[Label]) -> &'static LatencyHistogram {
         let mut histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, histogram)) = histograms.iter().find(|(known, _)| known == labels) {
             return histogram;
@@ -96,14 +101,15 @@ impl LatencyMetric {
 }
 
 impl LatencyHistogram {
-    pub(crate) fn record(&self, duration: Duration) {
+    /// Adds one sample.
+    pub fn record(&self, duration: Duration) {
         let ns = duration.as_nanos() as u64;
         self.sum_ns.fetch_add(ns, Ordering::Relaxed);
         self.counts[BOUNDS_US.partition_point(|us| us * 1_000 < ns)].fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the timer of an operation that began at `started_at`.
-    pub(crate) fn time_from(&'static self, started_at: Instant) -> LatencyTimer {
+    pub fn time_from(&'static self, started_at: Instant) -> LatencyTimer {
         LatencyTimer { histogram: self, started_at }
     }
 }
@@ -115,7 +121,7 @@ impl Drop for LatencyTimer {
 }
 
 /// Returns all histograms in the text format of Prometheus.
-pub(crate) fn render_histograms() -> String {
+pub fn render_histograms() -> String {
     let mut text = String::new();
     for metric in METRICS {
         metric.render(&mut text).expect("a string accepts every write");
@@ -124,7 +130,7 @@ pub(crate) fn render_histograms() -> String {
 }
 
 /// Registers the descriptions of the metrics.
-pub(super) fn describe_metrics() {
+pub fn describe_metrics() {
     for metric in METRICS {
         metrics::describe_histogram!(metric.name, metric.description);
     }

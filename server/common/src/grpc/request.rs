@@ -14,13 +14,13 @@ const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
 
 /// Returns the time by which a call must be answered, so that the answer reaches the caller before its
 /// deadline (INV-DEADLINE).
-pub(crate) fn deadline_of(metadata: &MetadataMap) -> Instant {
+pub fn deadline_of(metadata: &MetadataMap) -> Instant {
     Instant::now() + time_limit_of(metadata)
 }
 
 /// Returns the time until which a call waits for the latest state. After that it can still answer with the
 /// state of this node.
-pub(crate) fn refresh_deadline_of(metadata: &MetadataMap) -> Instant {
+pub fn refresh_deadline_of(metadata: &MetadataMap) -> Instant {
     Instant::now() + time_limit_of(metadata) / 2
 }
 
@@ -50,12 +50,12 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 }
 
 /// Parses the key of a block.
-pub(crate) fn key_of(bytes: &[u8]) -> Result<BlockKey, Status> {
+pub fn key_of(bytes: &[u8]) -> Result<BlockKey, Status> {
     BlockKey::try_from(bytes).map_err(|e| malformed(e.to_string()))
 }
 
 /// Parses the keys of a call and checks that there are at least `min_count`.
-pub(crate) fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec<BlockKey>, Status> {
+pub fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec<BlockKey>, Status> {
     let count = keys.len();
     if !(min_count..=CHAIN_BLOCKS_MAX).contains(&count) {
         return Err(malformed(format!(
@@ -66,7 +66,7 @@ pub(crate) fn keys_of(keys: &[impl AsRef<[u8]>], min_count: usize) -> Result<Vec
 }
 
 /// Parses the id of a pin, which the caller chooses.
-pub(crate) fn pin_id_of(bytes: &[u8]) -> Result<[u8; 16], Status> {
+pub fn pin_id_of(bytes: &[u8]) -> Result<[u8; 16], Status> {
     bytes
         .try_into()
         .map_err(|_| malformed(format!("the id of a pin must have 16 bytes, not {}", bytes.len())))

@@ -11,36 +11,39 @@ const PERMIT_BYTES: usize = 1 << 10;
 
 /// Memory for the blocks of requests in progress, shared by all connections. Clones share the budget.
 #[derive(Clone)]
-pub(crate) struct MemoryBudget {
+pub struct MemoryBudget {
     permits: Arc<Semaphore>,
     permit_count: usize,
 }
 
 /// Part of a memory budget. Dropping it returns the memory.
 #[derive(Debug)]
-pub(crate) struct BudgetPermit(OwnedSemaphorePermit);
+pub struct BudgetPermit(OwnedSemaphorePermit);
 
 impl MemoryBudget {
     /// Creates a budget of at least the largest possible block, so that every block can be transferred.
-    pub(crate) fn new(bytes: usize) -> Self {
+    pub fn new(bytes: usize) -> Self {
         let permit_count = bytes.max(BLOCK_BYTES_MAX).div_ceil(PERMIT_BYTES);
         Self { permits: Arc::new(Semaphore::new(permit_count)), permit_count }
     }
 
-    pub(crate) fn limit_bytes(&self) -> usize {
+    /// Size of the budget.
+    pub fn limit_bytes(&self) -> usize {
         self.permit_count * PERMIT_BYTES
     }
 
-    pub(crate) fn used_bytes(&self) -> usize {
+    /// Memory that permits hold now.
+    pub fn used_bytes(&self) -> usize {
         (self.permit_count - self.permits.available_permits()) * PERMIT_BYTES
     }
 
-    pub(crate) fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit> {
+    /// Takes memory without waiting. `None` if too little is free.
+    pub fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit> {
         Arc::clone(&self.permits).try_acquire_many_owned(permits_for(bytes)).ok().map(BudgetPermit)
     }
 
     /// Waits until enough memory is free. `None` if the deadline passes first.
-    pub(crate) async fn acquire(&self, bytes: usize, deadline: Instant) -> Option<BudgetPermit> {
+    pub async fn acquire(&self, bytes: usize, deadline: Instant) -> Option<BudgetPermit> {
         let permit = Arc::clone(&self.permits).acquire_many_owned(permits_for(bytes));
         tokio::time::timeout_at(deadline.into(), permit).await.ok()?.ok().map(BudgetPermit)
     }
@@ -48,7 +51,7 @@ impl MemoryBudget {
 
 impl BudgetPermit {
     /// Returns the memory beyond `bytes` to the budget.
-    pub(crate) fn shrink(&mut self, bytes: usize) {
+    pub fn shrink(&mut self, bytes: usize) {
         let spare = self.0.num_permits().saturating_sub(permits_for(bytes) as usize);
         drop(self.0.split(spare));
     }
@@ -56,7 +59,7 @@ impl BudgetPermit {
 
 /// Returns the part of an arena that payloads may occupy while they arrive at one port: a quarter. A small arena gives up to
 /// half, so that the share of one peer, which is two thirds, holds two of the largest blocks and some small ones.
-pub(crate) fn receive_bytes_max(arena_bytes: u64) -> usize {
+pub fn receive_bytes_max(arena_bytes: u64) -> usize {
     let arena_bytes = usize::try_from(arena_bytes).unwrap_or(usize::MAX);
     (arena_bytes / 4).max((arena_bytes / 2).min(13 * BLOCK_BYTES_MAX / 4))
 }

@@ -8,12 +8,12 @@ use tonic::{Code, Status};
 const REFUSAL_HEADER: &str = "hearth-refusal";
 
 /// Returns the status for a request that can never succeed in this form.
-pub(crate) fn malformed(detail: impl Into<String>) -> Status {
+pub fn malformed(detail: impl Into<String>) -> Status {
     refused(RefusalReason::Malformed, detail)
 }
 
 /// Converts the error of a command.
-pub(crate) fn status_of(error: &CommandError) -> Status {
+pub fn status_of(error: &CommandError) -> Status {
     let detail = error.to_string();
     match error {
         CommandError::Refused { reason, .. } => refused(*reason, detail),
@@ -34,7 +34,8 @@ pub(crate) fn status_of(error: &CommandError) -> Status {
     }
 }
 
-pub(crate) fn refused(reason: RefusalReason, detail: impl Into<String>) -> Status {
+/// Returns the status for a refusal, with the reason in the header `hearth-refusal`.
+pub fn refused(reason: RefusalReason, detail: impl Into<String>) -> Status {
     let code = match reason {
         RefusalReason::Malformed => Code::InvalidArgument,
         RefusalReason::UnknownNamespace | RefusalReason::UnknownPin | RefusalReason::UnknownNode => {

@@ -10,7 +10,7 @@ static COMPUTATIONS: Semaphore = Semaphore::const_new(COMPUTATIONS_MAX);
 /// Runs `work` on a thread for blocking work, so that it does not delay other requests.
 ///
 /// *Cancel safety*: work that has not started is dropped, so requests of closed connections do not accumulate.
-pub(crate) async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
+pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let permit = COMPUTATIONS.acquire().await;
     let done = tokio::task::spawn_blocking(move || {
         let _permit = permit;

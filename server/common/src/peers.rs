@@ -1,13 +1,14 @@
-//! gRPC channels to other nodes.
+//! The other nodes of the cluster: which of them serve, and gRPC channels to them.
 
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
+use hearth_proto::v1;
 use tonic::transport::Channel;
 
 /// Returns a channel that connects when it is first used, within `connect_timeout`. Returns `None` if the
 /// address is invalid.
-pub(crate) fn open(cluster: &Cluster, address: &str, connect_timeout: Duration) -> Option<Channel> {
+pub fn open_channel(cluster: &Cluster, address: &str, connect_timeout: Duration) -> Option<Channel> {
     let endpoint = hearth_tls::grpc_endpoint(address).ok()?;
     let endpoint = endpoint
         .connect_timeout(connect_timeout)
@@ -15,4 +16,9 @@ pub(crate) fn open(cluster: &Cluster, address: &str, connect_timeout: Duration) 
         .http2_keep_alive_interval(Duration::from_secs(5))
         .keep_alive_timeout(Duration::from_secs(3));
     Some(hearth_tls::connect_grpc_lazy(&endpoint, cluster.tls()))
+}
+
+/// Whether a node serves its blocks.
+pub fn is_serving(node: &v1::Node) -> bool {
+    matches!(node.state(), v1::NodeState::Up | v1::NodeState::Draining)
 }

@@ -18,13 +18,13 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::callers::{BudgetPermit, MemoryBudget};
+use crate::{BudgetPermit, MemoryBudget};
 
 /// Longest time to connect to a publisher.
-pub(crate) const PUBLISHER_CONNECT_MS: u64 = 2_000;
+pub const PUBLISHER_CONNECT_MS: u64 = 2_000;
 /// Time after which the port of a silent publisher is probed, and after which an unreachable one
 /// counts as restarted.
-pub(crate) const PUBLISHER_IDLE_MS: u64 = 10_000;
+pub const PUBLISHER_IDLE_MS: u64 = 10_000;
 /// Largest number of parts in a message. Engines send up to three, and replays add an empty one.
 const PARTS_MAX: usize = 8;
 /// Largest message from an engine: a batch with its topic and sequence number.
@@ -52,7 +52,8 @@ static LARGE_MESSAGES: LazyLock<MemoryBudget> = LazyLock::new(|| MemoryBudget::n
 
 /// Reason why a connection failed.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum ZmtpError {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum ZmtpError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("the peer closed the connection")]
@@ -72,7 +73,7 @@ pub(crate) enum ZmtpError {
 }
 
 /// A ZMTP connection.
-pub(crate) struct ZmtpSocket {
+pub struct ZmtpSocket {
     stream: TcpStream,
     /// Largest message that the peer may send.
     message_bytes_max: usize,
@@ -91,7 +92,7 @@ pub(crate) struct ZmtpSocket {
 
 /// Role of a client, which determines the server's socket type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum PeerRole {
+pub enum PeerRole {
     /// Receives published messages.
     Subscriber,
     /// Sends requests.
@@ -109,7 +110,7 @@ impl ZmtpSocket {
     ///
     /// # Errors
     /// [`ZmtpError`], within `PUBLISHER_CONNECT_MS`.
-    pub(crate) async fn connect_subscriber(authority: &str) -> Result<Self, ZmtpError> {
+    pub async fn connect_subscriber(authority: &str) -> Result<Self, ZmtpError> {
         let mut socket = Self::connect(authority, "SUB").await?;
         // Before version 3.1, a subscription is a message that consists of a 1 and the topic.
         socket.send(&[&[1]]).await?;
@@ -120,7 +121,7 @@ impl ZmtpSocket {
     ///
     /// # Errors
     /// The same as for [`Self::connect_subscriber`].
-    pub(crate) async fn connect_dealer(authority: &str) -> Result<Self, ZmtpError> {
+    pub async fn connect_dealer(authority: &str) -> Result<Self, ZmtpError> {
         Self::connect(authority, "DEALER").await
     }
 
@@ -142,10 +143,7 @@ impl ZmtpSocket {
     ///
     /// # Errors
     /// [`ZmtpError`], within [`HANDSHAKE_MS_MAX`].
-    pub(crate) async fn accept(
-        stream: TcpStream,
-        message_bytes_max: usize,
-    ) -> Result<(Self, PeerRole), ZmtpError> {
+    pub async fn accept(stream: TcpStream, message_bytes_max: usize) -> Result<(Self, PeerRole), ZmtpError> {
         let handshake = async {
             let mut socket = Self::new(stream, message_bytes_max)?;
             socket.greet().await?;
@@ -229,7 +227,7 @@ impl ZmtpSocket {
     }
 
     /// Sends a message.
-    pub(crate) async fn send(&mut self, parts: &[&[u8]]) -> Result<(), ZmtpError> {
+    pub async fn send(&mut self, parts: &[&[u8]]) -> Result<(), ZmtpError> {
         let mut message = BytesMut::new();
         for (index, part) in parts.iter().enumerate() {
             let more = if index + 1 < parts.len() { MORE } else { 0 };
@@ -242,7 +240,7 @@ impl ZmtpSocket {
     /// Receives the parts of the next message.
     ///
     /// *Cancel safety*: received parts are kept for the next call.
-    pub(crate) async fn recv(&mut self) -> Result<Vec<Bytes>, ZmtpError> {
+    pub async fn recv(&mut self) -> Result<Vec<Bytes>, ZmtpError> {
         loop {
             self.flush_replies().await?;
             let Frame { flags, body } = self.read_frame().await?;
@@ -266,7 +264,7 @@ impl ZmtpSocket {
     }
 
     /// Returns the memory of the last message, which the caller keeps as long as the message.
-    pub(crate) fn take_memory(&mut self) -> Option<BudgetPermit> {
+    pub fn take_memory(&mut self) -> Option<BudgetPermit> {
         self.memory.take()
     }
 

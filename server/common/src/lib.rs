@@ -1,0 +1,14 @@
+//! Code that the services of a node (`hearth-server`) share with the router's service (`hearth-router-service`).
+//!
+//! Both run in one process. They share the limit for long computations and the histograms, parse and refuse gRPC
+//! requests by the same rules, and use ZMTP: the node to publish KV events, and the router to receive them.
+
+mod blocking_work;
+pub mod grpc;
+mod memory_budget;
+pub mod metrics;
+pub mod peers;
+pub mod zmtp;
+
+pub use blocking_work::run_blocking;
+pub use memory_budget::{BudgetPermit, MemoryBudget, receive_bytes_max};

@@ -1,0 +1,62 @@
+//! Values of the labels of metrics, and the limit for labels with names that users choose.
+
+use std::borrow::Borrow;
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use hearth_proto::router::MissReason;
+
+/// Largest number of values of a label. The exporter keeps a counter until the process ends.
+const LABEL_VALUES_MAX: usize = 64;
+/// The label of all further values. No namespace can have this name.
+pub const OTHER_LABEL: &str = "(other)";
+
+/// The values of a label: the first 64 that occur (INV-BOUND).
+pub struct BoundedLabel<K>(RwLock<HashMap<K, Arc<str>>>);
+
+impl<K> Default for BoundedLabel<K> {
+    fn default() -> Self {
+        Self(RwLock::default())
+    }
+}
+
+impl<K: Hash + Eq> BoundedLabel<K> {
+    /// Returns the value for a key. `name` is called only for a new key.
+    pub fn value<Q>(&self, key: &Q, name: impl FnOnce() -> String) -> Arc<str>
+    where
+        K: Borrow<Q>,
+        Q: Hash + Eq + ToOwned<Owned = K> + ?Sized,
+    {
+        let find = |values: &HashMap<K, Arc<str>>| {
+            values
+                .get(key)
+                .cloned()
+                .or_else(|| (values.len() >= LABEL_VALUES_MAX).then(|| OTHER_LABEL.into()))
+        };
+        if let Some(value) = find(&self.0.read().unwrap_or_else(PoisonError::into_inner)) {
+            return value;
+        }
+        let name = name();
+        let mut values = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        find(&values).unwrap_or_else(|| Arc::clone(values.entry(key.to_owned()).or_insert(name.into())))
+    }
+}
+
+/// Returns the name of a reason, as `hearth explain` prints it.
+pub fn reason_label(reason: MissReason) -> String {
+    reason.as_str_name().trim_start_matches("MISS_REASON_").to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_beyond_the_limit_share_one_label() {
+        let label = BoundedLabel::default();
+        let value = |key: usize| label.value(&key, || key.to_string()).to_string();
+        assert!((0..LABEL_VALUES_MAX).all(|key| value(key) == key.to_string()));
+        assert_eq!([value(LABEL_VALUES_MAX), value(0)], [OTHER_LABEL, "0"]);
+    }
+}
