@@ -10,7 +10,8 @@
 //! | `metrics` | counters, gauges and histograms |
 //! | `peers` | connections to other nodes, announcements of new blocks |
 //! | `replication` | replicas of new blocks, repairs, drains |
-//! | `router` | selection of a worker for each inference request, and KV events in both directions |
+//! | `router` | selection of a worker for each inference request |
+//! | `kv_events` | publisher of KV events for the blocks of this node |
 //! | `redis` | service for Redis clients |
 //!
 //! # Example
@@ -46,6 +47,7 @@ pub mod callers;
 pub mod config;
 mod grpc;
 mod http;
+mod kv_events;
 mod metrics;
 mod node;
 mod peers;

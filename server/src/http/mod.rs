@@ -79,9 +79,11 @@ impl RenderedMetrics {
 pub(crate) fn routes(state: HttpState) -> Router {
     // Descriptions are lost before the exporter is installed.
     crate::metrics::describe_metrics();
-    router::metrics::describe_metrics();
+    router::describe_metrics();
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
-    let router = router::routes(state.routing.clone())
+    let router = state
+        .routing
+        .http_routes()
         .route("/log-level", get(log_level).put(set_log_level))
         .layer(offload.clone())
         .layer(middleware::from_fn_with_state(state.hosts.clone(), refuse_web_pages));

@@ -17,8 +17,8 @@ use serde_json::Value;
 
 use crate::callers::{CALLS, has_access};
 use crate::config::Flags;
-use crate::router::openapi;
-use crate::router::{self, kv_events};
+use crate::kv_events;
+use crate::router::{self, openapi_document};
 
 /// The kinds of errors, with their names in the page and what the caller does.
 const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
@@ -93,7 +93,7 @@ fn every_call_has_a_rule() {
     let mut calls = BTreeSet::new();
     grpc_calls(Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../proto/proto")), &mut calls);
     assert!(calls.len() > 40, "{calls:?}");
-    calls.extend(openapi::document().paths.paths.keys().cloned());
+    calls.extend(openapi_document().paths.paths.keys().cloned());
     // The routes that are not part of the API. A route elsewhere is refused until it has a rule.
     for source in [
         include_str!("../http/mod.rs"),
@@ -179,7 +179,7 @@ fn metrics_page_is_current() {
     metrics::with_local_recorder(&described, || {
         crate::metrics::describe_metrics();
         kv_events::describe_metrics();
-        router::metrics::describe_metrics();
+        router::describe_metrics();
     });
     let described = described.0.into_inner().into_iter();
     let rows = described.map(|(name, (kind, description))| [code(&name), kind.to_owned(), description]);
@@ -195,7 +195,7 @@ fn metrics_page_is_current() {
 
 #[test]
 fn http_api_page_is_current() {
-    let document = serde_json::to_value(openapi::document()).expect("the document is JSON");
+    let document = serde_json::to_value(openapi_document()).expect("the document is JSON");
     let (mut rows, mut errors) = (Vec::new(), BTreeMap::new());
     for (path, methods) in entries(&document["paths"]) {
         for (method, operation) in entries(methods) {

@@ -6,9 +6,7 @@ use std::time::Instant;
 use axum::middleware;
 use hearth_cluster::Member;
 use hearth_fabric::{RdmaListener, TransportKind};
-use hearth_proto::limits::{CONNECTIONS_MAX, EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX};
-use hearth_proto::router::router_server::RouterServer;
-use hearth_proto::routers::router_peers_server::RouterPeersServer;
+use hearth_proto::limits::CONNECTIONS_MAX;
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::announce_server::AnnounceServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
@@ -24,17 +22,17 @@ use tonic::service::Routes;
 
 use super::block_service::{StoreService, durable_budget};
 use super::listeners::{BlockListeners, RedisListener};
+use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
+use crate::kv_events::{EventPublisher, EventsService};
 use crate::metrics::transfers::TransferMetrics;
 use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::redis::{RedisServer, Values};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
 use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
-use crate::router::kv_events::{EventPublisher, EventsService};
-use crate::router::{RouterApi, RouterPeersService};
 
 /// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.
 const GRPC_REQUEST_BYTES_MAX: usize = 256 << 20;
@@ -91,27 +89,18 @@ impl Node {
                 progress,
                 handoff,
             }))
-            .add_service(
-                RouterServer::new(RouterApi(self.routing.clone()))
-                    .max_decoding_message_size(EVENT_BATCH_BYTES_MAX),
-            )
-            .add_service(
-                RouterPeersServer::new(RouterPeersService {
-                    routing: self.routing.clone(),
-                    cluster_id: member.cluster_id,
-                })
-                .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX),
-            )
             .add_service(AdminServer::new(grpc));
+        let routes = self.routing.add_grpc_services(routes, member.cluster_id);
         let served =
             serve_grpc(control, routes, self.cluster.tls().cloned(), &self.access, self.stop.clone());
         self.tasks.spawn(async move {
             served.await;
             Ok(())
         });
-        let (routing, cluster, store) = (self.routing.clone(), self.cluster.clone(), self.store.clone());
+        let routing =
+            self.routing.clone().run(self.cluster.clone(), Box::new(StoreEvictions(self.store.clone())));
         self.tasks.spawn(async move {
-            routing.run(cluster, store).await;
+            routing.await;
             Ok(())
         });
         let (announcer, announcing) =

@@ -1,5 +1,6 @@
 //! Adapters between the block store and the metadata plane. They report the blocks of the store to the
 //! cluster, apply pins, retention and limits to the store, and answer where else a block is durable.
+//! One more adapter gives the router the eviction records of the store.
 
 use std::collections::BTreeMap;
 use std::future::Future;
@@ -10,11 +11,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, NamespaceShare, RetentionTarget};
-use hearth_proto::{BlockDelta, BlockId, NamespaceId, Retention};
+use hearth_proto::routers::EvictionRecord;
+use hearth_proto::{BlockDelta, BlockId, NamespaceId, Retention, router};
 use hearth_store::{NamespaceLimits, PinError, RemoteReplicas, Store};
 
+use crate::kv_events::EventPublisher;
+use crate::metrics::lookups::miss_reason;
 use crate::replication::NewBlocks;
-use crate::router::kv_events::EventPublisher;
+use crate::router::EvictionSource;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.
@@ -127,5 +131,61 @@ pub(crate) struct DirectoryCopies(pub(crate) Cluster);
 impl RemoteReplicas for DirectoryCopies {
     fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
         self.0.is_durable_elsewhere(id)
+    }
+}
+
+/// The block store as the router's source of eviction records.
+pub(crate) struct StoreEvictions(pub(crate) Store);
+
+impl EvictionSource for StoreEvictions {
+    fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord> {
+        let evictions = self.0.eviction_records(blocks);
+        evictions.iter().map(|known| known.as_ref().map(eviction_record).unwrap_or_default()).collect()
+    }
+}
+
+/// Converts an eviction record of the store to the wire format.
+fn eviction_record(eviction: &hearth_store::EvictionRecord) -> EvictionRecord {
+    EvictionRecord {
+        reason: miss_reason(eviction.reason).into(),
+        tier: router::Tier::from(eviction.tier).into(),
+        at_ms: eviction.at_ms,
+        detail: eviction.reason.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::router::MissReason;
+    use hearth_proto::{Priority, Tier};
+    use hearth_store::EvictionReason;
+
+    use super::*;
+
+    #[test]
+    fn every_store_eviction_reason_is_mapped() {
+        let priority = Priority::DEFAULT;
+        for (store_reason, reason) in [
+            (EvictionReason::LowestRank(priority), MissReason::Evicted),
+            (EvictionReason::NotWritten(priority), MissReason::Evicted),
+            (EvictionReason::Unwritten(priority), MissReason::Evicted),
+            (EvictionReason::LongerBlock(priority), MissReason::Evicted),
+            (EvictionReason::RetentionExpired, MissReason::Expired),
+            (EvictionReason::Corrupt, MissReason::Corrupt),
+            (EvictionReason::ExtentFailed, MissReason::Corrupt),
+            (EvictionReason::Overwritten, MissReason::StateLost),
+            (EvictionReason::Removed, MissReason::Deleted),
+        ] {
+            let record = eviction_record(&hearth_store::EvictionRecord {
+                tier: Tier::Nvme,
+                reason: store_reason,
+                at_ms: 7,
+            });
+            assert_eq!(
+                (record.reason(), record.tier(), record.at_ms),
+                (reason, router::Tier::Nvme, 7),
+                "{store_reason}"
+            );
+        }
     }
 }

@@ -6,11 +6,12 @@
 
 mod api;
 mod compat;
+mod error;
 mod http;
 mod ingest;
-pub(crate) mod kv_events;
-pub(crate) mod metrics;
-pub(crate) mod openapi;
+mod json;
+mod metrics;
+mod openapi;
 mod peers;
 mod pool_names;
 mod usage;
@@ -18,20 +19,28 @@ mod usage;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
+use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX};
+use hearth_proto::router::router_server::RouterServer;
+use hearth_proto::routers::EvictionRecord;
+use hearth_proto::routers::router_peers_server::RouterPeersServer;
+use hearth_proto::{BlockId, ClusterId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::{Fleet, PathPriors};
-use hearth_store::Store;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
 
-pub(crate) use self::api::RouterApi;
-pub(crate) use self::http::routes;
+pub(crate) use self::api::PlacedWorker;
+use self::api::RouterApi;
 use self::ingest::Registry;
-pub(crate) use self::peers::RouterPeersService;
-use self::peers::{PeerUpdate, PeerUpdateQueue, PeerView};
+pub(crate) use self::metrics::describe_metrics;
+pub(crate) use self::openapi::openapi_document;
+use self::peers::{PeerUpdate, PeerUpdateQueue, PeerView, RouterPeersService};
+pub(crate) use self::usage::UsageReport;
 
 /// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
 const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
@@ -45,6 +54,13 @@ const EXPLAINS_MAX: usize = 16;
 /// Handle of the router. Clones share its state.
 #[derive(Clone)]
 pub(crate) struct Routing(Arc<RoutingInner>);
+
+/// The block store of the router's node, as far as the router needs it: to explain why a block is missing.
+pub(crate) trait EvictionSource: Send + Sync {
+    /// Returns one record for each block, in the order of `blocks`. The record is empty if the store knows of no
+    /// eviction of the block. Every lookup with a miss calls this method, so it must not wait for I/O.
+    fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
+}
 
 struct RoutingInner {
     catalog: Arc<Catalog>,
@@ -60,8 +76,8 @@ struct RoutingInner {
     peers: Mutex<Vec<PeerView>>,
     /// Set once the node has joined its cluster.
     cluster: OnceLock<Cluster>,
-    /// The store of this node, set together with `cluster`.
-    store: OnceLock<Store>,
+    /// Set together with `cluster`.
+    evictions: OnceLock<Box<dyn EvictionSource>>,
     watch_permits: Arc<Semaphore>,
     explain_permits: Arc<Semaphore>,
     dump_permits: Arc<Semaphore>,
@@ -120,7 +136,7 @@ impl Routing {
             peer_updates: PeerUpdateQueue::new(),
             peers: Mutex::default(),
             cluster: OnceLock::new(),
-            store: OnceLock::new(),
+            evictions: OnceLock::new(),
             watch_permits: Arc::new(Semaphore::new(ROUTER_WATCHES_MAX)),
             explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
             dump_permits: Arc::new(Semaphore::new(DUMPS_MAX)),
@@ -141,11 +157,23 @@ impl Routing {
 
     /// Connects the router with the cluster and exchanges updates with the other routers until the node
     /// stops. From then on, answers include the blocks that the nodes hold.
-    pub(crate) async fn run(self, cluster: Cluster, store: Store) {
-        // The node calls this function once, so the cells are empty.
-        let _ = self.0.store.set(store);
-        let _ = self.0.cluster.set(cluster);
-        tokio::join!(self.exchange_updates(), self.follow_registrations());
+    pub(crate) fn run(self, cluster: Cluster, evictions: Box<dyn EvictionSource>) -> BoxFuture<'static, ()> {
+        // An `async fn` would be compiled again in the caller's crate.
+        Box::pin(async move {
+            // The node calls this function once, so the cells are empty.
+            let _ = self.0.evictions.set(evictions);
+            let _ = self.0.cluster.set(cluster);
+            tokio::join!(self.exchange_updates(), self.follow_registrations());
+        })
+    }
+
+    /// Adds the gRPC services `Router` and `RouterPeers` to `routes`. They do not check the permissions of callers.
+    pub(crate) fn add_grpc_services(&self, routes: Routes, cluster_id: ClusterId) -> Routes {
+        let router = RouterServer::new(RouterApi(self.clone()));
+        let peers = RouterPeersServer::new(RouterPeersService { routing: self.clone(), cluster_id });
+        routes
+            .add_service(router.max_decoding_message_size(EVENT_BATCH_BYTES_MAX))
+            .add_service(peers.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 
     fn catalog(&self) -> &Arc<Catalog> {
@@ -160,8 +188,8 @@ impl Routing {
         self.0.cluster.get()
     }
 
-    fn store(&self) -> Option<&Store> {
-        self.0.store.get()
+    fn evictions(&self) -> Option<&dyn EvictionSource> {
+        self.0.evictions.get().map(Box::as_ref)
     }
 
     fn fleet(&self) -> MutexGuard<'_, Fleet> {

@@ -4,7 +4,7 @@ use hearth_proto::router;
 use utoipa::OpenApi;
 
 use super::compat::{self, dump, requests, responses};
-use super::http::ErrorResponse;
+use super::json::ErrorResponse;
 
 /// Describes a POST route.
 macro_rules! call {
@@ -159,6 +159,6 @@ view!(metrics, "/metrics", [], String as "text/plain", "Returns the metrics of t
 struct Description;
 
 /// Returns the OpenAPI 3.1 document.
-pub(crate) fn document() -> utoipa::openapi::OpenApi {
+pub(crate) fn openapi_document() -> utoipa::openapi::OpenApi {
     Description::openapi()
 }

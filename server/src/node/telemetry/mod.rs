@@ -21,7 +21,7 @@ use tracing_subscriber::{Layer, filter};
 pub use self::export::{is_exporting, parent_context};
 pub use self::logs::{LogFormat, LogLevel, LogLevelError};
 pub use self::requests::trace_of;
-pub(crate) use self::requests::{PlacedWorker, TracedCall, record_blocks};
+pub(crate) use self::requests::{TracedCall, record_blocks};
 
 /// Longest wait at exit for a collector that has not failed so far.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);

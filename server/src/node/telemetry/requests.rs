@@ -9,7 +9,6 @@ use axum::http::HeaderMap;
 use axum::response::Response;
 use hearth_fabric::{RequestSummary, TransportKind};
 use hearth_proto::frame::TracedOperation;
-use hearth_proto::router::PlaceResponse;
 use hearth_proto::{NamespaceId, TraceId, TraceParent};
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{Span as _, Status};
@@ -17,6 +16,7 @@ use opentelemetry_sdk::trace::Span;
 
 use super::export::{is_exporting, server_span};
 use crate::callers::client_call;
+use crate::router::PlacedWorker;
 
 /// Failed requests that are logged at the level `info` within `FAILURE_INTERVAL`. Others have the level `debug`.
 const LOGGED_FAILURES_MAX: u32 = 20;
@@ -66,21 +66,6 @@ pub(crate) fn record_blocks(transport: TransportKind, namespace: NamespaceId, su
 /// Returns the trace that the headers of a request name. An invalid one counts as none, as W3C Trace Context requires.
 pub fn trace_of(headers: &HeaderMap) -> Option<TraceParent> {
     headers.get(TraceParent::HEADER)?.to_str().ok()?.parse().ok()
-}
-
-/// The result of a placement, as an extension of its response.
-#[derive(Debug, Clone)]
-pub(crate) struct PlacedWorker {
-    instance: String,
-    dp_rank: u32,
-    estimate_s: f64,
-}
-
-impl PlacedWorker {
-    pub(crate) fn of(placed: &PlaceResponse) -> Self {
-        let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
-        Self { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
-    }
 }
 
 /// A gRPC or HTTP call of a client. It is recorded when it is dropped.

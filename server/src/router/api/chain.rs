@@ -8,8 +8,8 @@ use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_router::catalog::hashes::local_hashes;
 use hearth_router::catalog::{PoolSelector, Query};
 
+use super::super::error::ApiError;
 use super::super::pool_names::{model_with_salt, tenant_or_default};
-use super::ApiError;
 
 /// A checked chain of a request.
 #[derive(Debug)]

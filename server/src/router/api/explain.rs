@@ -20,9 +20,10 @@ use hearth_server_common::peers::open_channel;
 use hearth_server_common::run_blocking;
 
 use super::super::Routing;
+use super::super::error::ApiError;
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
-use super::{ApiError, reasons};
+use super::reasons;
 
 /// Largest number of other pools that are searched for one chain.
 const EXPLAIN_POOLS_MAX: usize = 64;
@@ -87,13 +88,9 @@ impl Routing {
     /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
     /// unknown block is empty.
     pub(in crate::router) fn eviction_records(&self, keys: &[BlockKey]) -> Vec<EvictionRecord> {
-        let Some(store) = self.store() else { return vec![EvictionRecord::default(); keys.len()] };
+        let Some(source) = self.evictions() else { return vec![EvictionRecord::default(); keys.len()] };
         let id = |key: &BlockKey| BlockId { namespace: NamespaceId::DEFAULT, key: *key };
-        let evictions = store.eviction_records(&keys.iter().map(id).collect::<Vec<_>>());
-        evictions
-            .iter()
-            .map(|known| known.as_ref().map(reasons::eviction_record).unwrap_or_default())
-            .collect()
+        source.eviction_records(&keys.iter().map(id).collect::<Vec<_>>())
     }
 
     /// Answers `Explain`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_MS_MAX`. `read`

@@ -14,9 +14,9 @@ use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::super::Routing;
-use super::ApiError;
+use super::super::error::ApiError;
+use super::place::PlacedWorker;
 use crate::router::ROUTER_SHORT_REQUEST_BYTES;
-use crate::telemetry::PlacedWorker;
 
 /// The gRPC service.
 #[derive(Clone)]

@@ -14,11 +14,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::super::Routing;
-use super::ApiError;
+use super::super::error::ApiError;
 use super::explain::EXPLAIN_MS_MAX;
+use super::place::PlacedWorker;
 use crate::router::ROUTER_SHORT_REQUEST_BYTES;
-use crate::router::http::parse_json;
-use crate::telemetry::PlacedWorker;
+use crate::router::json::parse_json;
 
 /// Returns the routes of the service.
 pub(in crate::router) fn routes(routing: Routing) -> Router {

@@ -8,7 +8,7 @@ use hearth_proto::router::{LookupRequest, LookupResponse, WorkerMatch};
 use hearth_router::catalog::{Pool, QueryResult};
 
 use super::super::Routing;
-use super::ApiError;
+use super::super::error::ApiError;
 use super::chain::ChainQuery;
 use super::holdings::ClusterHoldings;
 

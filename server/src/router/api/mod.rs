@@ -1,7 +1,6 @@
 //! Implementation of the `Router` service, shared by gRPC and JSON.
 
 mod chain;
-mod error;
 mod explain;
 mod grpc;
 mod holdings;
@@ -12,6 +11,6 @@ mod reasons;
 mod report;
 mod watch;
 
-pub(in crate::router) use self::error::ApiError;
 pub(crate) use self::grpc::RouterApi;
 pub(in crate::router) use self::json::routes;
+pub(crate) use self::place::PlacedWorker;

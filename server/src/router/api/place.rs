@@ -12,9 +12,9 @@ use hearth_router::workers::{
     FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
 };
 
+use super::super::error::ApiError;
 use super::super::peers::PeerUpdate;
 use super::super::{Routing, unix_ms};
-use super::ApiError;
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
 
@@ -22,6 +22,24 @@ use super::lookup::LookupResult;
 struct PlacementCandidates<'a> {
     workers: Vec<WorkerCandidate>,
     names: Vec<(&'a str, u32)>,
+}
+
+/// The worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
+#[derive(Debug, Clone)]
+pub(crate) struct PlacedWorker {
+    /// Name of the engine.
+    pub(crate) instance: String,
+    /// Data-parallel rank within the engine.
+    pub(crate) dp_rank: u32,
+    /// Estimated cost of the request on this worker.
+    pub(crate) estimate_s: f64,
+}
+
+impl PlacedWorker {
+    pub(super) fn of(placed: &PlaceResponse) -> Self {
+        let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
+        Self { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
+    }
 }
 
 impl Routing {

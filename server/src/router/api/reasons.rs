@@ -4,24 +4,11 @@ use hearth_cluster::OfflineReplica;
 use hearth_proto::router::{Miss, MissReason, Tier};
 use hearth_proto::routers::EvictionRecord;
 use hearth_router::catalog::{MissCause, PoolKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
-use hearth_store::EvictionRecord as StoreEvictionRecord;
 
 use super::super::Clock;
 
-use crate::metrics::lookups::miss_reason;
-
 /// Detail of an eviction by an engine, whose policy the router does not know.
 const ENGINE_RULE: &str = "evicted by the engine";
-
-/// Converts the eviction record of a block store.
-pub(super) fn eviction_record(eviction: &StoreEvictionRecord) -> EvictionRecord {
-    EvictionRecord {
-        reason: miss_reason(eviction.reason).into(),
-        tier: Tier::from(eviction.tier).into(),
-        at_ms: eviction.at_ms,
-        detail: eviction.reason.to_string(),
-    }
-}
 
 /// Returns the reason for a block without any record. Records up to `forgotten_ms` may be lost, in which case
 /// the block may have been evicted before.
@@ -139,38 +126,13 @@ pub(super) fn worker_name(worker: &WorkerKey) -> String {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::Priority;
-    use hearth_store::EvictionReason;
-
     use super::*;
 
     #[test]
-    fn every_store_eviction_reason_is_mapped() {
-        let priority = Priority::DEFAULT;
-        for (store_reason, reason) in [
-            (EvictionReason::LowestRank(priority), MissReason::Evicted),
-            (EvictionReason::NotWritten(priority), MissReason::Evicted),
-            (EvictionReason::Unwritten(priority), MissReason::Evicted),
-            (EvictionReason::LongerBlock(priority), MissReason::Evicted),
-            (EvictionReason::RetentionExpired, MissReason::Expired),
-            (EvictionReason::Corrupt, MissReason::Corrupt),
-            (EvictionReason::ExtentFailed, MissReason::Corrupt),
-            (EvictionReason::Overwritten, MissReason::StateLost),
-            (EvictionReason::Removed, MissReason::Deleted),
-        ] {
-            let record = eviction_record(&StoreEvictionRecord {
-                tier: hearth_proto::Tier::Nvme,
-                reason: store_reason,
-                at_ms: 7,
-            });
-            assert_eq!(
-                (record.reason(), record.tier(), record.at_ms),
-                (reason, Tier::Nvme, 7),
-                "{store_reason}"
-            );
-            let miss = from_node(3, || "node".into(), record).expect("the record has a reason");
-            assert_eq!((miss.block, miss.reason(), miss.holder.as_str()), (3, reason, "node"));
-        }
+    fn record_of_a_node_keeps_its_reason() {
+        let record = EvictionRecord { reason: MissReason::Expired.into(), ..EvictionRecord::default() };
+        let miss = from_node(3, || "node".into(), record).expect("the record has a reason");
+        assert_eq!((miss.block, miss.reason(), miss.holder.as_str()), (3, MissReason::Expired, "node"));
         assert_eq!(
             from_node(3, || "node".into(), EvictionRecord::default()),
             None,

@@ -8,10 +8,10 @@ use hearth_router::placement::{DecodeReport, PrefillReport, TransferReport};
 use hearth_router::workers::{FamilyId, ReportOutcome, ReportedLoad, SourceTier, WorkerReport};
 use metrics::counter;
 
+use super::super::error::ApiError;
 use super::super::peers::PeerUpdate;
 use super::super::pool_names::{model_with_salt, tenant_or_default};
 use super::super::{Routing, unix_ms};
-use super::ApiError;
 
 impl Routing {
     /// Answers `Report` and forwards the report to the other routers.

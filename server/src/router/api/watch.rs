@@ -12,11 +12,10 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{MissedTickBehavior, interval};
 
 use super::super::Routing;
-use super::ApiError;
+use super::super::error::ApiError;
+use super::super::error::ROUTER_WATCH_BLOCKS_MAX;
 use super::chain::ChainQuery;
 
-/// Largest number of blocks in a watched chain.
-pub(super) const ROUTER_WATCH_BLOCKS_MAX: usize = 16_384;
 /// Interval of a watch if the request names none.
 const ROUTER_WATCH_MS_DEFAULT: u32 = 100;
 /// Fraction of a thread's time that one watch may use, as a divisor. The interval of a long chain

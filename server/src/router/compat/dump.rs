@@ -25,7 +25,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use utoipa::{IntoParams, ToSchema};
 
 use super::super::Routing;
-use super::super::http::ErrorResponse;
+use super::super::json::ErrorResponse;
 use super::super::pool_names::model_and_salt;
 
 /// Size of the pieces in which a dump is sent.

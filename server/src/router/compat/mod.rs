@@ -25,8 +25,8 @@ use self::requests::{
     PrefixQuery, QueriedChain, QueryRequest, RegisterRequest, RequestError, UnregisterRequest,
 };
 use self::responses::InstanceMatches;
-use super::http::{ErrorResponse, parse_json};
-use super::ingest::FollowError;
+use super::error::FollowError;
+use super::json::{ErrorResponse, parse_json};
 use super::pool_names::model_and_salt;
 use super::{ROUTER_SHORT_REQUEST_BYTES, Routing};
 

@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status as GrpcStatus;
 
 use super::super::Routing;
-use super::super::api::ApiError;
+use super::super::error::ApiError;
 use super::super::pool_names::{model_with_salt, tenant_or_default};
 use super::EngineFeed;
 use super::registry::EngineKey;

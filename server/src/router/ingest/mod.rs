@@ -23,7 +23,7 @@ use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
 pub(super) use self::grpc_stream::EventResponses;
-pub(super) use self::registry::{FollowError, Registration, Registry, WorkerView};
+pub(super) use self::registry::{Registration, Registry, WorkerView};
 
 /// Largest number of pool memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.

@@ -7,21 +7,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_cluster::CommandError;
 use hearth_proto::{NodeId, v1};
-use hearth_router::catalog::{PoolKey, RegisterError, WorkerKey};
+use hearth_router::catalog::{PoolKey, WorkerKey};
 use hearth_router::workers::FamilyId;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::super::Routing;
+use super::super::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 use super::status::{SourceStatus, StatusView};
 use super::zmq_subscriber::ZmqSubscriber;
 use super::{EngineFeed, PublisherAddress};
 
-/// Largest number of event sources that one router follows.
-const ROUTER_PUBLISHERS_MAX: usize = 4_096;
 /// Timeout of changing a registration in the metadata of the cluster.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a router looks for changed registrations.
@@ -99,26 +97,6 @@ pub(in crate::router) struct WorkerView {
     pub(in crate::router) endpoint: Option<String>,
     pub(in crate::router) replay: Option<String>,
     pub(in crate::router) status: StatusView,
-}
-
-/// Reason why a source cannot be followed. Each message names the fix.
-#[derive(Debug, thiserror::Error)]
-pub(in crate::router) enum FollowError {
-    #[error("this router already follows {ROUTER_PUBLISHERS_MAX} publishers, the maximum; unregister one")]
-    TooMany,
-    #[error(transparent)]
-    Register(#[from] RegisterError),
-    #[error("this node is stopping; use another node")]
-    Stopping,
-    #[error("this node does not belong to a cluster yet; retry later, or use another node")]
-    Starting,
-    #[error("the registration could not be changed: {0}")]
-    Cluster(#[from] CommandError),
-    #[error(
-        "this router already receives the events of this worker, directly or through another router; retry \
-         later"
-    )]
-    AlreadyFollowed,
 }
 
 impl Routing {

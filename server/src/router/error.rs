@@ -3,16 +3,20 @@
 use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
+use hearth_cluster::CommandError;
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::{Classified, ErrorKind, IdError};
-use hearth_router::catalog::{KeyError, QueryError, SelectError};
+use hearth_router::catalog::{KeyError, QueryError, RegisterError, SelectError};
 use hearth_router::placement::RangeError;
 use hearth_router::workers::RoutingError;
 use tonic::{Code, Status};
 
-use super::super::http::ErrorResponse;
-use super::super::ingest::FollowError;
-use super::watch::ROUTER_WATCH_BLOCKS_MAX;
+use super::json::ErrorResponse;
+
+/// Largest number of event sources that one router follows.
+pub(super) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
+/// Largest number of blocks in a watched chain.
+pub(super) const ROUTER_WATCH_BLOCKS_MAX: usize = 16_384;
 
 /// Reason why the router refuses a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -70,6 +74,26 @@ pub(in crate::router) enum ApiError {
     Ask(#[from] RoutingError),
     #[error(transparent)]
     Follow(#[from] FollowError),
+}
+
+/// Reason why a source cannot be followed. Each message names the fix.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::router) enum FollowError {
+    #[error("this router already follows {ROUTER_PUBLISHERS_MAX} publishers, the maximum; unregister one")]
+    TooMany,
+    #[error(transparent)]
+    Register(#[from] RegisterError),
+    #[error("this node is stopping; use another node")]
+    Stopping,
+    #[error("this node does not belong to a cluster yet; retry later, or use another node")]
+    Starting,
+    #[error("the registration could not be changed: {0}")]
+    Cluster(#[from] CommandError),
+    #[error(
+        "this router already receives the events of this worker, directly or through another router; retry \
+         later"
+    )]
+    AlreadyFollowed,
 }
 
 impl ApiError {
