@@ -10,9 +10,10 @@
 //! | `metrics` | counters, gauges and histograms |
 //! | `peers` | connections to other nodes, announcements of new blocks |
 //! | `replication` | replicas of new blocks, repairs, drains |
-//! | `router` | selection of a worker for each inference request |
 //! | `kv_events` | publisher of KV events for the blocks of this node |
 //! | `redis` | service for Redis clients |
+//!
+//! The router of a node is the crate `hearth-router-service`.
 //!
 //! # Example
 //!
@@ -53,6 +54,5 @@ mod node;
 mod peers;
 mod redis;
 mod replication;
-mod router;
 
 pub use node::{Endpoints, MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory, process, telemetry};

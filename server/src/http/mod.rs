@@ -14,6 +14,7 @@ use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
+use hearth_router_service::Routing;
 use hearth_server_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::runtime::Handle;
@@ -22,7 +23,6 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use self::console::{ClusterView, Console};
 pub(crate) use self::health::NodeHealth;
 use crate::callers::{AccessControl, HttpPeer, OwnHosts, refuse_web_pages, without_names};
-use crate::router::{self, Routing};
 use crate::telemetry::LogLevel;
 
 /// Shortest time between two renderings of the metrics.
@@ -79,7 +79,7 @@ impl RenderedMetrics {
 pub(crate) fn routes(state: HttpState) -> Router {
     // Descriptions are lost before the exporter is installed.
     crate::metrics::describe_metrics();
-    router::describe_metrics();
+    hearth_router_service::describe_metrics();
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
     let router = state
         .routing

@@ -29,6 +29,7 @@ use hearth_cluster::{
 use hearth_encryption::{EncryptionKeys, KeyError};
 use hearth_proto::DirectoryGroups;
 use hearth_proto::v1::NodeState;
+use hearth_router_service::Routing;
 use hearth_store::{NvmeConfig, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
@@ -47,7 +48,6 @@ use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 use crate::replication::drain::PutAdmission;
 use crate::replication::{NewBlocks, ReplicationCounters};
-use crate::router::Routing;
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
 const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);

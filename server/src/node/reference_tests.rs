@@ -10,6 +10,7 @@ use hearth_cluster::{CommandError, ProposeError, UnreachableVoters};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{Classified, ErrorKind, GroupId};
+use hearth_router_service::openapi_document;
 use hearth_server_common::grpc::status::status_of;
 use hearth_tls::CertificateRole;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
@@ -18,7 +19,6 @@ use serde_json::Value;
 use crate::callers::{CALLS, has_access};
 use crate::config::Flags;
 use crate::kv_events;
-use crate::router::{self, openapi_document};
 
 /// The kinds of errors, with their names in the page and what the caller does.
 const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
@@ -98,7 +98,7 @@ fn every_call_has_a_rule() {
     for source in [
         include_str!("../http/mod.rs"),
         include_str!("../http/console/mod.rs"),
-        include_str!("../router/http.rs"),
+        include_str!("../../../router/service/src/http.rs"),
     ] {
         let routes = source.split(".route(").skip(1);
         calls.extend(routes.map(|route| route.split('"').nth(1).expect("a path").to_owned()));
@@ -179,7 +179,7 @@ fn metrics_page_is_current() {
     metrics::with_local_recorder(&described, || {
         crate::metrics::describe_metrics();
         kv_events::describe_metrics();
-        router::describe_metrics();
+        hearth_router_service::describe_metrics();
     });
     let described = described.0.into_inner().into_iter();
     let rows = described.map(|(name, (kind, description))| [code(&name), kind.to_owned(), description]);

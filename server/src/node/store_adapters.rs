@@ -13,12 +13,12 @@ use std::time::Duration;
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, NamespaceShare, RetentionTarget};
 use hearth_proto::routers::EvictionRecord;
 use hearth_proto::{BlockDelta, BlockId, NamespaceId, Retention, router};
+use hearth_router_service::EvictionSource;
 use hearth_store::{NamespaceLimits, PinError, RemoteReplicas, Store};
 
 use crate::kv_events::EventPublisher;
 use crate::metrics::lookups::miss_reason;
 use crate::replication::NewBlocks;
-use crate::router::EvictionSource;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.

@@ -10,13 +10,13 @@ use axum::response::Response;
 use hearth_fabric::{RequestSummary, TransportKind};
 use hearth_proto::frame::TracedOperation;
 use hearth_proto::{NamespaceId, TraceId, TraceParent};
+use hearth_router_service::PlacedWorker;
 use opentelemetry::KeyValue;
 use opentelemetry::trace::{Span as _, Status};
 use opentelemetry_sdk::trace::Span;
 
 use super::export::{is_exporting, server_span};
 use crate::callers::client_call;
-use crate::router::PlacedWorker;
 
 /// Failed requests that are logged at the level `info` within `FAILURE_INTERVAL`. Others have the level `debug`.
 const LOGGED_FAILURES_MAX: u32 = 20;

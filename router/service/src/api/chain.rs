@@ -1,0 +1,158 @@
+//! Parsing of the chain in a request: its pool, its hashes and the keys of its stored blocks.
+
+use std::borrow::Cow;
+
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::router::{Chain, StoredChain};
+use hearth_proto::{BlockKey, LayoutId, PrefixHash};
+use hearth_router::catalog::hashes::local_hashes;
+use hearth_router::catalog::{PoolSelector, Query};
+
+use crate::error::ApiError;
+use crate::pool_names::{model_with_salt, tenant_or_default};
+
+/// A checked chain of a request.
+#[derive(Debug)]
+pub(super) struct ChainQuery<'a> {
+    chain: &'a Chain,
+    model: Cow<'a, str>,
+}
+
+impl<'a> ChainQuery<'a> {
+    /// Checks everything that does not depend on the state of the router.
+    pub(super) fn parse(chain: Option<&'a Chain>) -> Result<Self, ApiError> {
+        let chain = chain.ok_or(ApiError::Missing("`chain`"))?;
+        if chain.model.is_empty() {
+            return Err(ApiError::Missing("`chain.model`"));
+        }
+        let Chain { token_ids, seq_hashes, block_hashes, .. } = chain;
+        let named_chains = [token_ids.is_empty(), seq_hashes.is_empty(), block_hashes.is_empty()];
+        if named_chains.into_iter().filter(|is_empty| !is_empty).count() > 1 {
+            return Err(ApiError::SeveralChains);
+        }
+        if token_ids.is_empty() && !chain.cache_salt.is_empty() {
+            return Err(ApiError::SaltWithHashes);
+        }
+        Ok(Self { chain, model: model_with_salt(&chain.model, &chain.additional_salt) })
+    }
+
+    /// Returns the selector for the chain's pool.
+    pub(super) fn pool_selector(&self) -> PoolSelector<'_> {
+        let Chain { tenant, lora, block_size, .. } = self.chain;
+        PoolSelector {
+            model: &self.model,
+            tenant: tenant_or_default(tenant),
+            lora: Some(lora),
+            block_size: Some(*block_size).filter(|size| *size > 0),
+        }
+    }
+
+    /// Returns the query for the pool.
+    pub(super) fn pool_query(&self) -> Query<'a> {
+        let Chain { token_ids, seq_hashes, block_hashes, cache_salt, .. } = self.chain;
+        if !seq_hashes.is_empty() {
+            Query::SequenceHashes(seq_hashes)
+        } else if !block_hashes.is_empty() {
+            Query::LocalHashes(block_hashes)
+        } else {
+            Query::Tokens {
+                tokens: token_ids,
+                salt: Some(cache_salt.as_str()).filter(|salt| !salt.is_empty()),
+            }
+        }
+    }
+
+    /// Returns the number of tokens in the prompt, if the request contains them.
+    pub(super) fn prompt_tokens(&self) -> Option<usize> {
+        Some(self.chain.token_ids.len()).filter(|tokens| *tokens > 0)
+    }
+
+    /// Returns a hash of the first block, or 0 if there is none. Placement breaks ties with it,
+    /// so that requests with the same beginning go to the same worker.
+    pub(super) fn first_block_hash(&self, block_size: u32) -> u64 {
+        let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
+        let first = seq_hashes.first().or(block_hashes.first()).copied();
+        let hash_of_tokens = || {
+            let first = token_ids.get(..block_size as usize)?;
+            local_hashes(first, block_size, None, None).first().copied()
+        };
+        first.or_else(hash_of_tokens).unwrap_or(0)
+    }
+
+    /// Returns the keys under which nodes store the blocks, or `None` if the request does not ask for nodes.
+    pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<Vec<BlockKey>>, ApiError> {
+        let Some(StoredChain { layout_id, prefix_hashes }) = &self.chain.stored else { return Ok(None) };
+        let given = layout_id.len();
+        let layout = <[u8; 32]>::try_from(&layout_id[..]).map_err(|_| ApiError::Bytes {
+            what: "`stored.layout_id`",
+            given,
+            expected: 32,
+        })?;
+        let layout = LayoutId(layout);
+        let hashes = &self.chain.seq_hashes;
+        if blocks.max(prefix_hashes.len()) > CHAIN_BLOCKS_MAX {
+            return Err(ApiError::StoredChainTooLong);
+        }
+        if prefix_hashes.is_empty() && hashes.len() == blocks {
+            let key = |hash: &u64| Ok(BlockKey::derive(layout, &PrefixHash::new(&hash.to_be_bytes())?));
+            return hashes.iter().map(key).collect::<Result<_, _>>().map(Some);
+        }
+        if prefix_hashes.len() != blocks {
+            return Err(ApiError::StoredChain { given: prefix_hashes.len(), blocks });
+        }
+        let key = |hash: &bytes::Bytes| Ok(BlockKey::derive(layout, &PrefixHash::new(hash)?));
+        prefix_hashes.iter().map(key).collect::<Result<_, _>>().map(Some)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn chain() -> Chain {
+        Chain { model: "m".into(), seq_hashes: vec![1, 2], ..Chain::default() }
+    }
+
+    #[test]
+    fn chain_is_named_in_exactly_one_way() {
+        assert!(matches!(ChainQuery::parse(None), Err(ApiError::Missing("`chain`"))));
+        assert!(matches!(
+            ChainQuery::parse(Some(&Chain::default())),
+            Err(ApiError::Missing("`chain.model`"))
+        ));
+        let both = Chain { token_ids: vec![1], ..chain() };
+        assert!(matches!(ChainQuery::parse(Some(&both)), Err(ApiError::SeveralChains)));
+        let with_salt = Chain { cache_salt: "s".into(), ..chain() };
+        assert!(matches!(ChainQuery::parse(Some(&with_salt)), Err(ApiError::SaltWithHashes)));
+        let chain = Chain { additional_salt: "w8".into(), ..chain() };
+        let chain_query = ChainQuery::parse(Some(&chain)).expect("a valid chain");
+        assert_eq!(
+            (chain_query.pool_selector().model, chain_query.pool_selector().tenant),
+            ("m\u{1f}w8", "default")
+        );
+        assert_eq!(
+            (chain_query.pool_query(), chain_query.first_block_hash(16)),
+            (Query::SequenceHashes(&[1, 2]), 1)
+        );
+    }
+
+    #[test]
+    fn stored_keys_derive_from_prefix_hashes_or_sequence_hashes() {
+        let with = |stored| Chain { stored, ..chain() };
+        let keys = |chain: &Chain| ChainQuery::parse(Some(chain)).expect("a valid chain").stored_keys(2);
+        assert!(keys(&with(None)).expect("none").is_none());
+        let layout_id = bytes::Bytes::from(vec![7; 32]);
+        let numbers = StoredChain { layout_id: layout_id.clone(), prefix_hashes: Vec::new() };
+        let hashes = vec![bytes::Bytes::from(1_u64.to_be_bytes().to_vec()), vec![0; 32].into()];
+        let prefixed = StoredChain { layout_id: layout_id.clone(), prefix_hashes: hashes };
+        let (numbers, prefixed) =
+            (keys(&with(Some(numbers))).expect("keys"), keys(&with(Some(prefixed))).expect("keys"));
+        let (numbers, prefixed) = (numbers.expect("some"), prefixed.expect("some"));
+        assert_eq!((numbers.len(), prefixed.len(), numbers[0]), (2, 2, prefixed[0]));
+        assert_ne!(numbers[1], prefixed[1]);
+        let short = StoredChain { layout_id, prefix_hashes: vec![vec![0; 8].into()] };
+        assert!(matches!(keys(&with(Some(short))), Err(ApiError::StoredChain { given: 1, blocks: 2 })));
+        let cut = StoredChain { layout_id: vec![7; 31].into(), prefix_hashes: Vec::new() };
+        assert!(matches!(keys(&with(Some(cut))), Err(ApiError::Bytes { given: 31, .. })));
+    }
+}

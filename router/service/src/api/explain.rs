@@ -1,0 +1,291 @@
+//! Explanation of missing blocks, from the eviction records of this node and of the others.
+//!
+//! Eviction records are not replicated; the store or pool that evicts a block keeps its record for a while.
+//! Lookups and placements explain only the first block that no worker or node holds, from the records of
+//! this node and without calls. `Explain` serves operators who search for a cause: it queries all nodes that
+//! are up and searches the other pools of the model. Only `Explain` reveals that another tenant holds a
+//! chain (INV-TENANT).
+
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
+use hearth_proto::router::{ExplainRequest, ExplainResponse, LookupResponse, Miss, MissReason};
+use hearth_proto::routers::router_peers_client::RouterPeersClient;
+use hearth_proto::routers::{DepartedRequest, EvictionRecord};
+use hearth_proto::v1::{self, NodeState};
+use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
+use hearth_router::catalog::{Pool, PrefixEnd, Query, QueryResult};
+use hearth_server_common::peers::open_channel;
+use hearth_server_common::run_blocking;
+
+use super::chain::ChainQuery;
+use super::lookup::LookupResult;
+use super::reasons;
+use crate::Routing;
+use crate::error::ApiError;
+
+/// Largest number of other pools that are searched for one chain.
+const EXPLAIN_POOLS_MAX: usize = 64;
+/// Longest time for the other nodes to return their records.
+pub(super) const EXPLAIN_MS_MAX: u64 = 1_000;
+
+/// The local part of an explanation, and the nodes to query for the rest.
+struct ChainExplanation {
+    found: LookupResponse,
+    ends: Vec<Miss>,
+    /// Position of the first block that no worker and no node holds.
+    first: usize,
+    first_key: Option<BlockKey>,
+    /// Possible causes for the first missing block, with the most relevant first.
+    on_down_nodes: Vec<Miss>,
+    evicted: Vec<Miss>,
+    in_other_pools: Vec<Miss>,
+    nodes: Vec<NodePrefixEnd>,
+}
+
+/// End of the prefix that a node holds.
+struct NodePrefixEnd {
+    node: NodeId,
+    name: String,
+    address: String,
+    /// Position of the first block that the node does not hold.
+    block: usize,
+    key: BlockKey,
+    /// Position of the next block that the node does hold, if any.
+    next_held: Option<usize>,
+}
+
+impl Routing {
+    /// Returns why the first missing block is missing, from the records of this node. `None` if no
+    /// block is missing.
+    pub(super) fn explain_miss(
+        &self,
+        chain_query: &ChainQuery<'_>,
+        found: &LookupResult<'_>,
+    ) -> Option<Miss> {
+        let first = found.first_missing();
+        if first >= found.result.blocks() {
+            return None;
+        }
+        let worker_eviction = self.worker_eviction(chain_query.pool_query(), found, first);
+        let store_eviction = found.keys.get(first).and_then(|key| self.eviction_records(&[*key]).pop());
+        let store_eviction =
+            store_eviction.and_then(|record| reasons::from_node(first, || self.node_name(), record));
+        let cause = latest(worker_eviction.into_iter().chain(store_eviction));
+        let state_loss = || {
+            let (loss, at_ms) = found.pool.state_loss(chain_query.pool_query(), found.result, first)?;
+            Some(reasons::state_lost(first, String::new(), loss, self.clock().unix_ms_at(at_ms)))
+        };
+        Some(cause.or_else(state_loss).unwrap_or_else(|| self.never_stored(found.pool, first, String::new())))
+    }
+
+    fn never_stored(&self, pool: &Pool, block: usize, holder: String) -> Miss {
+        let forgotten_ms = pool.forgotten_until_ms().map(|at_ms| self.clock().unix_ms_at(at_ms));
+        reasons::never_stored(block, holder, forgotten_ms)
+    }
+
+    /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
+    /// unknown block is empty.
+    pub(crate) fn eviction_records(&self, keys: &[BlockKey]) -> Vec<EvictionRecord> {
+        let Some(source) = self.evictions() else { return vec![EvictionRecord::default(); keys.len()] };
+        let id = |key: &BlockKey| BlockId { namespace: NamespaceId::DEFAULT, key: *key };
+        source.eviction_records(&keys.iter().map(id).collect::<Vec<_>>())
+    }
+
+    /// Answers `Explain`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_MS_MAX`. `read`
+    /// parses the request on a thread for blocking work, because a long request would delay others.
+    pub(crate) async fn explain(
+        &self,
+        read: impl FnOnce() -> Result<ExplainRequest, ApiError> + Send + 'static,
+        deadline: Instant,
+    ) -> Result<ExplainResponse, ApiError> {
+        let _permit =
+            self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
+        let routing = self.clone();
+        let explain_here = move || {
+            let request = read()?;
+            let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+            routing.lookup_chain(&chain_query, |found| Ok(routing.explain_locally(&chain_query, &found)))
+        };
+        let explanation = run_blocking(explain_here).await?;
+        let deadline = deadline.min(Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX));
+        Ok(self.query_nodes(explanation, deadline).await)
+    }
+
+    fn explain_locally(&self, chain_query: &ChainQuery<'_>, found: &LookupResult<'_>) -> ChainExplanation {
+        let (query, first) = (chain_query.pool_query(), found.first_missing());
+        let ends = found.pool.prefix_ends(query, found.result);
+        let miss_at_end = |end: &PrefixEnd| {
+            let known = reasons::prefix_end(end, self.clock());
+            known.unwrap_or_else(|| {
+                self.never_stored(found.pool, end.block, reasons::worker_name(&end.worker))
+            })
+        };
+        let mut ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
+        let first_key = found.keys.get(first).copied();
+        let (mut on_down_nodes, mut nodes) = (Vec::new(), Vec::new());
+        if let Some(cluster) = self.cluster() {
+            nodes = node_ends(cluster, &found.keys);
+            let replicas =
+                first_key.map(|key| cluster.offline_replicas(NamespaceId::DEFAULT, key)).unwrap_or_default();
+            on_down_nodes.extend(
+                replicas
+                    .iter()
+                    .map(|replica| reasons::node_down(first, name_of_node(cluster, replica.node), replica)),
+            );
+        }
+        let is_missing = first < found.result.blocks();
+        let in_other_pools =
+            if is_missing { self.find_in_other_pools(query, found.pool, first) } else { Vec::new() };
+        ends.extend(on_down_nodes.iter().chain(&in_other_pools).cloned());
+        ChainExplanation {
+            found: self.lookup_response(chain_query, found),
+            evicted: self.worker_eviction(query, found, first).into_iter().collect(),
+            ends,
+            first,
+            first_key,
+            on_down_nodes,
+            in_other_pools,
+            nodes,
+        }
+    }
+
+    async fn query_nodes(&self, explanation: ChainExplanation, deadline: Instant) -> ExplainResponse {
+        let ChainExplanation {
+            mut found,
+            mut ends,
+            first,
+            first_key,
+            on_down_nodes,
+            mut evicted,
+            in_other_pools,
+            nodes,
+        } = explanation;
+        let mut unresponsive_nodes = Vec::new();
+        let query = |end| self.query_node(end, first_key, deadline);
+        let answers = join_all(nodes.iter().map(query)).await;
+        for (end, answer) in nodes.into_iter().zip(answers) {
+            let NodePrefixEnd { name, block, next_held, .. } = end;
+            ends.extend(next_held.map(|next_held| reasons::parent_missing(next_held, name.clone())));
+            let Some((own, of_first_missing)) = answer else {
+                unresponsive_nodes.push(name);
+                continue;
+            };
+            evicted
+                .extend(of_first_missing.and_then(|cause| reasons::from_node(first, || name.clone(), cause)));
+            let cause = reasons::from_node(block, || name.clone(), own);
+            ends.push(cause.unwrap_or_else(|| reasons::never_stored(block, name, None)));
+        }
+        if let Some(miss) = &mut found.miss {
+            let cause = on_down_nodes.into_iter().next().or_else(|| latest(evicted));
+            let cause = cause.or_else(|| in_other_pools.into_iter().next());
+            *miss = cause.unwrap_or_else(|| std::mem::take(miss));
+        }
+        ExplainResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
+    }
+
+    /// Queries a node for the records of the first block that it lacks and of `other`. `None` if it does
+    /// not answer in time.
+    async fn query_node(
+        &self,
+        end: &NodePrefixEnd,
+        other: Option<BlockKey>,
+        deadline: Instant,
+    ) -> Option<(EvictionRecord, Option<EvictionRecord>)> {
+        let cluster = self.cluster()?;
+        let keys: Vec<BlockKey> = std::iter::once(end.key).chain(other).collect();
+        let blocks = if end.node == cluster.node_id() {
+            self.eviction_records(&keys)
+        } else {
+            let request = DepartedRequest {
+                cluster_id: cluster.cluster_id().0.to_vec().into(),
+                keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
+            };
+            // The call is too rare to keep a connection open for it.
+            let channel = open_channel(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
+            let mut peer = RouterPeersClient::new(channel);
+            let answer = tokio::time::timeout_at(deadline.into(), peer.departed(request)).await.ok()?.ok()?;
+            answer.into_inner().blocks
+        };
+        let mut blocks = blocks.into_iter();
+        Some((blocks.next()?, blocks.next()))
+    }
+
+    /// Returns the latest eviction of a block by a worker.
+    fn worker_eviction(&self, query: Query<'_>, found: &LookupResult<'_>, block: usize) -> Option<Miss> {
+        let eviction = found.pool.last_eviction(query, found.result, block)?;
+        Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
+    }
+
+    /// Returns the other pools of the model that hold more of the chain. Pools of the same tenant, which
+    /// differ in block size or adapter, come before those of other tenants. Token ids can be compared with
+    /// all pools, hashes only with pools that compute them in the same way.
+    fn find_in_other_pools(&self, query: Query<'_>, pool: &Pool, first: usize) -> Vec<Miss> {
+        let own = pool.key();
+        let by_tokens = matches!(query, Query::Tokens { .. });
+        let pools = self.catalog().pools().into_iter().filter(|other| {
+            let key = other.key();
+            let names_alike = key.block_size() == own.block_size() && key.lora() == own.lora();
+            key != own && key.model() == own.model() && (by_tokens || names_alike)
+        });
+        let tokens = |blocks: usize, pool: &Pool| blocks as u64 * u64::from(pool.key().block_size());
+        let mut answer = QueryResult::new();
+        let held = pools.take(EXPLAIN_POOLS_MAX).filter_map(|other| {
+            other.query(query, &mut answer).ok()?;
+            let best = answer.workers().max_by_key(|found| found.prefix.disk_blocks)?;
+            let is_more = tokens(best.prefix.disk_blocks as usize, &other) > tokens(first, pool);
+            is_more.then(|| reasons::in_other_pool(first, own, other.key(), best.worker))
+        });
+        let mut held: Vec<Miss> = held.collect();
+        held.sort_by_key(|miss| miss.reason == i32::from(MissReason::NamespaceDiffers));
+        held
+    }
+
+    fn node_name(&self) -> String {
+        self.cluster().map(|cluster| cluster.name().to_owned()).unwrap_or_default()
+    }
+}
+
+impl LookupResult<'_> {
+    fn first_missing(&self) -> usize {
+        let workers = self.result.workers().map(|worker| worker.prefix.disk_blocks);
+        let cluster = self.holdings.iter().map(|holdings| holdings.cluster.disk_blocks);
+        workers.chain(cluster).max().unwrap_or(0) as usize
+    }
+}
+
+/// Returns the nodes that are up and lack a part of the chain, with the end of their prefixes.
+fn node_ends(cluster: &Cluster, keys: &[BlockKey]) -> Vec<NodePrefixEnd> {
+    if keys.is_empty() {
+        return Vec::new();
+    }
+    let replicas = cluster.lookup(NamespaceId::DEFAULT, keys).replicas;
+    let nodes = cluster.nodes().into_iter();
+    let up = nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Draining));
+    up.filter_map(|node| NodePrefixEnd::of(node, keys, &replicas)).collect()
+}
+
+impl NodePrefixEnd {
+    fn of(node: v1::Node, keys: &[BlockKey], replicas: &ChainReplicas) -> Option<Self> {
+        let id = NodeId(node.node_id);
+        let holds = |views: &[ReplicaLocation]| views.iter().any(|view| view.node == id);
+        let block = replicas.iter().position(|views| !holds(views))?;
+        let next_held = replicas.iter().skip(block).position(holds).map(|more| block + more);
+        let (name, address) = (name(&node), node.control_address);
+        Some(Self { node: id, name, address, block, key: keys[block], next_held })
+    }
+}
+
+fn latest(misses: impl IntoIterator<Item = Miss>) -> Option<Miss> {
+    misses.into_iter().max_by_key(|miss| miss.at_ms)
+}
+
+fn name_of_node(cluster: &Cluster, id: NodeId) -> String {
+    let node = cluster.nodes().into_iter().find(|node| node.node_id == id.0);
+    node.as_ref().map_or_else(|| id.to_string(), name)
+}
+
+fn name(node: &v1::Node) -> String {
+    if node.name.is_empty() { node.node_id.to_string() } else { node.name.clone() }
+}

@@ -1,0 +1,101 @@
+//! JSON front end of the `Router` service: `/v1/lookup`, `/v1/place` and the other calls.
+
+use std::time::{Duration, Instant};
+
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use axum::routing::post;
+use axum::{Extension, Json, Router};
+use futures::{Stream, StreamExt};
+use hearth_server_common::run_blocking;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::explain::EXPLAIN_MS_MAX;
+use super::place::PlacedWorker;
+use crate::ROUTER_SHORT_REQUEST_BYTES;
+use crate::Routing;
+use crate::error::ApiError;
+use crate::json::parse_json;
+
+/// Returns the routes of the service.
+pub(crate) fn routes(routing: Routing) -> Router {
+    Router::new()
+        .route("/v1/lookup", post(lookup))
+        .route("/v1/place", post(place))
+        .route("/v1/complete", post(complete))
+        .route("/v1/report", post(report))
+        .route("/v1/watch", post(watch))
+        .route("/v1/explain", post(explain))
+        .with_state(routing)
+}
+
+async fn lookup(State(routing): State<Routing>, body: Bytes) -> Response {
+    handle(routing, body, |routing, request| routing.lookup(&request).map(Json)).await
+}
+
+async fn place(State(routing): State<Routing>, body: Bytes) -> Response {
+    handle(routing, body, |routing, request| {
+        routing.place(&request).map(|placed| (Extension(PlacedWorker::of(&placed)), Json(placed)))
+    })
+    .await
+}
+
+async fn complete(State(routing): State<Routing>, body: Bytes) -> Response {
+    handle(routing, body, |routing, request| routing.complete(&request).map(Json)).await
+}
+
+async fn report(State(routing): State<Routing>, body: Bytes) -> Response {
+    handle(routing, body, |routing, request| routing.report(request).map(Json)).await
+}
+
+async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
+    let read = move || parse_json(&body).map_err(ApiError::from);
+    let deadline = Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX);
+    routing
+        .explain(read, deadline)
+        .await
+        .map_or_else(IntoResponse::into_response, |response| Json(response).into_response())
+}
+
+/// Answers `Watch` with server-sent events. Each contains the response to a lookup; the last one
+/// may be an error.
+async fn watch(State(routing): State<Routing>, body: Bytes) -> Response {
+    match parse_json(&body).map_err(ApiError::from).and_then(|request| routing.watch(request)) {
+        Ok(responses) => Sse::new(events(responses)).keep_alive(KeepAlive::default()).into_response(),
+        Err(error) => error.into_response(),
+    }
+}
+
+fn events<T: Serialize>(
+    responses: impl Stream<Item = Result<T, ApiError>> + Send,
+) -> impl Stream<Item = Result<Event, axum::Error>> + Send {
+    responses.map(|response| match response {
+        Ok(response) => Event::default().event("lookup").json_data(response),
+        Err(error) => Ok(Event::default().event("error").data(error.to_string())),
+    })
+}
+
+/// Parses and handles a request. A large one runs on a thread for blocking work, so that it does
+/// not delay others.
+async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
+    routing: Routing,
+    body: Bytes,
+    handler: fn(&Routing, Q) -> Result<A, ApiError>,
+) -> Response {
+    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
+    // The content type is ignored, because some clients do not send it.
+    let work = move || match parse_json(&body)
+        .map_err(ApiError::from)
+        .and_then(|request| handler(&routing, request))
+    {
+        Ok(response) => response.into_response(),
+        Err(error) => error.into_response(),
+    };
+    if !is_long {
+        return work();
+    }
+    run_blocking(work).await
+}

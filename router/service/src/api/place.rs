@@ -1,0 +1,214 @@
+//! The `Place` and `Complete` calls: selection of a worker, and the end of its reservation.
+
+use std::collections::BTreeSet;
+
+use hearth_proto::limits::RESERVATION_MS_DEFAULT;
+use hearth_proto::router::{self, CompleteRequest, CompleteResponse, PlaceRequest, PlaceResponse, Stage};
+use hearth_router::placement::{
+    CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
+    ReservationChange, Seconds,
+};
+use hearth_router::workers::{
+    FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
+};
+
+use super::chain::ChainQuery;
+use super::lookup::LookupResult;
+use crate::error::ApiError;
+use crate::peers::PeerUpdate;
+use crate::{Routing, unix_ms};
+
+/// The workers among which a request is placed, with instance and rank.
+struct PlacementCandidates<'a> {
+    workers: Vec<WorkerCandidate>,
+    names: Vec<(&'a str, u32)>,
+}
+
+/// The worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
+#[derive(Debug, Clone)]
+pub struct PlacedWorker {
+    /// Name of the engine.
+    pub instance: String,
+    /// Data-parallel rank within the engine.
+    pub dp_rank: u32,
+    /// Estimated cost of the request on this worker.
+    pub estimate_s: f64,
+}
+
+impl PlacedWorker {
+    pub(super) fn of(placed: &PlaceResponse) -> Self {
+        let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
+        Self { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
+    }
+}
+
+impl Routing {
+    /// Answers `Place`.
+    pub(crate) fn place(&self, request: &PlaceRequest) -> Result<PlaceResponse, ApiError> {
+        let _timer = self.metrics().time_place();
+        let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+        self.lookup_chain(&chain_query, |found| {
+            let routing_request = build_request(request, &chain_query, &found)?;
+            let candidates = PlacementCandidates::of(&found, &request.instances)?;
+            let cluster = found.holdings.as_ref().map(|holdings| holdings.cluster).unwrap_or_default();
+            let now_ms = unix_ms();
+            let (outcome, explanation) = {
+                let mut fleet = self.fleet();
+                match request.explain {
+                    true => fleet
+                        .explain(&routing_request, &candidates.workers, cluster, now_ms)
+                        .map(|(outcome, explanation)| (outcome, Some(explanation)))?,
+                    false => (fleet.place(&routing_request, &candidates.workers, cluster, now_ms)?, None),
+                }
+            };
+            if let Some(reservation) = outcome.reservation {
+                let change = ReservationChange::Reserve(reservation);
+                self.send_to_peers(PeerUpdate::Placed { change, session: routing_request.session });
+            }
+            let miss = self.explain_miss(&chain_query, &found);
+            if !request.dry_run {
+                self.metrics().count_prompt(found.pool.key(), &outcome.placement.plan);
+                self.metrics().count_miss(found.pool.key(), miss.as_ref());
+            }
+            let response =
+                PlaceResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
+            self.record_placement_usage(request, found.pool.key(), &response);
+            Ok(response)
+        })
+    }
+
+    /// Answers `Complete`. A request may be completed at any router, not only at the one that placed it.
+    pub(crate) fn complete(&self, request: &CompleteRequest) -> Result<CompleteResponse, ApiError> {
+        let id = parse_request_id(&request.request_id)
+            .ok_or_else(|| ApiError::RequestId(request.request_id.clone()))?;
+        let change = match Stage::try_from(request.stage) {
+            Ok(Stage::Complete) => ReservationChange::Complete(id),
+            Ok(Stage::PrefillDone) => ReservationChange::PrefillDone(id),
+            Err(_) => return Err(ApiError::UnknownKind("`stage`")),
+        };
+        // Only a reservation can be rejected, and this change is none.
+        let applied = self.fleet().apply_change(change, None, unix_ms()).unwrap_or(ChangeOutcome::Late);
+        self.send_to_peers(PeerUpdate::Placed { change, session: None });
+        Ok(CompleteResponse { changed: applied == ChangeOutcome::Changed })
+    }
+}
+
+/// Builds the part of a routing request that does not depend on the workers.
+fn build_request(
+    request: &PlaceRequest,
+    chain_query: &ChainQuery<'_>,
+    found: &LookupResult<'_>,
+) -> Result<RoutingRequest, ApiError> {
+    let id = match request.request_id.as_str() {
+        "" => RequestId(uuid::Uuid::new_v4().as_u128()),
+        text => parse_request_id(text).ok_or_else(|| ApiError::RequestId(text.to_owned()))?,
+    };
+    let (blocks, block_size) = (found.result.blocks(), found.result.block_size());
+    let min_tokens = blocks as u64 * u64::from(block_size);
+    let tokens = match (request.prompt_tokens, chain_query.prompt_tokens()) {
+        (0, Some(tokens)) => tokens as u64,
+        (0, None) if min_tokens == 0 => {
+            return Err(ApiError::Missing("the prompt (`chain.token_ids`, hashes or `prompt_tokens`)"));
+        }
+        (0, None) => min_tokens + 1,
+        (tokens, _) => u64::from(tokens),
+    };
+    let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
+    if u64::from(tokens) < min_tokens {
+        return Err(ApiError::ShortPrompt { tokens, blocks });
+    }
+    let urgency = router::Urgency::try_from(request.urgency);
+    let urgency = urgency.map_err(|_| ApiError::UnknownKind("`urgency`"))?;
+    let session = Some(&request.session).filter(|session| !session.is_empty());
+    let expires_in_ms =
+        if request.expires_in_ms == 0 { RESERVATION_MS_DEFAULT } else { request.expires_in_ms };
+    let routing_request = RoutingRequest {
+        block_bytes: Some(request.block_bytes).filter(|bytes| *bytes > 0),
+        urgency: urgency.into(),
+        session: session.map(|session| session_id(found.pool.key(), session)),
+        first_block: chain_query.first_block_hash(block_size),
+        temperature: request.temperature_s.map(Seconds::new).transpose()?,
+        refuse_when_full: request.refuse_when_full,
+        is_dry_run: request.dry_run,
+        ..RoutingRequest::new(id, tokens, block_size)
+    };
+    Ok(routing_request.with_output_tokens(request.output_tokens)?.with_expiry(expires_in_ms)?)
+}
+
+impl<'a> PlacementCandidates<'a> {
+    /// Selects the workers of the named instances, or all workers if `instances` is empty.
+    fn of(found: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
+        let named: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
+        let family = FamilyId::of(found.pool.key());
+        let (mut workers, mut names) = (Vec::new(), Vec::new());
+        for known in found.result.workers() {
+            if named.is_empty() || named.contains(known.worker.instance()) {
+                workers.push(WorkerCandidate { worker: family.worker(known.worker), prefix: known.prefix });
+                names.push((known.worker.instance(), known.worker.dp_rank()));
+            }
+        }
+        if workers.is_empty() {
+            return Err(ApiError::UnknownWorker);
+        }
+        Ok(Self { workers, names })
+    }
+
+    fn response(
+        &self,
+        routing_request: &RoutingRequest,
+        outcome: RoutingDecision,
+        explanation: Option<Explanation>,
+    ) -> PlaceResponse {
+        let RoutingDecision { placement, reservation } = outcome;
+        let (instance, dp_rank) = self.names[placement.candidate_index];
+        PlaceResponse {
+            request_id: format!("{:032x}", routing_request.request.0),
+            instance: instance.to_owned(),
+            dp_rank,
+            terms: Some(terms(&placement.terms)),
+            plan: Some(plan(&placement.plan)),
+            is_reserved: reservation.is_some(),
+            is_overloaded: placement.is_overloaded,
+            candidates: explanation.map(|explanation| self.candidates(explanation)).unwrap_or_default(),
+            miss: None,
+        }
+    }
+
+    fn candidates(&self, explanation: Explanation) -> Vec<router::Candidate> {
+        let all = explanation.candidates.into_iter().map(|candidate| {
+            let (instance, dp_rank) = self.names[candidate.candidate_index];
+            let named = router::Candidate { instance: instance.to_owned(), dp_rank, ..Default::default() };
+            match candidate.outcome {
+                Ok(CandidateCost { terms: cost_terms, plan: load_plan, score_s }) => router::Candidate {
+                    terms: Some(terms(&cost_terms)),
+                    plan: Some(plan(&load_plan)),
+                    score_s,
+                    ..named
+                },
+                Err(reason) => router::Candidate { excluded: reason.to_string(), ..named },
+            }
+        });
+        all.collect()
+    }
+}
+
+fn terms(terms: &CostTerms) -> router::CostTerms {
+    let CostTerms { load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s, total_s } = *terms;
+    router::CostTerms { queue_s, load_s, compute_s, decode_s, eviction_s, affinity_s, total_s }
+}
+
+fn plan(plan: &LoadPlan) -> router::LoadPlan {
+    let step = |step: &LoadStep| router::LoadStep {
+        tier: router::Tier::from(step.tier).into(),
+        is_local: step.origin == Origin::Worker,
+        blocks: step.blocks,
+    };
+    router::LoadPlan {
+        resident_blocks: plan.resident_blocks,
+        loads: plan.loads.iter().map(step).collect(),
+        compute_from_block: plan.compute_from_block,
+        not_worth_loading_blocks: plan.not_worth_loading_blocks,
+        new_tokens: plan.new_tokens,
+        cached_tokens: plan.cached_tokens,
+    }
+}

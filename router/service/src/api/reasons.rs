@@ -1,0 +1,163 @@
+//! Conversion of eviction records and other causes of missing blocks to the wire format.
+
+use hearth_cluster::OfflineReplica;
+use hearth_proto::router::{Miss, MissReason, Tier};
+use hearth_proto::routers::EvictionRecord;
+use hearth_router::catalog::{MissCause, PoolKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
+
+use crate::Clock;
+
+/// Detail of an eviction by an engine, whose policy the router does not know.
+const ENGINE_RULE: &str = "evicted by the engine";
+
+/// Returns the reason for a block without any record. Records up to `forgotten_ms` may be lost, in which case
+/// the block may have been evicted before.
+pub(super) fn never_stored(block: usize, holder: String, forgotten_ms: Option<u64>) -> Miss {
+    let detail = forgotten_ms.map_or("", |_| "or evicted so long ago that the record is gone");
+    Miss {
+        block: block as u32,
+        reason: MissReason::NeverStored.into(),
+        holder,
+        at_ms: forgotten_ms.unwrap_or(0),
+        detail: detail.into(),
+        ..Miss::default()
+    }
+}
+
+/// Converts the record of a node. `None` if the node has no record of the block.
+pub(super) fn from_node(
+    block: usize,
+    holder: impl FnOnce() -> String,
+    record: EvictionRecord,
+) -> Option<Miss> {
+    let EvictionRecord { reason, tier, at_ms, detail } = record;
+    let is_known = reason != i32::from(MissReason::Unspecified);
+    is_known.then_some(Miss { block: block as u32, reason, tier, holder: holder(), at_ms, detail })
+}
+
+/// Returns the reason for a block that only an offline node holds.
+pub(super) fn node_down(block: usize, holder: String, replica: &OfflineReplica) -> Miss {
+    Miss {
+        block: block as u32,
+        reason: MissReason::NodeDown.into(),
+        tier: Tier::from(replica.tier).into(),
+        holder,
+        at_ms: replica.since_ms,
+        detail: "the node is down".into(),
+    }
+}
+
+/// Returns the reason for a block that is stored although an earlier block of the chain is missing.
+pub(super) fn parent_missing(block: usize, holder: String) -> Miss {
+    Miss {
+        block: block as u32,
+        reason: MissReason::ParentMissing.into(),
+        holder,
+        detail: "held, but an earlier block of the chain is missing".into(),
+        ..Miss::default()
+    }
+}
+
+/// Returns the reason for a block that a worker evicted.
+pub(super) fn evicted_by_worker(block: usize, eviction: &WorkerEviction, clock: Clock) -> Miss {
+    Miss {
+        block: block as u32,
+        reason: MissReason::Evicted.into(),
+        tier: Tier::from(eviction.tier).into(),
+        holder: eviction.worker.as_ref().map(worker_name).unwrap_or_default(),
+        at_ms: clock.unix_ms_at(eviction.at_ms),
+        detail: ENGINE_RULE.into(),
+    }
+}
+
+/// Returns why the prefix of a worker ends. `None` if the worker is not known to have held more.
+pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
+    let worker = worker_name(&end.worker);
+    Some(match end.cause {
+        MissCause::NeverStored => return None,
+        MissCause::ParentMissing => parent_missing(end.block, worker),
+        MissCause::Evicted { tier, at_ms } => evicted_by_worker(
+            end.block,
+            &WorkerEviction { worker: Some(end.worker.clone()), tier, at_ms },
+            clock,
+        ),
+        MissCause::StateLost { loss, at_ms } => state_lost(end.block, worker, loss, clock.unix_ms_at(at_ms)),
+    })
+}
+
+/// Returns the reason for a chain of which another pool of the model holds more.
+pub(super) fn in_other_pool(block: usize, own: &PoolKey, other: &PoolKey, worker: &WorkerKey) -> Miss {
+    // The response must not identify the other tenant or its workers (INV-TENANT).
+    if other.tenant() != own.tenant() {
+        let (reason, detail) = (MissReason::NamespaceDiffers.into(), "held for another tenant".into());
+        return Miss { block: block as u32, reason, detail, ..Miss::default() };
+    }
+    let (reason, detail) = if other.lora() != own.lora() {
+        let adapter = other.lora().map_or("no adapter".into(), |lora| format!("adapter {lora:?}"));
+        (MissReason::LayoutDiffers, format!("held for {adapter}"))
+    } else {
+        (MissReason::LayoutDiffers, format!("held in blocks of {} tokens", other.block_size()))
+    };
+    let reason = reason.into();
+    Miss { block: block as u32, reason, holder: worker_name(worker), detail, ..Miss::default() }
+}
+
+/// Returns the reason for a block whose worker's whole history was dropped, so that its own fate is unknown.
+pub(super) fn state_lost(block: usize, holder: String, loss: StateLoss, at_ms: u64) -> Miss {
+    let reason = match loss {
+        StateLoss::Cleared => MissReason::Deleted,
+        StateLoss::Restarted
+        | StateLoss::EventsLost
+        | StateLoss::TooManyBlocks
+        | StateLoss::MemoryFull
+        | StateLoss::Unregistered => MissReason::StateLost,
+    };
+    let (reason, detail) = (reason.into(), loss.as_str().into());
+    Miss { block: block as u32, reason, holder, at_ms, detail, ..Miss::default() }
+}
+
+/// Returns the name of a worker in responses.
+pub(super) fn worker_name(worker: &WorkerKey) -> String {
+    match worker.dp_rank() {
+        0 => worker.instance().to_owned(),
+        rank => format!("{} rank {rank}", worker.instance()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_of_a_node_keeps_its_reason() {
+        let record = EvictionRecord { reason: MissReason::Expired.into(), ..EvictionRecord::default() };
+        let miss = from_node(3, || "node".into(), record).expect("the record has a reason");
+        assert_eq!((miss.block, miss.reason(), miss.holder.as_str()), (3, MissReason::Expired, "node"));
+        assert_eq!(
+            from_node(3, || "node".into(), EvictionRecord::default()),
+            None,
+            "an empty record has no reason"
+        );
+    }
+
+    #[test]
+    fn match_in_another_pool_names_the_difference() {
+        let key = |tenant, lora, block_size| PoolKey::new("m", tenant, lora, block_size).expect("a key");
+        let own = key("t", None, 16);
+        let worker = WorkerKey::new("e", 2).expect("a key");
+        let in_other_tenant = in_other_pool(1, &own, &key("u", Some("a"), 32), &worker);
+        assert_eq!(
+            (in_other_tenant.reason(), in_other_tenant.detail.as_str()),
+            (MissReason::NamespaceDiffers, "held for another tenant")
+        );
+        assert_eq!(in_other_tenant.holder, "");
+        for (other, reason, detail) in [
+            (key("t", Some("a"), 32), MissReason::LayoutDiffers, "held for adapter \"a\""),
+            (key("t", None, 32), MissReason::LayoutDiffers, "held in blocks of 32 tokens"),
+        ] {
+            let miss = in_other_pool(1, &own, &other, &worker);
+            assert_eq!((miss.reason(), miss.detail.as_str()), (reason, detail));
+            assert_eq!((miss.block, miss.holder.as_str()), (1, "e rank 2"));
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! HTTP routes compatible with Mooncake's conductor and Dynamo's indexer: `/register /unregister /workers
+//! /query /query_by_hash /dump /peers /health`.
+
+pub(super) mod dump;
+pub(super) mod requests;
+pub(super) mod responses;
+
+use std::sync::Arc;
+
+use axum::body::Bytes;
+use axum::extract::{Query as Parameters, State};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use hearth_cluster::CommandError;
+use hearth_proto::v1::RefusalReason;
+use hearth_router::catalog::{Pool, Query, QueryError, QueryResult, SelectError, hashes};
+use hearth_server_common::run_blocking;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use utoipa::IntoParams;
+
+use self::requests::{
+    PrefixQuery, QueriedChain, QueryRequest, RegisterRequest, RequestError, UnregisterRequest,
+};
+use self::responses::InstanceMatches;
+use crate::error::FollowError;
+use crate::json::{ErrorResponse, parse_json};
+use crate::pool_names::model_and_salt;
+use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing};
+
+/// Returns the compatible routes.
+pub(super) fn routes(routing: Routing) -> Router {
+    Router::new()
+        .route("/register", post(register))
+        .route("/unregister", post(unregister))
+        .route("/workers", get(workers))
+        .route("/query", post(query))
+        .route("/query_by_hash", post(query_by_hash))
+        .route("/health", get(|| async { "alive\n" }))
+        .route("/dump", get(dump::dump))
+        .route("/peers", get(peers))
+        .with_state(routing)
+}
+
+/// Reason why a request failed. Each message names the fix.
+#[derive(Debug, thiserror::Error)]
+enum CompatError {
+    #[error(transparent)]
+    Request(#[from] RequestError),
+    #[error(transparent)]
+    Follow(#[from] FollowError),
+    #[error("no worker of this name is registered for this model; see /workers")]
+    UnknownWorker,
+    #[error(transparent)]
+    Select(#[from] SelectError),
+    #[error(transparent)]
+    Query(#[from] QueryError),
+}
+
+impl CompatError {
+    fn code(&self) -> StatusCode {
+        match self {
+            Self::Request(_) => StatusCode::BAD_REQUEST,
+            Self::Follow(FollowError::Stopping | FollowError::Starting) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Follow(FollowError::Cluster(
+                CommandError::Uncommitted(_) | CommandError::Refused { reason: RefusalReason::Version, .. },
+            )) => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
+            Self::UnknownWorker | Self::Select(SelectError::UnknownPool) => StatusCode::NOT_FOUND,
+            Self::Select(SelectError::Ambiguous { .. }) => StatusCode::BAD_REQUEST,
+            Self::Query(_) => StatusCode::PAYLOAD_TOO_LARGE,
+        }
+    }
+}
+
+impl IntoResponse for CompatError {
+    fn into_response(self) -> Response {
+        (self.code(), Json(ErrorResponse { error: self.to_string() })).into_response()
+    }
+}
+
+/// Parses a body.
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
+    Ok(parse_json(body)?)
+}
+
+async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+    let registration = parse_body::<RegisterRequest>(&body)?.validate()?;
+    let response = responses::register_response(&registration);
+    routing.register(registration).await?;
+    Ok((StatusCode::CREATED, Json(response)).into_response())
+}
+
+async fn unregister(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+    let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
+    let removed = {
+        let selector = selector.clone();
+        routing.unregister(move |pool, worker| selector.matches(pool, worker)).await?
+    };
+    if removed.is_empty() {
+        return Err(CompatError::UnknownWorker);
+    }
+    Ok(Json(responses::unregister_response(&selector, &removed)).into_response())
+}
+
+/// Selection of workers. An omitted parameter matches all workers.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct WorkerFilter {
+    model_name: Option<String>,
+    tenant_id: Option<String>,
+    /// Dynamo's name for the tenant. It takes precedence over `tenant_id`.
+    routing_group: Option<String>,
+}
+
+async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
+    let tenant = filter.routing_group.or(filter.tenant_id);
+    let mut workers = routing.workers().await;
+    workers.retain(|view| {
+        filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.pool).0)
+            && tenant.as_deref().is_none_or(|tenant| tenant == view.pool.tenant())
+    });
+    Json(responses::instance_views(&workers)).into_response()
+}
+
+/// Handles `/peers`.
+async fn peers(State(routing): State<Routing>) -> Response {
+    Json(responses::peer_views(routing.peers())).into_response()
+}
+
+async fn query(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+    answer_query(routing, body, QueryRequest::by_tokens).await
+}
+
+async fn query_by_hash(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
+    answer_query(routing, body, QueryRequest::by_hash).await
+}
+
+/// Parses and answers a query. A large one runs on a thread for blocking work, so that it does
+/// not delay others.
+async fn answer_query(
+    routing: Routing,
+    body: Bytes,
+    validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
+) -> Result<Response, CompatError> {
+    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
+    let work = move || Ok(Json(find_matches(&routing, &validate(parse_body(&body)?)?)?).into_response());
+    if !is_long {
+        return work();
+    }
+    run_blocking(work).await
+}
+
+fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
+    let _timer = routing.metrics().time_lookup();
+    let pools = pools(routing, prefix_query)?;
+    let rolled;
+    let pool_query = match &prefix_query.chain {
+        QueriedChain::Tokens(tokens) => Query::Tokens { tokens, salt: prefix_query.salt.as_deref() },
+        QueriedChain::Sequence(hashes) => Query::SequenceHashes(hashes),
+        // Sequence hashes are the same in all pools, so compute them once.
+        QueriedChain::Local(locals) if pools.len() > 1 => {
+            rolled = hashes::sequence_hashes(locals);
+            Query::SequenceHashes(&rolled)
+        }
+        QueriedChain::Local(locals) => Query::LocalHashes(locals),
+    };
+    let ask = |pool: &Arc<Pool>| -> Result<QueryResult, QueryError> {
+        let mut found = QueryResult::new();
+        pool.query(pool_query, &mut found)?;
+        Ok(found)
+    };
+    let found: Result<Vec<QueryResult>, QueryError> = pools.iter().map(ask).collect();
+    Ok(responses::matches(prefix_query, &found?))
+}
+
+/// Returns the pools that a query covers.
+fn pools(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Pool>>, SelectError> {
+    let (catalog, selector) = (&routing.0.catalog, prefix_query.pool_selector());
+    if prefix_query.matches_any_adapter() {
+        return catalog.select_all(&selector);
+    }
+    match catalog.select(&selector) {
+        Ok(pool) => Ok(vec![pool]),
+        // The adapter has no pool until an engine uses it. The result is empty, not an error.
+        Err(SelectError::UnknownPool) if selector.lora.is_some() => {
+            catalog.select_all(&selector).map(|_| Vec::new())
+        }
+        Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::Tier;
+    use hearth_router::catalog::{PoolKey, StoredBlocks, WorkerKey};
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    const TOKENS: [u32; 4] = [1, 2, 3, 4];
+
+    /// Creates a router with the instances 1 and 2 of two ranks each, and blocks of two tokens. Rank
+    /// 0 of instance 1 holds both blocks. Rank 0 of instance 2 holds one block for an adapter, and
+    /// one in host memory.
+    fn routing() -> Routing {
+        let routing = Routing::standalone();
+        let hold = |instance, lora, tier, blocks: usize| {
+            let key = PoolKey::new("m", "default", lora, 2).unwrap();
+            for rank in [0, 1] {
+                routing.0.catalog.register(&key, &WorkerKey::new(instance, rank).unwrap(), 0).unwrap();
+            }
+            let (hashes, tokens) = (&[10, 20][..blocks], &TOKENS[..2 * blocks]);
+            let blocks = StoredBlocks { hashes, tokens, ..StoredBlocks::default() };
+            let pool = routing.0.catalog.pool(&key).unwrap();
+            pool.add_blocks(&WorkerKey::new(instance, 0).unwrap(), tier, &blocks, 0).unwrap();
+        };
+        hold("1", None, Tier::Gpu, 2);
+        hold("2", Some("sql"), Tier::Gpu, 1);
+        hold("2", None, Tier::Host, 1);
+        routing
+    }
+
+    fn ask(
+        request: Value,
+        validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
+    ) -> Result<Value, CompatError> {
+        let ask = serde_json::from_value(request).expect("a valid request");
+        let answer = find_matches(&routing(), &validate(ask).expect("a valid query"))?;
+        Ok(serde_json::to_value(answer).expect("the response can be encoded"))
+    }
+
+    fn held(gpu: u32, cpu: u32) -> Value {
+        let longest = gpu.max(cpu);
+        json!({ "longest_matched": longest, "gpu": gpu, "dp": { "0": gpu }, "cpu": longest, "disk": longest })
+    }
+
+    #[test]
+    fn dynamo_format_lists_only_matching_instances() {
+        let answer = ask(json!({ "model_name": "m", "token_ids": TOKENS }), QueryRequest::by_tokens).unwrap();
+        let instances = json!({ "1": held(4, 0), "2": held(0, 2) });
+        let expected = json!({ "scores": { "1": { "0": 4 } }, "frequencies": [], "instances": instances });
+        assert_eq!(answer, expected);
+        let answer = ask(json!({ "model_name": "m", "token_ids": [9, 9] }), QueryRequest::by_tokens).unwrap();
+        assert_eq!(answer, json!({ "scores": {}, "frequencies": [], "instances": {} }));
+        let answer = ask(json!({ "model": "m", "token_ids": [9, 9] }), QueryRequest::by_tokens).unwrap();
+        let nothing =
+            json!({ "longest_matched": 0, "GPU": 0, "DP": { "0": 0, "1": 0 }, "CPU": 0, "DISK": 0 });
+        assert_eq!(answer, json!({ "default": { "1": nothing, "2": nothing } }));
+    }
+
+    #[test]
+    fn block_hashes_match_any_adapter() {
+        let locals = hashes::local_hashes(&TOKENS, 2, Some("sql"), None);
+        let answer =
+            ask(json!({ "model_name": "m", "block_hashes": locals }), QueryRequest::by_hash).unwrap();
+        assert_eq!(answer["instances"], json!({ "2": held(2, 0) }));
+        let named = json!({ "model_name": "m", "block_hashes": locals, "lora_name": "sql" });
+        assert_eq!(ask(named, QueryRequest::by_hash).unwrap(), answer);
+    }
+
+    #[test]
+    fn unused_adapter_has_no_matches() {
+        let of = |model, lora| json!({ "model_name": model, "token_ids": TOKENS, "lora_name": lora });
+        let answer = ask(of("m", "sql"), QueryRequest::by_tokens).unwrap();
+        assert_eq!(answer["instances"], json!({ "2": held(2, 0) }));
+        let answer = ask(of("m", "new"), QueryRequest::by_tokens).unwrap();
+        assert_eq!(answer, json!({ "scores": {}, "frequencies": [], "instances": {} }));
+        let error = ask(of("n", "new"), QueryRequest::by_tokens).unwrap_err();
+        assert_eq!(error.code(), StatusCode::NOT_FOUND);
+        let sized = json!({ "model_name": "m", "token_ids": TOKENS, "lora_name": "new", "block_size": 16 });
+        assert_eq!(ask(sized, QueryRequest::by_tokens).unwrap_err().code(), StatusCode::NOT_FOUND);
+    }
+}

@@ -1,0 +1,295 @@
+//! Responses in the formats of Mooncake and Dynamo. The OpenAPI document is generated from these types.
+
+use std::collections::BTreeMap;
+
+use hearth_router::catalog::{InstanceMatch, PoolKey, QueryResult, RankMatch, WorkerKey};
+use hearth_router::events::StreamStats;
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
+use crate::ingest::{Registration, WorkerView};
+use crate::peers::PeerView;
+use crate::pool_names::model_and_salt;
+
+/// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
+/// the tokens in the accelerator memory of each rank.
+///
+/// *Units*: tokens.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct InstanceSummary {
+    gpu: u64,
+    host: u64,
+    disk: u64,
+    ranks: BTreeMap<u32, u64>,
+}
+
+/// Tokens of a chain that each instance holds, in the format of the request.
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(untagged)]
+pub(crate) enum InstanceMatches {
+    Dynamo(DynamoMatches),
+    /// Instances by tenant. This is the format for requests with the field `model`.
+    Mooncake(BTreeMap<String, BTreeMap<String, MooncakeMatch>>),
+}
+
+/// Response in the format of `dynamo.indexer`, for requests with the field `model_name`. It lists only
+/// instances that hold a part of the chain.
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub(crate) struct DynamoMatches {
+    /// Tokens in the accelerator memory, by instance and rank.
+    scores: BTreeMap<String, BTreeMap<String, u64>>,
+    /// Always empty; present for compatibility.
+    frequencies: Vec<u64>,
+    instances: BTreeMap<String, DynamoMatch>,
+}
+
+/// Tokens that an instance holds, in Dynamo's format.
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+pub(super) struct DynamoMatch {
+    longest_matched: u64,
+    /// In the accelerator memory.
+    gpu: u64,
+    /// In the accelerator memory, by rank.
+    dp: BTreeMap<String, u64>,
+    /// In the accelerator memory or the host memory.
+    cpu: u64,
+    /// In any tier.
+    disk: u64,
+}
+
+/// Tokens that an instance holds, in the format of Mooncake's RFC.
+#[derive(Debug, PartialEq, Eq, Serialize, ToSchema)]
+#[serde(rename_all = "UPPERCASE")]
+pub(crate) struct MooncakeMatch {
+    #[serde(rename = "longest_matched")]
+    longest_matched: u64,
+    /// In the accelerator memory.
+    gpu: u64,
+    /// In the accelerator memory, by rank.
+    dp: BTreeMap<String, u64>,
+    /// In the accelerator memory or the host memory.
+    cpu: u64,
+    /// In any tier.
+    disk: u64,
+}
+
+impl InstanceSummary {
+    /// Adds the match in one pool, with those ranks that satisfy `is_wanted`.
+    fn add(&mut self, found: &InstanceMatch<'_>, is_wanted: impl Fn(&RankMatch) -> bool) {
+        self.gpu = self.gpu.max(found.gpu_tokens);
+        self.host = self.host.max(found.host_tokens);
+        self.disk = self.disk.max(found.disk_tokens);
+        for rank in found.ranks().filter(is_wanted) {
+            let tokens = self.ranks.entry(rank.dp_rank).or_default();
+            *tokens = (*tokens).max(rank.gpu_tokens);
+        }
+    }
+
+    fn longest(&self) -> u64 {
+        self.gpu.max(self.host).max(self.disk)
+    }
+}
+
+impl From<InstanceSummary> for DynamoMatch {
+    fn from(held: InstanceSummary) -> Self {
+        let longest_matched = held.longest();
+        let InstanceSummary { gpu, host: cpu, disk, ranks } = held;
+        Self { longest_matched, gpu, dp: by_rank(ranks), cpu, disk }
+    }
+}
+
+impl From<InstanceSummary> for MooncakeMatch {
+    fn from(held: InstanceSummary) -> Self {
+        let DynamoMatch { longest_matched, gpu, dp, cpu, disk } = DynamoMatch::from(held);
+        Self { longest_matched, gpu, dp, cpu, disk }
+    }
+}
+
+/// Builds the response to a query from the results of all its pools.
+pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult]) -> InstanceMatches {
+    let is_requested = |name: &str| query.instance.as_deref().is_none_or(|wanted| wanted == name);
+    // Dynamo's format omits instances that hold nothing.
+    let is_reported = |tokens: u64| tokens > 0 || !query.uses_dynamo_format;
+    let mut instances = BTreeMap::<&str, InstanceSummary>::new();
+    for found in answers.iter().flat_map(QueryResult::instances) {
+        if is_requested(found.instance) && is_reported(found.longest_tokens) {
+            let summary = instances.entry(found.instance).or_default();
+            summary.add(&found, |rank| is_reported(rank.longest_tokens));
+        }
+    }
+    match query.uses_dynamo_format {
+        true => InstanceMatches::Dynamo(dynamo_matches(instances)),
+        false => InstanceMatches::Mooncake(BTreeMap::from([(query.tenant.clone(), by_instance(instances))])),
+    }
+}
+
+/// Builds a response in Dynamo's format. `scores` repeats the accelerator matches, and `frequencies`
+/// is not supported.
+fn dynamo_matches(instances: BTreeMap<&str, InstanceSummary>) -> DynamoMatches {
+    let mut scores = BTreeMap::new();
+    for (instance, summary) in &instances {
+        let held = summary.ranks.iter().filter(|(_, tokens)| **tokens > 0);
+        let held = by_rank(held.map(|(rank, tokens)| (*rank, *tokens)));
+        if !held.is_empty() {
+            scores.insert((*instance).to_owned(), held);
+        }
+    }
+    DynamoMatches { scores, frequencies: Vec::new(), instances: by_instance(instances) }
+}
+
+fn by_instance<T: From<InstanceSummary>>(instances: BTreeMap<&str, InstanceSummary>) -> BTreeMap<String, T> {
+    instances.into_iter().map(|(instance, summary)| (instance.to_owned(), summary.into())).collect()
+}
+
+fn by_rank<T>(ranks: impl IntoIterator<Item = (u32, T)>) -> BTreeMap<String, T> {
+    ranks.into_iter().map(|(rank, value)| (rank.to_string(), value)).collect()
+}
+
+/// Confirmation of a registration.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct RegisterResponse {
+    status: &'static str,
+    /// Absent in Dynamo's format.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    instance_id: Option<String>,
+}
+
+pub(super) fn register_response(registration: &Registration) -> RegisterResponse {
+    match registration.uses_dynamo_format {
+        true => RegisterResponse { status: "ok", instance_id: None },
+        false => RegisterResponse {
+            status: "registered successfully",
+            instance_id: Some(registration.worker.instance().to_owned()),
+        },
+    }
+}
+
+/// Confirmation that engines were unregistered.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct UnregisterResponse {
+    status: &'static str,
+    /// Each as `instance|tenant|rank`. Absent in Dynamo's format.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    removed_instances: Option<Vec<String>>,
+}
+
+pub(super) fn unregister_response(
+    selector: &WorkerSelector,
+    removed: &[(PoolKey, WorkerKey)],
+) -> UnregisterResponse {
+    if selector.uses_dynamo_format {
+        return UnregisterResponse { status: "ok", removed_instances: None };
+    }
+    let name = |(pool, worker): &(PoolKey, WorkerKey)| {
+        format!("{}|{}|{}", worker.instance(), pool.tenant(), worker.dp_rank())
+    };
+    let removed_instances = Some(removed.iter().map(name).collect());
+    UnregisterResponse { status: "unregistered successfully", removed_instances }
+}
+
+/// A registered engine, in the format of `dynamo.indexer` with additional fields.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct InstanceView {
+    instance_id: InstanceName,
+    /// `zmq` if the engine publishes its events, `grpc` if it sends them to a router.
+    source: &'static str,
+    /// `active`, or `pending` while one of its ranks is not connected.
+    status: &'static str,
+    model_name: String,
+    additional_salt: Option<String>,
+    routing_group: String,
+    tenant_id: String,
+    lora_name: Option<String>,
+    /// Tokens in a block.
+    block_size: u32,
+    /// Address of the publisher of each rank.
+    endpoints: BTreeMap<String, Option<String>>,
+    listeners: BTreeMap<String, ListenerView>,
+}
+
+/// State of the connection to one rank.
+#[derive(Serialize, ToSchema)]
+struct ListenerView {
+    endpoint: Option<String>,
+    replay_endpoint: Option<String>,
+    status: &'static str,
+    /// Reason for the last loss of the connection.
+    last_error: Option<String>,
+    /// Whether the router has yet to receive or apply batches that exist.
+    is_behind: bool,
+    batches: BatchCounts,
+}
+
+/// Numbers of event batches by result.
+#[derive(Serialize, ToSchema)]
+struct BatchCounts {
+    applied: u64,
+    ignored: u64,
+    replays: u64,
+    losses: u64,
+}
+
+/// Converts the registered workers to one entry for each instance of a pool.
+pub(super) fn instance_views(workers: &[WorkerView]) -> Vec<InstanceView> {
+    let is_same_instance =
+        |a: &WorkerView, b: &WorkerView| a.pool == b.pool && a.worker.instance() == b.worker.instance();
+    // The workers are sorted by name, so the ranks of an instance are adjacent.
+    workers.chunk_by(is_same_instance).map(instance_view).collect()
+}
+
+/// Converts the ranks of one instance. There must be at least one.
+fn instance_view(ranks: &[WorkerView]) -> InstanceView {
+    let first = &ranks[0];
+    let (model, salt) = model_and_salt(&first.pool);
+    let of = |view: &WorkerView| view.worker.dp_rank();
+    InstanceView {
+        instance_id: InstanceName::new(first.worker.instance(), first.has_numeric_name),
+        source: if first.endpoint.is_some() { "zmq" } else { "grpc" },
+        status: status_label(ranks.iter().all(|view| view.status.is_connected)),
+        model_name: model.to_owned(),
+        additional_salt: salt.map(str::to_owned),
+        routing_group: first.pool.tenant().to_owned(),
+        tenant_id: first.pool.tenant().to_owned(),
+        lora_name: first.pool.lora().map(str::to_owned),
+        block_size: first.pool.block_size(),
+        endpoints: by_rank(ranks.iter().map(|view| (of(view), view.endpoint.clone()))),
+        listeners: by_rank(ranks.iter().map(|view| (of(view), listener_view(view)))),
+    }
+}
+
+fn listener_view(view: &WorkerView) -> ListenerView {
+    let StreamStats { applied, ignored, replays, losses, .. } = view.status.stats;
+    ListenerView {
+        endpoint: view.endpoint.clone(),
+        replay_endpoint: view.replay.clone(),
+        status: status_label(view.status.is_connected),
+        last_error: view.status.last_error.clone(),
+        is_behind: view.status.is_behind,
+        batches: BatchCounts { applied, ignored, replays, losses },
+    }
+}
+
+const fn status_label(is_active: bool) -> &'static str {
+    if is_active { "active" } else { "pending" }
+}
+
+/// Another router of the cluster.
+#[derive(Serialize, ToSchema)]
+pub(crate) struct RouterPeerView {
+    node_id: u64,
+    name: String,
+    address: String,
+    /// `active`, or `pending` while the router does not answer.
+    status: &'static str,
+}
+
+pub(super) fn peer_views(peers: Vec<PeerView>) -> Vec<RouterPeerView> {
+    let view = |PeerView { node, name, address, is_reachable, .. }| RouterPeerView {
+        node_id: node.0,
+        name,
+        address,
+        status: status_label(is_reachable),
+    };
+    peers.into_iter().map(view).collect()
+}

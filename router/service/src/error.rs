@@ -1,0 +1,137 @@
+//! Errors of the `Router` service, with their gRPC and HTTP status codes.
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use hearth_cluster::CommandError;
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, ROUTER_MEASURES_MAX};
+use hearth_proto::{Classified, ErrorKind, IdError};
+use hearth_router::catalog::{KeyError, QueryError, RegisterError, SelectError};
+use hearth_router::placement::RangeError;
+use hearth_router::workers::RoutingError;
+use tonic::{Code, Status};
+
+use crate::json::ErrorResponse;
+
+/// Largest number of event sources that one router follows.
+pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
+/// Largest number of blocks in a watched chain.
+pub(crate) const ROUTER_WATCH_BLOCKS_MAX: usize = 16_384;
+
+/// Reason why the router refuses a request. Each message names the fix.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApiError {
+    #[error("the request is not valid JSON for this call: {0}")]
+    Json(#[from] serde_json::Error),
+    #[error("{0} is missing; add it")]
+    Missing(&'static str),
+    #[error("a chain needs exactly one of `token_ids`, `seq_hashes` and `block_hashes`; omit the others")]
+    SeveralChains,
+    #[error("hashes already include the salt; omit `cache_salt`")]
+    SaltWithHashes,
+    #[error(
+        "the chain has {blocks} blocks, but `prefix_hashes` has {given} entries; give one for each block, or none if \
+         the chain has `seq_hashes`"
+    )]
+    StoredChain { given: usize, blocks: usize },
+    #[error("a chain of more than {CHAIN_BLOCKS_MAX} blocks cannot be looked up on nodes; omit `stored`")]
+    StoredChainTooLong,
+    #[error("{what} has {given} bytes; it needs {expected}")]
+    Bytes { what: &'static str, given: usize, expected: usize },
+    #[error(transparent)]
+    Id(#[from] IdError),
+    #[error("{0:?} is not a request id; use 32 hexadecimal digits")]
+    RequestId(String),
+    #[error(
+        "a prompt of {tokens} tokens is too short for {blocks} blocks; correct `prompt_tokens` or the hashes"
+    )]
+    ShortPrompt { tokens: u32, blocks: usize },
+    #[error("a report can have {ROUTER_MEASURES_MAX} measurements of each kind; split it")]
+    TooManyMeasurements,
+    #[error("a watched chain can have {ROUTER_WATCH_BLOCKS_MAX} blocks; watch its first blocks")]
+    WatchedChainTooLong,
+    #[error("the interval of a watch must be 10 to 60,000 milliseconds, not {0}")]
+    Interval(u32),
+    #[error("this router has reached its limit of watches; end one, or use another router")]
+    TooManyWatches,
+    #[error("this router has reached its limit of concurrent explanations; retry, or use another router")]
+    TooManyExplanations,
+    #[error("no worker of this name is registered for this model; see /workers")]
+    UnknownWorker,
+    #[error("{0} is missing or has an unknown value; see /openapi.json")]
+    UnknownKind(&'static str),
+    #[error("the first message of an event stream has no `worker`; add it")]
+    MissingWorker,
+    #[error(transparent)]
+    Key(#[from] KeyError),
+    #[error(transparent)]
+    Select(#[from] SelectError),
+    #[error(transparent)]
+    Query(#[from] QueryError),
+    #[error(transparent)]
+    Range(#[from] RangeError),
+    #[error(transparent)]
+    Ask(#[from] RoutingError),
+    #[error(transparent)]
+    Follow(#[from] FollowError),
+}
+
+/// Reason why a source cannot be followed. Each message names the fix.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum FollowError {
+    #[error("this router already follows {ROUTER_PUBLISHERS_MAX} publishers, the maximum; unregister one")]
+    TooMany,
+    #[error(transparent)]
+    Register(#[from] RegisterError),
+    #[error("this node is stopping; use another node")]
+    Stopping,
+    #[error("this node does not belong to a cluster yet; retry later, or use another node")]
+    Starting,
+    #[error("the registration could not be changed: {0}")]
+    Cluster(#[from] CommandError),
+    #[error(
+        "this router already receives the events of this worker, directly or through another router; retry \
+         later"
+    )]
+    AlreadyFollowed,
+}
+
+impl ApiError {
+    fn code(&self) -> Code {
+        match self {
+            Self::UnknownWorker | Self::Select(SelectError::UnknownPool) => Code::NotFound,
+            Self::TooManyWatches | Self::TooManyExplanations => Code::ResourceExhausted,
+            Self::Follow(FollowError::Stopping) => Code::Unavailable,
+            Self::Follow(FollowError::AlreadyFollowed) => Code::AlreadyExists,
+            Self::Follow(_) => Code::ResourceExhausted,
+            Self::Ask(RoutingError::Place(error)) if error.has_no_available_worker() => Code::Unavailable,
+            Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
+            _ => Code::InvalidArgument,
+        }
+    }
+}
+
+impl From<ApiError> for Status {
+    fn from(error: ApiError) -> Self {
+        Self::new(error.code(), error.to_string())
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let code = match (&self, self.code()) {
+            (
+                Self::Query(_)
+                | Self::StoredChainTooLong
+                | Self::WatchedChainTooLong
+                | Self::TooManyMeasurements,
+                _,
+            ) => StatusCode::PAYLOAD_TOO_LARGE,
+            (_, Code::NotFound) => StatusCode::NOT_FOUND,
+            (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
+            (_, Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
+            _ => StatusCode::BAD_REQUEST,
+        };
+        (code, Json(ErrorResponse { error: self.to_string() })).into_response()
+    }
+}

@@ -1,0 +1,42 @@
+//! HTTP routes of the router: the `Router` service in JSON, the routes compatible with other routers, and the
+//! OpenAPI document.
+
+use std::sync::LazyLock;
+
+use axum::extract::DefaultBodyLimit;
+use axum::http::{StatusCode, header};
+use axum::middleware::map_response;
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use hearth_proto::limits::ROUTER_REQUEST_BYTES_MAX;
+
+use crate::json::ErrorResponse;
+use crate::{Routing, api, compat, openapi};
+
+static OPENAPI: LazyLock<utoipa::openapi::OpenApi> = LazyLock::new(openapi::openapi_document);
+
+impl Routing {
+    /// Returns the HTTP routes of the router. They do not check the permissions of callers.
+    pub fn http_routes(&self) -> Router {
+        Router::new()
+            .route("/openapi.json", get(|| async { Json(&*OPENAPI) }))
+            .merge(api::routes(self.clone()))
+            .merge(compat::routes(self.clone()))
+            .layer(DefaultBodyLimit::max(ROUTER_REQUEST_BYTES_MAX))
+            .layer(map_response(explain_size_limit))
+    }
+}
+
+/// Replaces the plain-text response to an oversized body by a JSON error that states the limit.
+async fn explain_size_limit(answer: Response) -> Response {
+    let is_json = |answer: &Response| {
+        let kind = answer.headers().get(header::CONTENT_TYPE);
+        kind.is_some_and(|kind| kind.as_bytes() == b"application/json")
+    };
+    if answer.status() != StatusCode::PAYLOAD_TOO_LARGE || is_json(&answer) {
+        return answer;
+    }
+    let error = format!("the request is larger than {ROUTER_REQUEST_BYTES_MAX} bytes; split it");
+    (StatusCode::PAYLOAD_TOO_LARGE, Json(ErrorResponse { error })).into_response()
+}

@@ -1,0 +1,427 @@
+//! Registry of the engines whose events this router follows.
+//!
+//! Publishers are registered in the metadata of the cluster, so that every router follows them, also after a restart of
+//! all nodes. Engines may also send their events to a router, which relays them to the others.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::{NodeId, v1};
+use hearth_router::catalog::{PoolKey, WorkerKey};
+use hearth_router::workers::FamilyId;
+use tokio::sync::Mutex;
+use tokio::task::JoinHandle;
+use tokio_util::sync::CancellationToken;
+
+use super::status::{SourceStatus, StatusView};
+use super::zmq_subscriber::ZmqSubscriber;
+use super::{EngineFeed, PublisherAddress};
+use crate::Routing;
+use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
+
+/// Timeout of changing a registration in the metadata of the cluster.
+const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a router looks for changed registrations.
+const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Identifies a worker of a pool.
+pub(crate) type EngineKey = (PoolKey, WorkerKey);
+
+/// The registered engines.
+#[derive(Default)]
+pub(crate) struct Registry {
+    /// Locked during every change, so that the old source of a worker has ended before a new one starts.
+    entries: Mutex<RegistryEntries>,
+}
+
+#[derive(Default)]
+struct RegistryEntries {
+    followed: BTreeMap<EngineKey, FollowedEngine>,
+    /// The registrations in the cluster that this router knows.
+    registered: BTreeMap<EngineKey, AppliedRegistration>,
+    /// Number of the last change of the registrations that this router has applied.
+    revision: u64,
+    /// Number of sources started so far. It gives each one a unique id.
+    started_count: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct AppliedRegistration {
+    /// Number of the registration in the cluster.
+    revision: u64,
+    /// False if this router could not follow the engine, for example because it follows too many.
+    is_followed: bool,
+}
+
+/// An engine whose events are followed.
+struct FollowedEngine {
+    source: EventSource,
+    /// Whether the instance was registered with a number as its name.
+    has_numeric_name: bool,
+    status: Arc<SourceStatus>,
+    stop: CancellationToken,
+    task: JoinHandle<()>,
+}
+
+/// Transport through which the events of a worker arrive.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) enum EventSource {
+    /// The engine publishes over ZMQ, and every router of the cluster subscribes.
+    Publisher { endpoint: PublisherAddress, replay: Option<PublisherAddress> },
+    /// The engine sends its events to this router.
+    Stream,
+    /// The engine sends its events to another router, which relays them.
+    Relayed(NodeId),
+}
+
+/// Registration of a publisher.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Registration {
+    pub(crate) pool: PoolKey,
+    pub(crate) worker: WorkerKey,
+    /// Whether the instance has a number as its name.
+    pub(crate) has_numeric_name: bool,
+    /// Whether the request had Dynamo's format. The response then has it too.
+    pub(crate) uses_dynamo_format: bool,
+    pub(crate) endpoint: PublisherAddress,
+    pub(crate) replay: Option<PublisherAddress>,
+}
+
+/// A registered worker with its status, for display.
+pub(crate) struct WorkerView {
+    pub(crate) pool: PoolKey,
+    pub(crate) worker: WorkerKey,
+    /// Whether the instance was registered with a number as its name.
+    pub(crate) has_numeric_name: bool,
+    pub(crate) endpoint: Option<String>,
+    pub(crate) replay: Option<String>,
+    pub(crate) status: StatusView,
+}
+
+impl Routing {
+    /// Waits until all sources have ended. The caller has cancelled the stop token.
+    pub async fn close(&self) {
+        let followed = std::mem::take(&mut self.0.registry.entries.lock().await.followed);
+        for (_, followed) in followed {
+            // A task that panicked has ended too.
+            let _ = followed.task.await;
+        }
+    }
+
+    /// Registers a publisher with all routers of the cluster. If it was registered before, it counts as
+    /// restarted, and its blocks are discarded.
+    ///
+    /// *Cancel safety*: the registration continues if the future is dropped.
+    pub(crate) async fn register(&self, registration: Registration) -> Result<(), FollowError> {
+        let routing = self.clone();
+        run_to_completion(async move {
+            let key = (registration.pool.clone(), registration.worker.clone());
+            let deadline = Instant::now() + REGISTER_TIMEOUT;
+            let cluster = routing.cluster().ok_or(FollowError::Starting)?;
+            cluster.put_engine(encode_engine(&registration), deadline).await?;
+            let mut entries = routing.0.registry.entries.lock().await;
+            let failures = routing.apply_registrations(&mut entries).await;
+            match failures.into_iter().find(|(failed, _)| *failed == key) {
+                Some((_, error)) => Err(error),
+                // Another task has applied the registration, and logged why the engine cannot be followed.
+                None if !entries.followed.contains_key(&key) => Err(FollowError::TooMany),
+                None => Ok(()),
+            }
+        })
+        .await
+    }
+
+    /// Unregisters all matching workers with all routers of the cluster, and returns them. Also ends the streams of
+    /// matching workers to this router.
+    ///
+    /// *Cancel safety*: the removal continues if the future is dropped.
+    pub(crate) async fn unregister(
+        &self,
+        is_match: impl Fn(&PoolKey, &WorkerKey) -> bool + Send + 'static,
+    ) -> Result<Vec<EngineKey>, FollowError> {
+        let routing = self.clone();
+        run_to_completion(async move { routing.unregister_now(is_match).await }).await
+    }
+
+    async fn unregister_now(
+        &self,
+        is_match: impl Fn(&PoolKey, &WorkerKey) -> bool,
+    ) -> Result<Vec<EngineKey>, FollowError> {
+        let deadline = Instant::now() + REGISTER_TIMEOUT;
+        let cluster = self.cluster().ok_or(FollowError::Starting)?;
+        // A registration through another node may not have arrived here yet.
+        cluster.refresh_control(deadline).await;
+        let mut entries = self.0.registry.entries.lock().await;
+        self.apply_registrations(&mut entries).await;
+        let mut matching: BTreeSet<EngineKey> =
+            entries.registered.keys().filter(|(pool, worker)| is_match(pool, worker)).cloned().collect();
+        for key in &matching {
+            cluster.remove_engine(engine_of(key), deadline).await?;
+        }
+        self.apply_registrations(&mut entries).await;
+        let streams = entries.followed.keys().filter(|(pool, worker)| is_match(pool, worker)).cloned();
+        for key in streams.collect::<Vec<_>>() {
+            self.stop_following(&mut entries, &key).await;
+            matching.insert(key);
+        }
+        Ok(matching.into_iter().collect())
+    }
+
+    /// Follows the publishers that are registered in the cluster until the node stops.
+    pub(crate) async fn follow_registrations(&self) {
+        let follow = async {
+            loop {
+                for (key, error) in self.apply_registrations(&mut *self.0.registry.entries.lock().await).await
+                {
+                    tracing::warn!(pool = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
+                }
+                tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
+            }
+        };
+        self.stop().run_until_cancelled(follow).await;
+    }
+
+    /// Follows the publishers that were registered since the last call, and no longer those that were unregistered.
+    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed.
+    async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
+        let changed = self.cluster().and_then(|cluster| cluster.engines(entries.revision));
+        let Some((revision, engines)) = changed else { return Vec::new() };
+        entries.revision = revision;
+        // A newer router may accept registrations that this one cannot read.
+        let registrations =
+            engines.iter().filter_map(|engine| Some((decode_engine(engine)?, engine.revision)));
+        let registrations: Vec<(Registration, u64)> = registrations.collect();
+        let mut removed = std::mem::take(&mut entries.registered);
+        let mut failures = Vec::new();
+        for (registration, revision) in registrations {
+            let key = (registration.pool.clone(), registration.worker.clone());
+            let known = removed.remove(&key).filter(|known| known.revision == revision);
+            let mut is_followed = known.is_some_and(|known| known.is_followed);
+            if !is_followed {
+                match self.follow_publisher(entries, registration).await {
+                    Ok(()) => is_followed = true,
+                    // Later failures of the same registration have the same cause.
+                    Err(error) if known.is_none() => failures.push((key.clone(), error)),
+                    Err(_) => {}
+                }
+            }
+            entries.registered.insert(key, AppliedRegistration { revision, is_followed });
+        }
+        for key in removed.into_keys() {
+            let is_publisher =
+                |followed: &FollowedEngine| matches!(followed.source, EventSource::Publisher { .. });
+            if entries.followed.get(&key).is_some_and(is_publisher) {
+                self.stop_following(entries, &key).await;
+            }
+        }
+        failures
+    }
+
+    /// Returns the numbers of connected and of disconnected publishers. `None` while registrations change.
+    pub(crate) fn count_publishers(&self) -> Option<(usize, usize)> {
+        let entries = self.0.registry.entries.try_lock().ok()?;
+        let publishers =
+            entries.followed.values().filter(|engine| matches!(engine.source, EventSource::Publisher { .. }));
+        let connected = publishers.clone().filter(|engine| engine.status.view().is_connected).count();
+        Some((connected, publishers.count() - connected))
+    }
+
+    /// Returns all registered workers, sorted by name.
+    pub(crate) async fn workers(&self) -> Vec<WorkerView> {
+        let entries = self.0.registry.entries.lock().await;
+        let view = |((pool, worker), followed): (&EngineKey, &FollowedEngine)| {
+            let (endpoint, replay) = match &followed.source {
+                EventSource::Publisher { endpoint, replay } => (Some(endpoint), replay.as_ref()),
+                EventSource::Stream | EventSource::Relayed(_) => (None, None),
+            };
+            WorkerView {
+                pool: pool.clone(),
+                worker: worker.clone(),
+                has_numeric_name: followed.has_numeric_name,
+                endpoint: endpoint.map(ToString::to_string),
+                replay: replay.map(ToString::to_string),
+                status: followed.status.view(),
+            }
+        };
+        entries.followed.iter().map(view).collect()
+    }
+
+    async fn follow_publisher(
+        &self,
+        entries: &mut RegistryEntries,
+        registration: Registration,
+    ) -> Result<(), FollowError> {
+        let Registration { pool, worker, has_numeric_name, endpoint, replay, .. } = registration;
+        let source = EventSource::Publisher { endpoint: endpoint.clone(), replay: replay.clone() };
+        tracing::info!(%pool, %worker, %endpoint, "following a publisher of KV events");
+        let (clock, routing, threads) = (self.0.clock, self.clone(), self.threads());
+        self.start_following(entries, (pool, worker), source, has_numeric_name, |feed, status, stop| {
+            threads.spawn(ZmqSubscriber { endpoint, replay, feed, clock, status, routing }.run(stop))
+        })
+        .await
+    }
+
+    /// Follows a worker that sends its events to this router, or to the router `relay`. `start` creates the
+    /// task for it. A relayed stream replaces only an earlier one from the same router.
+    pub(super) async fn follow_stream(
+        &self,
+        key: EngineKey,
+        relay: Option<NodeId>,
+        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()> + Send + 'static,
+    ) -> Result<(), FollowError> {
+        let routing = self.clone();
+        run_to_completion(async move { routing.follow_stream_now(key, relay, start).await }).await
+    }
+
+    async fn follow_stream_now(
+        &self,
+        key: EngineKey,
+        relay: Option<NodeId>,
+        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()>,
+    ) -> Result<(), FollowError> {
+        let source = relay.map_or(EventSource::Stream, EventSource::Relayed);
+        let mut entries = self.0.registry.entries.lock().await;
+        if relay.is_some() && entries.followed.get(&key).is_some_and(|followed| followed.source != source) {
+            return Err(FollowError::AlreadyFollowed);
+        }
+        self.start_following(&mut entries, key, source, false, start).await
+    }
+
+    /// Removes a worker whose stream has ended, unless a new stream has replaced it.
+    pub(super) async fn end_stream(&self, key: &EngineKey, status: &Arc<SourceStatus>) {
+        let mut entries = self.0.registry.entries.lock().await;
+        if entries.followed.get(key).is_some_and(|followed| Arc::ptr_eq(&followed.status, status)) {
+            entries.followed.remove(key);
+            // A registered publisher of the worker is followed again, and another one may have been refused before.
+            entries.registered.remove(key);
+            entries.revision = 0;
+            self.remove_unused_family(&entries, &key.0);
+        }
+    }
+
+    async fn start_following(
+        &self,
+        entries: &mut RegistryEntries,
+        key: EngineKey,
+        source: EventSource,
+        has_numeric_name: bool,
+        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()>,
+    ) -> Result<(), FollowError> {
+        if self.0.stop.is_cancelled() {
+            return Err(FollowError::Stopping);
+        }
+        if let Some(previous) = entries.followed.remove(&key) {
+            previous.stop().await;
+            // The worker has restarted, so its load and measurements are no longer valid.
+            self.fleet().reset_worker(FamilyId::of(&key.0).worker(&key.1).id);
+        } else if entries.followed.len() >= ROUTER_PUBLISHERS_MAX {
+            return Err(FollowError::TooMany);
+        }
+        entries.started_count += 1;
+        let (pool, worker) = key.clone();
+        let feed = EngineFeed::new(
+            Arc::clone(&self.0.catalog),
+            &pool,
+            worker,
+            entries.started_count,
+            self.now_ms(),
+        )?;
+        let (status, stop) = (Arc::new(SourceStatus::default()), self.0.stop.child_token());
+        let task = start(feed, Arc::clone(&status), stop.clone());
+        entries.followed.insert(key, FollowedEngine { source, has_numeric_name, status, stop, task });
+        Ok(())
+    }
+
+    async fn stop_following(&self, entries: &mut RegistryEntries, key: &EngineKey) {
+        if let Some(followed) = entries.followed.remove(key) {
+            followed.stop().await;
+            self.remove_unused_family(entries, &key.0);
+        }
+    }
+
+    /// Removes a source from the catalog. Workers that no other publisher reports are also
+    /// removed from the fleet.
+    pub(super) fn remove_feed(&self, feed: EngineFeed) {
+        let removed = feed.unregister();
+        let mut fleet = self.fleet();
+        removed.iter().for_each(|worker| fleet.remove_worker(worker.id));
+    }
+
+    /// Removes the shared measurements of a pool's family if it has no workers left.
+    fn remove_unused_family(&self, entries: &RegistryEntries, pool: &PoolKey) {
+        let family = FamilyId::of(pool);
+        if entries.followed.keys().all(|(other, _)| FamilyId::of(other) != family) {
+            self.fleet().remove_family(family);
+        }
+    }
+}
+
+/// Encodes the fields that identify a worker.
+fn engine_of((pool, worker): &EngineKey) -> v1::Engine {
+    v1::Engine {
+        model: pool.model().to_owned(),
+        tenant: pool.tenant().to_owned(),
+        lora: pool.lora().unwrap_or_default().to_owned(),
+        block_size: pool.block_size(),
+        instance: worker.instance().to_owned(),
+        dp_rank: worker.dp_rank(),
+        ..Default::default()
+    }
+}
+
+fn encode_engine(registration: &Registration) -> v1::Engine {
+    v1::Engine {
+        endpoint: registration.endpoint.to_string(),
+        replay_endpoint: registration.replay.as_ref().map(ToString::to_string).unwrap_or_default(),
+        has_numeric_name: registration.has_numeric_name,
+        ..engine_of(&(registration.pool.clone(), registration.worker.clone()))
+    }
+}
+
+fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
+    let replay = Some(engine.replay_endpoint.as_str()).filter(|replay| !replay.is_empty());
+    Some(Registration {
+        pool: PoolKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size).ok()?,
+        worker: WorkerKey::new(&engine.instance, engine.dp_rank).ok()?,
+        has_numeric_name: engine.has_numeric_name,
+        uses_dynamo_format: false,
+        endpoint: PublisherAddress::parse(&engine.endpoint).ok()?,
+        replay: replay.map(PublisherAddress::parse).transpose().ok()?,
+    })
+}
+
+/// Runs `work` to its end even if the caller is cancelled, because an HTTP client may disconnect at any time.
+async fn run_to_completion<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> T {
+    tokio::spawn(work).await.unwrap_or_else(|broken| std::panic::resume_unwind(broken.into_panic()))
+}
+
+impl FollowedEngine {
+    async fn stop(self) {
+        self.stop.cancel();
+        // A task that panicked has ended too.
+        let _ = self.task.await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn registrations_round_trip() {
+        let endpoint = PublisherAddress::parse("tcp://h:1").expect("an address");
+        for (lora, replay) in [(None, None), (Some("l"), Some(endpoint.clone()))] {
+            let registration = Registration {
+                pool: PoolKey::new("m", "t", lora, 16).expect("a key"),
+                worker: WorkerKey::new("e", 3).expect("a key"),
+                has_numeric_name: true,
+                uses_dynamo_format: false,
+                endpoint: endpoint.clone(),
+                replay,
+            };
+            assert_eq!(decode_engine(&encode_engine(&registration)), Some(registration));
+        }
+        assert_eq!(decode_engine(&v1::Engine::default()), None);
+    }
+}

@@ -1,0 +1,48 @@
+//! Connection status of an event source, for `/workers`.
+
+use std::sync::{Mutex, PoisonError};
+
+use hearth_router::events::StreamStats;
+
+/// Status that the task of a source updates and requests read.
+#[derive(Debug, Default)]
+pub(super) struct SourceStatus(Mutex<StatusView>);
+
+/// Snapshot of the status.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StatusView {
+    pub(crate) is_connected: bool,
+    /// Whether there are batches that were not applied yet.
+    pub(crate) is_behind: bool,
+    /// Reason for the last loss of the connection.
+    pub(crate) last_error: Option<String>,
+    pub(crate) stats: StreamStats,
+}
+
+impl SourceStatus {
+    pub(super) fn set_connected(&self) {
+        self.change(|view| view.is_connected = true);
+    }
+
+    /// Records why the connection ended. Returns false if this reason was already recorded.
+    pub(super) fn set_disconnected(&self, reason: &str) -> bool {
+        self.change(|view| {
+            let is_new = view.is_connected || view.last_error.as_deref() != Some(reason);
+            view.is_connected = false;
+            view.last_error = Some(reason.to_owned());
+            is_new
+        })
+    }
+
+    pub(super) fn update(&self, stats: StreamStats, is_behind: bool) {
+        self.change(|view| (view.stats, view.is_behind) = (stats, is_behind));
+    }
+
+    pub(super) fn view(&self) -> StatusView {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    fn change<T>(&self, change: impl FnOnce(&mut StatusView) -> T) -> T {
+        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}

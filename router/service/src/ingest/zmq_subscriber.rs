@@ -1,0 +1,351 @@
+//! Subscriber to the KV events of one engine over ZMQ. It receives live batches, requests missed ones and
+//! detects whether the engine is alive.
+//!
+//! An idle engine sends nothing, so silence does not indicate a failure. After a silent interval, the
+//! subscriber opens a test connection. If an engine is unreachable for some time, the router discards its
+//! blocks, but keeps trying to connect.
+
+use std::sync::LazyLock;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use hearth_router::catalog::StateLoss;
+use hearth_router::events::{ClearReason, EventMessage, EventStream, StreamAction, replay_request};
+use hearth_server_common::zmtp::{PUBLISHER_CONNECT_MS, PUBLISHER_IDLE_MS, ZmtpError, ZmtpSocket};
+use hearth_server_common::{BudgetPermit, MemoryBudget};
+use metrics::counter;
+use tokio::sync::Semaphore;
+use tokio::time::{sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::status::SourceStatus;
+use super::{EngineFeed, PublisherAddress};
+use crate::{Clock, Routing};
+
+/// Pause between two attempts to connect.
+const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
+/// The same for a publisher that has not answered for long. A restarted engine needs a minute or more.
+const PUBLISHER_RETRY_MAX: Duration = Duration::from_secs(8);
+/// Shortest time between two attempts after a failure, of all subscribers together. Registrations therefore cannot direct a
+/// flood of connections at another host.
+const RETRY_SPACING: Duration = Duration::from_millis(5);
+/// Limit of the small batches of all publishers that wait for a replay to end.
+const WAITING_BATCHES_BYTES_MAX: usize = 64 << 20;
+
+static RETRY_TURN: Semaphore = Semaphore::const_new(1);
+static WAITING_BATCHES: LazyLock<MemoryBudget> =
+    LazyLock::new(|| MemoryBudget::new(WAITING_BATCHES_BYTES_MAX));
+
+/// The task that follows one publisher.
+pub(super) struct ZmqSubscriber {
+    pub(super) endpoint: PublisherAddress,
+    pub(super) replay: Option<PublisherAddress>,
+    pub(super) feed: EngineFeed,
+    pub(super) clock: Clock,
+    pub(super) status: std::sync::Arc<SourceStatus>,
+    /// The router, whose fleet must know whether the engine is reachable.
+    pub(super) routing: Routing,
+}
+
+/// A batch, with its share of the memory for large ones.
+struct EventPayload {
+    batch: Bytes,
+    _memory: Option<BudgetPermit>,
+}
+
+impl EventPayload {
+    /// The last part of a message is the batch.
+    fn new(parts: &[Bytes], memory: Option<BudgetPermit>) -> Self {
+        Self { batch: parts.last().cloned().unwrap_or_default(), _memory: memory }
+    }
+}
+
+impl AsRef<[u8]> for EventPayload {
+    fn as_ref(&self) -> &[u8] {
+        &self.batch
+    }
+}
+
+/// Reason why the connection to a publisher ended.
+#[derive(Debug, thiserror::Error)]
+enum ConnectionLost {
+    #[error(transparent)]
+    Zmtp(#[from] ZmtpError),
+    #[error("the publisher does not answer")]
+    Unresponsive,
+}
+
+/// Sockets of the connection to a publisher.
+struct PublisherSockets {
+    live: ZmtpSocket,
+    replay: Option<ZmtpSocket>,
+}
+
+impl ZmqSubscriber {
+    /// Runs until `stop` is cancelled, and then removes the worker from the catalog.
+    pub(super) async fn run(mut self, stop: CancellationToken) {
+        let mut stream = EventStream::new(self.replay.is_some());
+        // `None` if the publisher was never reachable, or not since its blocks were discarded.
+        let mut last_seen = None;
+        let mut pause = PUBLISHER_RETRY;
+        let _ = stop
+            .run_until_cancelled(async {
+                loop {
+                    let started_at = Instant::now();
+                    let lost = self.follow_connection(&mut stream, &mut last_seen).await;
+                    let lost_at = Instant::now();
+                    // The engine may still have its blocks, but it must not receive new requests.
+                    self.set_offline(true);
+                    // The caller that registers an address must not learn which ports of other hosts are open, neither
+                    // from the reason nor from the time of the failure.
+                    if last_seen.is_none() {
+                        sleep_until((started_at + Duration::from_millis(PUBLISHER_CONNECT_MS)).into()).await;
+                    }
+                    let reason = match last_seen {
+                        Some(_) => lost.to_string(),
+                        None => "no publisher of KV events answers at this address; the log of the node has the cause".into(),
+                    };
+                    if self.status.set_disconnected(&reason) {
+                        tracing::info!(
+                            endpoint = %self.endpoint, reason = %lost,
+                            "lost the connection to a publisher of KV events"
+                        );
+                    }
+                    pause = if last_seen.is_some() { PUBLISHER_RETRY } else { (pause * 2).min(PUBLISHER_RETRY_MAX) };
+                    sleep_until((lost_at + pause).into()).await;
+                    wait_for_retry_turn().await;
+                    let offline_limit = Duration::from_millis(PUBLISHER_IDLE_MS);
+                    if last_seen.is_some_and(|last_seen: Instant| last_seen.elapsed() >= offline_limit) {
+                        // After such a time, the engine has probably restarted, so its blocks are
+                        // no longer known.
+                        self.clear_worker(ClearReason::Restarted);
+                        stream = EventStream::new(self.replay.is_some());
+                        last_seen = None;
+                    }
+                }
+            })
+            .await;
+        self.routing.remove_feed(self.feed);
+    }
+
+    /// Updates in the fleet whether the workers are offline. Workers that other publishers report
+    /// too stay online.
+    fn set_offline(&self, is_offline: bool) {
+        let workers = self.feed.workers().filter(|(_, publishers)| !is_offline || *publishers == 1);
+        let workers: Vec<_> = workers.collect();
+        let mut fleet = self.routing.fleet();
+        workers.into_iter().for_each(|(worker, _)| fleet.set_offline(worker, is_offline));
+    }
+
+    async fn follow_connection(
+        &mut self,
+        stream: &mut EventStream<EventPayload>,
+        last_seen: &mut Option<Instant>,
+    ) -> ConnectionLost {
+        let live = match ZmtpSocket::connect_subscriber(self.endpoint.authority()).await {
+            Ok(live) => live,
+            Err(error) => return error.into(),
+        };
+        self.status.set_connected();
+        self.set_offline(false);
+        let mut sockets = PublisherSockets { live, replay: None };
+        let mut actions = Vec::new();
+        stream.start(self.clock.now_ms(), &mut actions);
+        loop {
+            *last_seen = Some(Instant::now());
+            // An action that fails may add further actions.
+            while !actions.is_empty() {
+                self.execute_actions(stream, &mut actions, &mut sockets).await;
+            }
+            if !stream.is_replaying() {
+                sockets.replay = None;
+            }
+            self.status.update(stream.stats(), stream.is_behind());
+            if let Err(lost) = self.process_next(stream, &mut actions, &mut sockets).await {
+                // The connection is still open, so the process has not ended, and its blocks remain valid.
+                if matches!(lost, ConnectionLost::Unresponsive) {
+                    *last_seen = Some(Instant::now());
+                }
+                return lost;
+            }
+        }
+    }
+
+    /// Executes the actions that the event stream requested.
+    async fn execute_actions(
+        &mut self,
+        stream: &mut EventStream<EventPayload>,
+        actions: &mut Vec<StreamAction<EventPayload>>,
+        sockets: &mut PublisherSockets,
+    ) {
+        for action in std::mem::take(actions) {
+            match action {
+                StreamAction::Apply { seq, payload } => {
+                    if let Err(error) = self.feed.apply(payload.as_ref(), self.clock.now_ms()).await {
+                        tracing::warn!(
+                            endpoint = %self.endpoint, seq, %error,
+                            "cannot decode a batch of KV events; discarding the blocks of this worker"
+                        );
+                        counter!("hearth_router_invalid_batches_total").increment(1);
+                        self.clear_worker(ClearReason::Forgotten);
+                    }
+                }
+                StreamAction::RequestReplay { from } => {
+                    sockets.replay = None;
+                    match self.request_replay(from).await {
+                        Ok(socket) => sockets.replay = Some(socket),
+                        Err(error) => {
+                            tracing::info!(
+                                endpoint = %self.endpoint, %error,
+                                "cannot request a replay of KV events"
+                            );
+                            // The publisher can cause another attempt with each batch.
+                            wait_for_retry_turn().await;
+                            stream.fail_replay(self.clock.now_ms(), actions);
+                        }
+                    }
+                }
+                StreamAction::Clear { reason } => self.clear_worker(reason),
+            }
+        }
+    }
+
+    /// Requests missed batches. Each replay has its own socket, so that late messages of an earlier one
+    /// cannot be confused with it.
+    async fn request_replay(&self, from: u64) -> Result<ZmtpSocket, ZmtpError> {
+        let Some(address) = &self.replay else { return Err(ZmtpError::Closed) };
+        let mut socket = ZmtpSocket::connect_dealer(address.authority()).await?;
+        // Engines expect the empty frame that a REQ socket would send.
+        socket.send(&[&[], &replay_request(from)]).await?;
+        Ok(socket)
+    }
+
+    /// Waits for the next event: a live batch, a replayed batch or a deadline.
+    async fn process_next(
+        &mut self,
+        stream: &mut EventStream<EventPayload>,
+        actions: &mut Vec<StreamAction<EventPayload>>,
+        sockets: &mut PublisherSockets,
+    ) -> Result<(), ConnectionLost> {
+        let PublisherSockets { live, replay } = sockets;
+        let deadline = stream.deadline_ms().map(|at_ms| self.clock.instant(at_ms).into());
+        let check_at = self.clock.instant(self.clock.now_ms() + PUBLISHER_IDLE_MS);
+        tokio::select! {
+            message = live.recv() => {
+                let parts = message?;
+                let mut memory = live.take_memory();
+                if memory.is_none() && stream.is_replaying() {
+                    memory = WAITING_BATCHES.try_acquire(parts.iter().map(Bytes::len).sum::<usize>().max(1));
+                    if memory.is_none() {
+                        // A later replay contains the batch.
+                        return Ok(());
+                    }
+                }
+                let payload = EventPayload::new(&parts, memory);
+                self.receive_live_message(stream, &parts, payload, actions);
+            }
+            message = next_replay_message(replay) => match message {
+                Ok(parts) => {
+                    let payload = EventPayload::new(&parts, replay.as_mut().and_then(ZmtpSocket::take_memory));
+                    self.receive_replayed_message(stream, &parts, payload, actions);
+                }
+                Err(error) => {
+                    tracing::debug!(endpoint = %self.endpoint, %error, "a replay of KV events failed");
+                    stream.fail_replay(self.clock.now_ms(), actions);
+                }
+            },
+            () = sleep_until_deadline(deadline) => stream.tick(self.clock.now_ms(), actions),
+            () = sleep_until(check_at.into()) => {
+                if !is_reachable(&self.endpoint).await {
+                    return Err(ConnectionLost::Unresponsive);
+                }
+                self.feed.mark_seen(self.clock.now_ms());
+                // If the last batch was lost, no later one reveals the gap. A new replay does.
+                stream.start(self.clock.now_ms(), actions);
+            }
+        }
+        Ok(())
+    }
+
+    fn receive_live_message(
+        &self,
+        stream: &mut EventStream<EventPayload>,
+        parts: &[Bytes],
+        payload: EventPayload,
+        actions: &mut Vec<StreamAction<EventPayload>>,
+    ) {
+        match EventMessage::from_live(parts) {
+            Ok(EventMessage::Batch { seq, .. }) => {
+                stream.receive_live(self.clock.now_ms(), seq, payload, actions);
+            }
+            Ok(EventMessage::ReplayEnd) => {}
+            Err(error) => self.record_invalid_message(&error),
+        }
+    }
+
+    fn receive_replayed_message(
+        &self,
+        stream: &mut EventStream<EventPayload>,
+        parts: &[Bytes],
+        payload: EventPayload,
+        actions: &mut Vec<StreamAction<EventPayload>>,
+    ) {
+        match EventMessage::from_replay(parts) {
+            Ok(EventMessage::Batch { seq, .. }) => {
+                stream.receive_replayed(self.clock.now_ms(), seq, payload, actions);
+            }
+            Ok(EventMessage::ReplayEnd) => stream.end_replay(self.clock.now_ms(), actions),
+            Err(error) => self.record_invalid_message(&error),
+        }
+    }
+
+    fn record_invalid_message(&self, error: &hearth_router::events::FrameError) {
+        tracing::debug!(
+            endpoint = %self.endpoint, %error,
+            "ignoring an invalid message from a publisher of KV events"
+        );
+        counter!("hearth_router_invalid_messages_total").increment(1);
+    }
+
+    fn clear_worker(&mut self, reason: ClearReason) {
+        tracing::info!(
+            endpoint = %self.endpoint, reason = reason.as_str(),
+            "discarding the blocks of a worker"
+        );
+        counter!("hearth_router_workers_cleared_total", "reason" => reason.as_str()).increment(1);
+        self.feed.clear(state_loss(reason), self.clock.now_ms());
+    }
+}
+
+/// Converts the reason for the catalog.
+pub(super) fn state_loss(reason: ClearReason) -> StateLoss {
+    match reason {
+        ClearReason::Restarted => StateLoss::Restarted,
+        ClearReason::Forgotten | ClearReason::ReplayLost | ClearReason::NoReplay => StateLoss::EventsLost,
+    }
+}
+
+async fn wait_for_retry_turn() {
+    let _turn = RETRY_TURN.acquire().await;
+    sleep(RETRY_SPACING).await;
+}
+
+/// Whether a publisher completes a ZMQ handshake. A stopped process keeps its port open but does not.
+async fn is_reachable(endpoint: &PublisherAddress) -> bool {
+    ZmtpSocket::connect_subscriber(endpoint.authority()).await.is_ok()
+}
+
+/// Receives the next message of a replay. Without a replay, it waits forever.
+async fn next_replay_message(replay: &mut Option<ZmtpSocket>) -> Result<Vec<Bytes>, ZmtpError> {
+    match replay {
+        Some(socket) => socket.recv().await,
+        None => std::future::pending().await,
+    }
+}
+
+async fn sleep_until_deadline(deadline: Option<tokio::time::Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}

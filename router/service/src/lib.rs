@@ -1,0 +1,251 @@
+//! Router of a node: it selects the worker for a request from what workers hold and how busy they are.
+//!
+//! This crate connects the pure parts of the `hearth_router` crate with the network. The state has three
+//! owners: the catalog knows the blocks of the workers, the fleet their speed and load, and the registry the
+//! publishers whose events are followed, with one task each.
+//!
+//! # Interface to the node
+//!
+//! The crate opens no port and checks no permissions; `hearth-server` does both. A node
+//!
+//! 1. creates a [`Routing`] and serves [`Routing::http_routes`], which answer before the node has joined a cluster;
+//! 2. after it has joined, serves [`Routing::add_grpc_services`] and spawns [`Routing::run`] with its [`Cluster`] and
+//!    an [`EvictionSource`];
+//! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
+//! 4. stops the router by cancelling the token of [`Routing::new`] and awaiting [`Routing::close`].
+//!
+//! # Modules
+//!
+//! | module | content |
+//! |---|---|
+//! | `api` | the `Router` service, over gRPC and as JSON |
+//! | `compat` | routes of Mooncake's conductor and Dynamo's indexer |
+//! | `ingest` | connections to engines, and the application of their KV events |
+//! | `peers` | exchange of reservations and reports with the other routers |
+//! | `usage` | recent prefixes, sessions and misses, for the web console |
+
+mod api;
+mod compat;
+mod error;
+mod http;
+mod ingest;
+mod json;
+mod metrics;
+mod openapi;
+mod peers;
+mod pool_names;
+mod usage;
+
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use futures::future::BoxFuture;
+use hearth_cluster::Cluster;
+use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX};
+use hearth_proto::router::router_server::RouterServer;
+use hearth_proto::routers::EvictionRecord;
+use hearth_proto::routers::router_peers_server::RouterPeersServer;
+use hearth_proto::{BlockId, ClusterId};
+use hearth_router::catalog::{Catalog, CatalogSettings};
+use hearth_router::placement;
+use hearth_router::workers::{Fleet, PathPriors};
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+use tokio_util::sync::CancellationToken;
+use tonic::service::Routes;
+
+pub use self::api::PlacedWorker;
+use self::api::RouterApi;
+use self::ingest::Registry;
+pub use self::metrics::describe_metrics;
+pub use self::openapi::openapi_document;
+use self::peers::{PeerUpdate, PeerUpdateQueue, PeerView, RouterPeersService};
+pub use self::usage::UsageReport;
+
+/// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
+const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
+/// Largest number of concurrent dumps.
+const DUMPS_MAX: usize = 4;
+/// Largest number of concurrent watches.
+const ROUTER_WATCHES_MAX: usize = 256;
+/// Largest number of concurrent explanations, because each one calls all other nodes.
+const EXPLAINS_MAX: usize = 16;
+
+/// Handle of the router. Clones share its state.
+#[derive(Clone)]
+pub struct Routing(Arc<RoutingInner>);
+
+/// The block store of the router's node, as far as the router needs it: to explain why a block is missing.
+pub trait EvictionSource: Send + Sync {
+    /// Returns one record for each block, in the order of `blocks`. The record is empty if the store knows of no
+    /// eviction of the block. Every lookup with a miss calls this method, so it must not wait for I/O.
+    fn eviction_records(&self, blocks: &[BlockId]) -> Vec<EvictionRecord>;
+}
+
+struct RoutingInner {
+    catalog: Arc<Catalog>,
+    /// Memory limit of the catalog.
+    bytes_max: usize,
+    metrics: metrics::RouterMetrics,
+    fleet: Mutex<Fleet>,
+    usage: Mutex<usage::UsageTables>,
+    clock: Clock,
+    registry: Registry,
+    peer_updates: PeerUpdateQueue,
+    /// The other routers, with the state of the updates that they receive.
+    peers: Mutex<Vec<PeerView>>,
+    /// Set once the node has joined its cluster.
+    cluster: OnceLock<Cluster>,
+    /// Set together with `cluster`.
+    evictions: OnceLock<Box<dyn EvictionSource>>,
+    watch_permits: Arc<Semaphore>,
+    explain_permits: Arc<Semaphore>,
+    dump_permits: Arc<Semaphore>,
+    /// Threads that process KV events and run the lookups of watches. They are separate, so that a burst of
+    /// either does not delay Raft.
+    threads: Handle,
+    stop: CancellationToken,
+}
+
+/// Clock of the router, in milliseconds since the start of the node.
+#[derive(Clone, Copy, Debug)]
+struct Clock {
+    started_at: Instant,
+    started_unix_ms: u64,
+}
+
+impl Clock {
+    fn start() -> Self {
+        Self { started_at: Instant::now(), started_unix_ms: unix_ms() }
+    }
+
+    fn now_ms(self) -> u64 {
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn instant(self, at_ms: u64) -> Instant {
+        self.started_at + Duration::from_millis(at_ms)
+    }
+
+    /// Converts a time of this clock to Unix time. The result does not depend on later adjustments of
+    /// the system clock.
+    fn unix_ms_at(self, at_ms: u64) -> u64 {
+        self.started_unix_ms.saturating_add(at_ms)
+    }
+}
+
+/// Current Unix time in milliseconds. The expiry of reservations uses it.
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+impl Routing {
+    /// Creates a router that follows no publisher yet. Its tasks run on `threads` and end when
+    /// `stop` is cancelled.
+    pub fn new(bytes_max: usize, threads: Handle, stop: CancellationToken) -> Self {
+        let id = uuid::Uuid::new_v4().as_u64_pair();
+        let settings = CatalogSettings::new(bytes_max, [id.0, id.1]);
+        Self(Arc::new(RoutingInner {
+            catalog: Arc::new(Catalog::new(settings)),
+            bytes_max,
+            metrics: metrics::RouterMetrics::new(),
+            fleet: Mutex::new(Fleet::new(placement::PlacementSettings::default(), PathPriors::default())),
+            usage: Mutex::default(),
+            clock: Clock::start(),
+            registry: Registry::default(),
+            peer_updates: PeerUpdateQueue::new(),
+            peers: Mutex::default(),
+            cluster: OnceLock::new(),
+            evictions: OnceLock::new(),
+            watch_permits: Arc::new(Semaphore::new(ROUTER_WATCHES_MAX)),
+            explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
+            dump_permits: Arc::new(Semaphore::new(DUMPS_MAX)),
+            threads,
+            stop,
+        }))
+    }
+
+    /// Creates a router without a node.
+    #[cfg(test)]
+    fn standalone() -> Self {
+        static THREADS: OnceLock<tokio::runtime::Runtime> = OnceLock::new();
+        let threads = THREADS.get_or_init(|| {
+            tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
+        });
+        Self::new(usize::MAX, threads.handle().clone(), CancellationToken::new())
+    }
+
+    /// Connects the router with the cluster and exchanges updates with the other routers until the node
+    /// stops. From then on, answers include the blocks that the nodes hold.
+    pub fn run(self, cluster: Cluster, evictions: Box<dyn EvictionSource>) -> BoxFuture<'static, ()> {
+        // An `async fn` would be compiled again in the caller's crate.
+        Box::pin(async move {
+            // The node calls this function once, so the cells are empty.
+            let _ = self.0.evictions.set(evictions);
+            let _ = self.0.cluster.set(cluster);
+            tokio::join!(self.exchange_updates(), self.follow_registrations());
+        })
+    }
+
+    /// Adds the gRPC services `Router` and `RouterPeers` to `routes`. They do not check the permissions of callers.
+    pub fn add_grpc_services(&self, routes: Routes, cluster_id: ClusterId) -> Routes {
+        let router = RouterServer::new(RouterApi(self.clone()));
+        let peers = RouterPeersServer::new(RouterPeersService { routing: self.clone(), cluster_id });
+        routes
+            .add_service(router.max_decoding_message_size(EVENT_BATCH_BYTES_MAX))
+            .add_service(peers.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+    }
+
+    fn catalog(&self) -> &Arc<Catalog> {
+        &self.0.catalog
+    }
+
+    fn metrics(&self) -> &metrics::RouterMetrics {
+        &self.0.metrics
+    }
+
+    fn cluster(&self) -> Option<&Cluster> {
+        self.0.cluster.get()
+    }
+
+    fn evictions(&self) -> Option<&dyn EvictionSource> {
+        self.0.evictions.get().map(Box::as_ref)
+    }
+
+    fn fleet(&self) -> MutexGuard<'_, Fleet> {
+        self.0.fleet.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn clock(&self) -> Clock {
+        self.0.clock
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.0.clock.now_ms()
+    }
+
+    fn watch_permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.0.watch_permits)
+    }
+
+    fn dump_permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.0.dump_permits)
+    }
+
+    fn explain_permits(&self) -> Arc<Semaphore> {
+        Arc::clone(&self.0.explain_permits)
+    }
+
+    fn threads(&self) -> &Handle {
+        &self.0.threads
+    }
+
+    fn stop(&self) -> &CancellationToken {
+        &self.0.stop
+    }
+
+    /// Queues an update for the other routers. Delivery is not guaranteed.
+    fn send_to_peers(&self, update: PeerUpdate) {
+        self.0.peer_updates.push(update);
+    }
+}

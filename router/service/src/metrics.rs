@@ -1,0 +1,158 @@
+//! Metrics of the router.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use hearth_proto::router::Miss;
+use hearth_router::catalog::{EvictionCounts, PoolKey};
+use hearth_router::placement::LoadPlan;
+use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
+use hearth_server_common::metrics::{BoundedLabel, reason_label, set_budget};
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+
+use crate::Routing;
+use crate::pool_names::model_and_salt;
+
+/// Records lookups and placements.
+pub(crate) struct RouterMetrics {
+    lookup_seconds: &'static LatencyHistogram,
+    place_seconds: &'static LatencyHistogram,
+    models: BoundedLabel<String>,
+}
+
+impl RouterMetrics {
+    pub(crate) fn new() -> Self {
+        Self {
+            lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
+            place_seconds: PLACE_SECONDS.register(&[]),
+            models: BoundedLabel::default(),
+        }
+    }
+
+    pub(crate) fn time_lookup(&self) -> LatencyTimer {
+        self.lookup_seconds.time_from(Instant::now())
+    }
+
+    pub(crate) fn time_place(&self) -> LatencyTimer {
+        self.place_seconds.time_from(Instant::now())
+    }
+
+    /// Counts the tokens of a placed request.
+    pub(crate) fn count_prompt(&self, pool: &PoolKey, plan: &LoadPlan) {
+        let model = self.model_label(pool);
+        for (result, tokens) in [("cached", plan.cached_tokens), ("computed", plan.new_tokens)] {
+            counter!("hearth_router_prompt_tokens_total", "model" => Arc::clone(&model), "result" => result)
+                .increment(u64::from(tokens));
+        }
+    }
+
+    /// Counts the first missing block of a chain, if there is one.
+    pub(crate) fn count_miss(&self, pool: &PoolKey, miss: Option<&Miss>) {
+        if let Some(miss) = miss {
+            counter!("hearth_router_misses_total", "model" => self.model_label(pool), "reason" => reason_label(miss.reason()))
+                .increment(1);
+        }
+    }
+
+    fn model_label(&self, pool: &PoolKey) -> Arc<str> {
+        let (model, _) = model_and_salt(pool);
+        self.models.value(model, || model.to_owned())
+    }
+}
+
+/// Registers the descriptions of the metrics.
+pub fn describe_metrics() {
+    describe_gauge!(
+        "hearth_router_workers",
+        "Workers in a pool. A pool is one model, tenant, adapter and block size"
+    );
+    describe_gauge!("hearth_router_blocks", "Distinct blocks in the index of a pool");
+    describe_gauge!(
+        "hearth_router_worker_blocks",
+        "Blocks held by the workers of a pool, counted once for each worker"
+    );
+    describe_gauge!("hearth_router_index_bytes", "Memory used by the prefix index of a pool, in bytes");
+    describe_gauge!(
+        "hearth_router_memory_bytes",
+        "Memory used by a pool, index included, in bytes; --router-memory limits the sum of all pools"
+    );
+    describe_gauge!("hearth_router_reserved_requests", "Placed requests that are not complete");
+    describe_counter!(
+        "hearth_router_evicted_runs_total",
+        "Runs of blocks that the router evicted from its index to free memory"
+    );
+    describe_counter!(
+        "hearth_router_evicted_blocks_total",
+        "Blocks that the router evicted from its index to free memory, counted once for each worker"
+    );
+    describe_counter!("hearth_router_events_total", "KV events of engines that the router applied");
+    describe_counter!(
+        "hearth_router_events_dropped_total",
+        "KV events of engines that the router ignored, by reason"
+    );
+    describe_counter!(
+        "hearth_router_invalid_batches_total",
+        "Batches of KV events that could not be decoded"
+    );
+    describe_counter!(
+        "hearth_router_invalid_messages_total",
+        "Messages of publishers that are not KV event messages"
+    );
+    describe_counter!(
+        "hearth_router_workers_cleared_total",
+        "Times that the router discarded all it knew of a worker, by reason"
+    );
+    describe_counter!(
+        "hearth_router_loaded_bytes_total",
+        "Bytes that workers loaded from nodes, as reported to this router, by transport"
+    );
+    describe_counter!(
+        "hearth_router_peer_updates_dropped_total",
+        "Updates that did not reach another router"
+    );
+    describe_counter!(
+        "hearth_router_peer_updates_rejected_total",
+        "Updates from other routers that could not be applied"
+    );
+    describe_counter!(
+        "hearth_router_prompt_tokens_total",
+        "Prompt tokens of placed requests, by model and result: cached if the worker has or loads them, or computed"
+    );
+    describe_counter!(
+        "hearth_router_misses_total",
+        "Lookups and placements with a missing block, by model and by the reason for the first one"
+    );
+    describe_gauge!(
+        "hearth_router_publishers",
+        "Registered publishers of KV events, by state: connected or disconnected"
+    );
+}
+
+impl Routing {
+    /// Copies the current values of the catalog and the fleet into the exporter.
+    pub fn refresh_metrics(&self) {
+        for pool in self.0.catalog.pools() {
+            let (key, stats) = (pool.key(), pool.stats());
+            let labels = [
+                ("model", key.model().to_owned()),
+                ("tenant", key.tenant().to_owned()),
+                ("lora", key.lora().unwrap_or_default().to_owned()),
+                ("block_size", key.block_size().to_string()),
+            ];
+            gauge!("hearth_router_workers", &labels).set(stats.workers as f64);
+            gauge!("hearth_router_blocks", &labels).set(stats.index.blocks as f64);
+            gauge!("hearth_router_worker_blocks", &labels).set(stats.copies as f64);
+            gauge!("hearth_router_index_bytes", &labels).set(stats.index.bytes as f64);
+            gauge!("hearth_router_memory_bytes", &labels).set(stats.bytes as f64);
+        }
+        let EvictionCounts { runs, copies } = self.0.catalog.evicted();
+        counter!("hearth_router_evicted_runs_total").absolute(runs);
+        counter!("hearth_router_evicted_blocks_total").absolute(copies);
+        gauge!("hearth_router_reserved_requests").set(self.fleet().reservation_count() as f64);
+        set_budget("router", self.0.catalog.bytes(), self.0.bytes_max);
+        if let Some((connected, disconnected)) = self.count_publishers() {
+            gauge!("hearth_router_publishers", "state" => "connected").set(connected as f64);
+            gauge!("hearth_router_publishers", "state" => "disconnected").set(disconnected as f64);
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! gRPC service through which the routers of a cluster exchange their state.
+
+use futures::StreamExt;
+use hearth_proto::routers::change::Kind;
+use hearth_proto::routers::router_peers_server::RouterPeers;
+use hearth_proto::routers::{
+    Change, DepartedRequest, DepartedResponse, KnownRequest, KnownResponse, RelayRequest, TellRequest,
+    TellResponse,
+};
+use hearth_proto::{ClusterId, NodeId};
+use hearth_router::placement;
+use hearth_server_common::grpc::request::keys_of;
+use metrics::counter;
+use tonic::{Request, Response, Status, Streaming};
+
+use super::{PEER_UPDATES_PER_CALL_MAX, wire};
+use crate::ingest::EventResponses;
+use crate::{Routing, unix_ms};
+
+/// The gRPC service.
+#[derive(Clone)]
+pub(crate) struct RouterPeersService {
+    pub(crate) routing: Routing,
+    pub(crate) cluster_id: ClusterId,
+}
+
+impl RouterPeersService {
+    fn check(&self, cluster_id: &[u8]) -> Result<(), Status> {
+        if cluster_id == self.cluster_id.0 {
+            return Ok(());
+        }
+        Err(Status::failed_precondition(format!(
+            "this router belongs to another cluster, {}",
+            self.cluster_id
+        )))
+    }
+}
+
+#[tonic::async_trait]
+impl RouterPeers for RouterPeersService {
+    type RelayStream = EventResponses;
+
+    async fn tell(&self, request: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
+        let request = request.into_inner();
+        self.check(&request.cluster_id)?;
+        if request.changes.len() > PEER_UPDATES_PER_CALL_MAX {
+            return Err(Status::invalid_argument(format!(
+                "a call can have {PEER_UPDATES_PER_CALL_MAX} changes; split it"
+            )));
+        }
+        for change in request.changes {
+            self.routing.apply_peer_change(change).await;
+        }
+        Ok(Response::new(TellResponse {}))
+    }
+
+    async fn known(&self, request: Request<KnownRequest>) -> Result<Response<KnownResponse>, Status> {
+        self.check(&request.get_ref().cluster_id)?;
+        Ok(Response::new(self.routing.known_response(request.get_ref()).await))
+    }
+
+    async fn departed(
+        &self,
+        request: Request<DepartedRequest>,
+    ) -> Result<Response<DepartedResponse>, Status> {
+        let DepartedRequest { cluster_id, keys } = request.into_inner();
+        self.check(&cluster_id)?;
+        let blocks = self.routing.eviction_records(&keys_of(&keys, 1)?);
+        Ok(Response::new(DepartedResponse { blocks }))
+    }
+
+    async fn relay(
+        &self,
+        request: Request<Streaming<RelayRequest>>,
+    ) -> Result<Response<EventResponses>, Status> {
+        let mut relayed = request.into_inner();
+        let first = relayed.message().await?.unwrap_or_default();
+        self.check(&first.cluster_id)?;
+        let relayed_by = Some(NodeId(first.node_id));
+        let events = relayed.map(|message| message.map(|message| message.events.unwrap_or_default()));
+        Ok(Response::new(self.routing.events(first.events.unwrap_or_default(), events, relayed_by).await?))
+    }
+}
+
+impl Routing {
+    /// Applies an update of another router. An update that cannot be applied is only counted, because it
+    /// affects no more than the quality of placements.
+    pub(super) async fn apply_peer_change(&self, change: Change) {
+        let is_applied = match change.kind {
+            Some(Kind::Reserved(reserved)) => {
+                let now_ms = unix_ms();
+                wire::decode_reservation(&reserved, now_ms).is_some_and(|reservation| {
+                    let mut fleet = self.fleet();
+                    let change = placement::ReservationChange::Reserve(reservation);
+                    let is_applied = fleet.apply_change(change, reserved.session, now_ms).is_ok();
+                    let done = placement::ReservationChange::PrefillDone(reservation.request);
+                    is_applied && (!reserved.is_prefilled || fleet.apply_change(done, None, now_ms).is_ok())
+                })
+            }
+            Some(Kind::PrefillDone(request)) => {
+                self.apply_request_change(&request, placement::ReservationChange::PrefillDone)
+            }
+            Some(Kind::Complete(request)) => {
+                self.apply_request_change(&request, placement::ReservationChange::Complete)
+            }
+            Some(Kind::Reported(report)) => self.apply_report(&report).is_ok(),
+            None => false,
+        };
+        if !is_applied {
+            counter!("hearth_router_peer_updates_rejected_total").increment(1);
+        }
+    }
+
+    fn apply_request_change(
+        &self,
+        request: &[u8],
+        change: impl Fn(placement::RequestId) -> placement::ReservationChange,
+    ) -> bool {
+        wire::decode_request_id(request)
+            .is_some_and(|request| self.fleet().apply_change(change(request), None, unix_ms()).is_ok())
+    }
+}

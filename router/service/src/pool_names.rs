@@ -1,0 +1,29 @@
+//! Conversion between the tenant and model in requests and the names of pools.
+
+use std::borrow::Cow;
+
+use hearth_router::catalog::PoolKey;
+
+/// Tenant of requests that name none.
+pub(crate) const DEFAULT_TENANT: &str = "default";
+/// Separator between a model and a salt, which keeps its blocks apart from those of other
+/// deployments of the model.
+const SALT: char = '\u{1f}';
+
+/// Returns the tenant, or the default one if it is empty.
+pub(crate) fn tenant_or_default(tenant: &str) -> &str {
+    if tenant.is_empty() { DEFAULT_TENANT } else { tenant }
+}
+
+/// Returns the model name for a pool, with the salt if there is one.
+pub(crate) fn model_with_salt<'a>(model: &'a str, salt: &str) -> Cow<'a, str> {
+    if salt.is_empty() { model.into() } else { format!("{model}{SALT}{salt}").into() }
+}
+
+/// Returns the model and the salt from the name of a pool.
+pub(crate) fn model_and_salt(pool: &PoolKey) -> (&str, Option<&str>) {
+    match pool.model().split_once(SALT) {
+        Some((model, salt)) => (model, Some(salt)),
+        None => (pool.model(), None),
+    }
+}

@@ -1,0 +1,314 @@
+//! Recent use of the router, for the console: prefixes, sessions, and the latest miss of each reason.
+//!
+//! These have too many names for labels of metrics. The tables are bounded, and cover only the calls that this router answers.
+
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use hearth_proto::router::{
+    Chain, ExplainRequest, ExplainResponse, Miss, MissReason, PlaceRequest, PlaceResponse,
+};
+use hearth_router::catalog::PoolKey;
+use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
+use hearth_router::workers::session_id;
+use prost::Message;
+use serde::Serialize;
+
+use crate::Routing;
+use crate::pool_names::model_and_salt;
+
+/// Rows of a table. Each request searches them all.
+const ROWS_MAX: usize = 256;
+/// Rows of a table in a report.
+const REPORTED_ROWS_MAX: usize = 20;
+/// Time without a request after which a row expires.
+const ROW_LIFETIME_MS: u64 = 600_000;
+/// Characters that are kept of the name of a session.
+const SESSION_CHARS_MAX: usize = 128;
+/// Tokens that are hashed again for a request, on average. That takes about ten microseconds.
+const HASHED_TOKENS_MEAN_MAX: usize = 8_192;
+/// Shortest time between two examples of one reason, because each one copies a chain.
+const EXAMPLE_INTERVAL_MS: u64 = 1_000;
+/// Largest encoded chain of an example: about 300,000 tokens.
+const EXAMPLE_BYTES_MAX: usize = 1 << 20;
+
+/// The tables of a router.
+#[derive(Default)]
+pub(crate) struct UsageTables {
+    prefixes: RankedTable<PrefixUsage>,
+    sessions: RankedTable<SessionUsage>,
+    examples: BTreeMap<MissReason, MissExample>,
+}
+
+/// The content of the tables, and the state of the engines. Times are those of the router's clock.
+#[derive(Serialize)]
+pub struct UsageReport {
+    now_ms: u64,
+    prefixes: Vec<UsageRow<PrefixUsage>>,
+    sessions: Vec<UsageRow<SessionUsage>>,
+    misses: Vec<MissExample>,
+    /// Registered workers of each model.
+    workers: BTreeMap<String, usize>,
+    disconnected_workers: Vec<DisconnectedWorker>,
+}
+
+/// The longest cached prefix that requests have found.
+#[derive(Clone, Serialize)]
+struct PrefixUsage {
+    model: String,
+    /// Sequence hash of the last block. It is text, because JavaScript rounds large numbers.
+    hash: String,
+    tokens: u64,
+}
+
+#[derive(Clone, Default, Serialize)]
+struct SessionUsage {
+    name: String,
+    model: String,
+    /// The instance of the latest request.
+    instance: String,
+    cached_tokens: u64,
+    new_tokens: u64,
+}
+
+#[derive(Clone, Serialize)]
+struct MissExample {
+    model: String,
+    at_ms: u64,
+    miss: Miss,
+    /// The chain may contain a prompt, so it never leaves the node.
+    #[serde(skip)]
+    chain: Option<Arc<Chain>>,
+}
+
+#[derive(Serialize)]
+struct DisconnectedWorker {
+    instance: String,
+    endpoint: String,
+    error: Option<String>,
+}
+
+impl Routing {
+    /// Records an answered placement.
+    pub(crate) fn record_placement_usage(
+        &self,
+        request: &PlaceRequest,
+        pool: &PoolKey,
+        placed: &PlaceResponse,
+    ) {
+        if request.dry_run {
+            return;
+        }
+        self.record_chain_usage(request.chain.as_ref(), pool, placed.miss.as_ref());
+        let Some(plan) = placed.plan.as_ref().filter(|_| !request.session.is_empty()) else { return };
+        let new_session = || SessionUsage {
+            name: request.session.chars().take(SESSION_CHARS_MAX).collect(),
+            model: model_and_salt(pool).0.to_owned(),
+            ..SessionUsage::default()
+        };
+        let (id, now_ms) = (session_id(pool, &request.session), self.now_ms());
+        let mut tables = self.usage();
+        let row = tables.sessions.count(id, 1, now_ms, new_session);
+        // The least recently used session is replaced first.
+        row.rank = now_ms;
+        row.value.instance.clone_from(&placed.instance);
+        row.value.cached_tokens += u64::from(plan.cached_tokens);
+        row.value.new_tokens += u64::from(plan.new_tokens);
+    }
+
+    /// Records the prefix and the miss of an answered lookup or placement.
+    pub(crate) fn record_chain_usage(&self, chain: Option<&Chain>, pool: &PoolKey, miss: Option<&Miss>) {
+        let Some(chain) = chain else { return };
+        let (model, now_ms) = (model_and_salt(pool).0, self.now_ms());
+        // Long prompts are sampled, and then count for the requests that were left out.
+        let weight = chain.token_ids.len().div_ceil(HASHED_TOKENS_MEAN_MAX).max(1) as u64;
+        let blocks = miss.map_or(usize::MAX, |miss| miss.block as usize);
+        let is_sampled = RandomState::new().hash_one(now_ms).is_multiple_of(weight);
+        let prefix = is_sampled.then(|| last_block(chain, pool, blocks)).flatten();
+        let mut tables = self.usage();
+        if let Some((hash, blocks)) = prefix {
+            let tokens = blocks as u64 * u64::from(pool.block_size());
+            let new_prefix =
+                || PrefixUsage { model: model.to_owned(), hash: format!("{hash:#018x}"), tokens };
+            // Equal tokens have equal hashes in all models.
+            tables.prefixes.count(hash ^ session_id(pool, ""), weight, now_ms, new_prefix);
+        }
+        let Some(miss) = miss else { return };
+        if tables.examples.get(&miss.reason()).is_none_or(|last| last.at_ms + EXAMPLE_INTERVAL_MS <= now_ms) {
+            let chain = (chain.encoded_len() <= EXAMPLE_BYTES_MAX).then(|| Arc::new(chain.clone()));
+            let example = MissExample { model: model.to_owned(), at_ms: now_ms, miss: miss.clone(), chain };
+            tables.examples.insert(miss.reason(), example);
+        }
+    }
+
+    /// Returns the most used prefixes, the latest sessions and misses, and the state of the workers.
+    pub async fn usage_report(&self) -> UsageReport {
+        let (mut workers, mut disconnected_workers) = (BTreeMap::new(), Vec::new());
+        for view in self.workers().await {
+            let model = model_and_salt(&view.pool).0.to_owned();
+            *workers.entry(model).or_default() += 1;
+            if let Some(endpoint) = view.endpoint
+                && !view.status.is_connected
+                && disconnected_workers.len() < REPORTED_ROWS_MAX
+            {
+                let (instance, error) = (view.worker.instance().to_owned(), view.status.last_error);
+                disconnected_workers.push(DisconnectedWorker { instance, endpoint, error });
+            }
+        }
+        let (now_ms, tables) = (self.now_ms(), self.usage());
+        UsageReport {
+            now_ms,
+            prefixes: tables.prefixes.top(now_ms, |row| row.requests),
+            sessions: tables.sessions.top(now_ms, |row| row.last_ms),
+            misses: tables.examples.values().cloned().collect(),
+            workers,
+            disconnected_workers,
+        }
+    }
+
+    /// Drops the examples whose lifetime has ended, so that no prompt stays in memory for long.
+    pub fn expire_miss_examples(&self) {
+        let now_ms = self.now_ms();
+        self.usage().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
+    }
+
+    /// Answers `Explain` for the chain of the latest miss with this reason.
+    ///
+    /// # Errors
+    /// A message for people: there is no such chain, or the router cannot explain it now.
+    pub async fn explain_latest_miss(
+        &self,
+        reason: MissReason,
+        deadline: Instant,
+    ) -> Result<ExplainResponse, String> {
+        let chain = self.usage().examples.get(&reason).and_then(|example| example.chain.clone());
+        let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
+        let read = move || Ok(ExplainRequest { chain: Some(Chain::clone(&chain)) });
+        self.explain(read, deadline).await.map_err(|error| error.to_string())
+    }
+
+    fn usage(&self) -> MutexGuard<'_, UsageTables> {
+        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the sequence hash and the length of the chain's prefix with at most `blocks_max` blocks, unless it is empty.
+fn last_block(chain: &Chain, pool: &PoolKey, blocks_max: usize) -> Option<(u64, usize)> {
+    fn first<T>(values: &[T], count: usize) -> &[T] {
+        &values[..values.len().min(count)]
+    }
+    let last = |hashes: &[u64]| Some((*hashes.last()?, hashes.len()));
+    if !chain.seq_hashes.is_empty() {
+        return last(first(&chain.seq_hashes, blocks_max));
+    }
+    if !chain.block_hashes.is_empty() {
+        return last(&sequence_hashes(first(&chain.block_hashes, blocks_max)));
+    }
+    let tokens = first(&chain.token_ids, blocks_max.saturating_mul(pool.block_size() as usize));
+    last(&sequence_hashes(&local_hashes(tokens, pool.block_size(), pool.lora(), Some(&chain.cache_salt))))
+}
+
+/// A bounded table in which a new row replaces an expired one, or else the one with the lowest rank.
+///
+/// The new row inherits that rank, so a key that becomes frequent stays among keys that were frequent before.
+///
+/// *Source*: Space-Saving; Metwally, Agrawal and El Abbadi, ICDT 2005.
+struct RankedTable<T>(Vec<UsageRow<T>>);
+
+#[derive(Clone, Serialize)]
+struct UsageRow<T> {
+    #[serde(skip)]
+    key: u64,
+    #[serde(skip)]
+    rank: u64,
+    /// Requests since the row entered the table.
+    requests: u64,
+    last_ms: u64,
+    #[serde(flatten)]
+    value: T,
+}
+
+impl<T: Clone> RankedTable<T> {
+    /// Counts `weight` requests, and returns their row.
+    fn count(
+        &mut self,
+        key: u64,
+        weight: u64,
+        now_ms: u64,
+        new_value: impl FnOnce() -> T,
+    ) -> &mut UsageRow<T> {
+        let index = self.0.iter().position(|row| row.key == key).unwrap_or_else(|| {
+            let ranks = self.0.iter().map(|row| if row.is_current(now_ms) { row.rank } else { 0 });
+            let lowest = (self.0.len() == ROWS_MAX).then(|| ranks.zip(0..).min()).flatten();
+            if let Some((_, index)) = lowest {
+                self.0.swap_remove(index);
+            }
+            let rank = lowest.map_or(0, |(rank, _)| rank);
+            self.0.push(UsageRow { key, rank, requests: 0, last_ms: now_ms, value: new_value() });
+            self.0.len() - 1
+        });
+        let row = &mut self.0[index];
+        (row.rank, row.requests, row.last_ms) = (row.rank + weight, row.requests + weight, now_ms);
+        row
+    }
+
+    /// Returns the current rows with the highest `order`.
+    fn top(&self, now_ms: u64, order: impl Fn(&UsageRow<T>) -> u64) -> Vec<UsageRow<T>> {
+        let mut rows: Vec<&UsageRow<T>> = self.0.iter().filter(|row| row.is_current(now_ms)).collect();
+        rows.sort_by_key(|row| std::cmp::Reverse((order(row), row.last_ms)));
+        rows.into_iter().take(REPORTED_ROWS_MAX).cloned().collect()
+    }
+}
+
+impl<T> Default for RankedTable<T> {
+    fn default() -> Self {
+        Self(Vec::new())
+    }
+}
+
+impl<T> UsageRow<T> {
+    fn is_current(&self, now_ms: u64) -> bool {
+        now_ms < self.last_ms + ROW_LIFETIME_MS
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frequent_key_enters_a_full_table_among_unique_keys() {
+        let mut table = RankedTable::default();
+        for key in (0..ROWS_MAX as u64).cycle().take(3 * ROWS_MAX) {
+            table.count(key, 1, 0, || ());
+        }
+        for unique in 1_000..11_000 {
+            table.count(unique, 1, 1, || ());
+            if unique % 10 == 0 {
+                table.count(u64::MAX, 1, 1, || ());
+            }
+        }
+        assert_eq!(table.0.len(), ROWS_MAX);
+        let top = table.top(1, |row| row.requests);
+        assert_eq!((top.len(), top[0].key, top[0].requests), (REPORTED_ROWS_MAX, u64::MAX, 1_000));
+        assert!(table.top(1 + ROW_LIFETIME_MS, |row| row.requests).is_empty());
+    }
+
+    #[test]
+    fn prefix_has_one_hash_however_the_chain_is_named() {
+        let pool = PoolKey::new("m", "default", None, 4).expect("a key");
+        let token_ids: Vec<u32> = (1..=14).collect();
+        let block_hashes = local_hashes(&token_ids, 4, None, None);
+        let seq_hashes = sequence_hashes(&block_hashes);
+        let expected = [None, Some((seq_hashes[1], 2)), Some((seq_hashes[2], 3))];
+        for chain in [
+            Chain { token_ids, ..Chain::default() },
+            Chain { block_hashes, ..Chain::default() },
+            Chain { seq_hashes, ..Chain::default() },
+        ] {
+            assert_eq!([0, 2, usize::MAX].map(|blocks| last_block(&chain, &pool, blocks)), expected);
+        }
+    }
+}
