@@ -1,8 +1,7 @@
 //! Sends the names of blocks to nodes, which need them to publish KV events: an event identifies a block by
 //! the engine's hash and tokens, which a node cannot derive from the block's key.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -23,28 +22,6 @@ const KV_EVENTS_FAILED_PAUSE_MS: u64 = 5_000;
 const NAMES_BYTES_MAX: usize = 1 << 20;
 
 const _: () = assert!(KV_EVENTS_FAILED_PAUSE_MS < KV_EVENTS_DISABLED_PAUSE_MS);
-
-/// Nodes that get no names for a while, by address, with the end of the pause.
-#[derive(Debug, Default)]
-pub(crate) struct NamePauses(Mutex<HashMap<String, Instant>>);
-
-impl NamePauses {
-    fn paused_until(&self, address: &str) -> Option<Instant> {
-        self.lock().get(address).copied()
-    }
-
-    fn pause(&self, address: &str, pause_ms: u64) {
-        let now = Instant::now();
-        let mut until = self.lock();
-        // Removes expired entries, also those of nodes that have left the cluster.
-        until.retain(|_, until| now < *until);
-        until.insert(address.to_owned(), now + Duration::from_millis(pause_ms));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 impl ClientState {
     pub(crate) fn needs_block_names(&self) -> bool {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 use hearth_tls::Tls;
 
-use super::kv_events::NamePauses;
+use super::name_pauses::NamePauses;
 use crate::config::{ClientConfig, RdmaDevices};
 use crate::error::DiscoveryError;
 use crate::pool::{ControlPeer, Topology, TransferLog};

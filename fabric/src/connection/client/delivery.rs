@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::tasks::SharedState;
+use super::state::SharedState;
 use crate::gpu::{ArrivedBlock, GpuError, GpuTarget};
 use crate::session::IncomingBlock;
 

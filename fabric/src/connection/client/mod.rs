@@ -1,6 +1,7 @@
 //! The client end of a connection, for all transports.
 
 mod delivery;
+mod state;
 mod tasks;
 
 use std::future::Future;
@@ -27,7 +28,8 @@ use crate::topology::Locality;
 use crate::transport::{
     Call, GetItem, GetStream, PeerInfo, PutItem, PutStream, RequestOutcome, RequestTracker, Transport,
 };
-use tasks::{ClientCommand, PutJob, SharedState, run_reader, run_writer};
+use state::{ClientCommand, PutJob, SharedState};
+use tasks::{run_reader, run_writer};
 
 /// Commands that may wait for the writer task: a request and a cancel for each open request, one report of received
 /// bytes, and one return of leases.

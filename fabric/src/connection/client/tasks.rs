@@ -1,31 +1,26 @@
-//! The reader and the writer task of a client connection, and the state that they share with callers.
+//! The reader and the writer task of a client connection.
 
 use std::collections::VecDeque;
 use std::iter;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::frame::{
     BlockStatus, Body, CopyBlock, FetchBlock, LeasedBlock, OfferBlock, PlacedBlock, PutBlock, ReceivedBytes,
-    RemoteMemory, RequestTrace,
 };
-use hearth_proto::limits::{CLIENT_RECEIVE_BYTES_MAX, RECEIVED_BYTES_STEP};
+use hearth_proto::limits::RECEIVED_BYTES_STEP;
 use tokio::sync::mpsc;
-use tokio_util::sync::CancellationToken;
 
 use super::delivery::deliver_blocks;
+use super::state::{ClientCommand, PutJob, SharedState};
 use crate::connection::frame_reader::FrameReader;
 use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
 use crate::rdma::ExposedMemory;
-use crate::session::{IncomingBlock, OutcomeSink, PayloadAction, Session, remaining_ms};
-use crate::shm::{LeaseReturns, ShmClient};
-use crate::transport::{GetItem, PutItem, RequestOutcome, RequestTracker};
+use crate::session::{IncomingBlock, PayloadAction, remaining_ms};
+use crate::shm::ShmClient;
 
-/// Time limit for registering the buffers of one get with an RDMA device. Blocks for the other buffers are sent as
-/// bytes.
-const CLIENT_OPENING_MS_MAX: u64 = 5;
 /// Bytes of blocks that are received from shared memory before they are delivered together.
 const DELIVERY_BATCH_BYTES: usize = 512 << 10;
 
@@ -34,134 +29,6 @@ const LEASE_RETURN_BYTES: usize = 4 << 20;
 
 /// Payload bytes of puts that are checksummed before they are written. They are few enough to stay in a near cache.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
-
-/// Commands for the writer task.
-pub(crate) enum ClientCommand {
-    /// A frame without payload, encoded.
-    Frame(Vec<u8>),
-    /// The blocks of a put. Each is sent only if it still awaits its answer.
-    Put(PutJob),
-    /// Return the leases that callers have dropped.
-    ReturnLeases,
-    /// Report this number of payload bytes as received.
-    ReportReceived(u64),
-}
-
-pub(crate) struct PutJob {
-    pub(super) request_id: u64,
-    pub(super) items: std::iter::Enumerate<std::vec::IntoIter<PutItem>>,
-    pub(super) deadline: Instant,
-    /// Sent before the first block.
-    pub(super) trace: Option<RequestTrace>,
-}
-
-/// State that the callers and the two tasks share.
-pub(super) struct SharedState {
-    session: Mutex<Session<mpsc::Sender<RequestOutcome>>>,
-    pub(super) commands: mpsc::Sender<ClientCommand>,
-    /// Cancelled to end both tasks.
-    ended: CancellationToken,
-    returns: Arc<LeaseReturns>,
-    /// Memory shared with a node on this host.
-    pub(super) shm: Option<ShmClient>,
-    /// Memory of this process that the node's RDMA device may access.
-    exposed_memory: Option<ExposedMemory>,
-    /// Whether the node's version knows reports of received bytes.
-    reports_received: bool,
-}
-
-impl SharedState {
-    pub(super) fn new(
-        commands: mpsc::Sender<ClientCommand>,
-        shm: Option<ShmClient>,
-        exposed_memory: Option<ExposedMemory>,
-        version: u16,
-    ) -> Self {
-        let reports_received = version >= ReceivedBytes::SINCE;
-        let return_commands = commands.clone();
-        // If the queue has no space for the command, the connection is unusable: see `SharedState::send`.
-        let returns = Arc::new(LeaseReturns::new(move || {
-            return_commands.try_send(ClientCommand::ReturnLeases).is_ok()
-        }));
-        let ended = CancellationToken::new();
-        Self { session: Mutex::default(), commands, ended, returns, shm, exposed_memory, reports_received }
-    }
-
-    pub(super) fn session(&self) -> MutexGuard<'_, Session<mpsc::Sender<RequestOutcome>>> {
-        // No method of the session leaves it in an invalid state if another thread panics.
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Ends the connection. All open requests complete with `status`.
-    pub(super) fn end(&self, status: BlockStatus) {
-        self.returns.close();
-        self.session().end(status);
-        self.ended.cancel();
-        self.shm.iter().for_each(ShmClient::close);
-        self.exposed_memory.iter().for_each(ExposedMemory::close);
-    }
-
-    /// Permits the node's device to write into the buffers of a get, and returns where they are. Empty if it may write
-    /// into none.
-    pub(super) fn expose_buffers(&self, items: &mut [GetItem]) -> Vec<Option<RemoteMemory>> {
-        let Some(exposed_memory) = &self.exposed_memory else { return Vec::new() };
-        // This limits the memory that is allocated before the first block arrives, and the time that the device may
-        // take.
-        let (mut allocated_bytes, until) = (0, Instant::now() + Duration::from_millis(CLIENT_OPENING_MS_MAX));
-        let expose = |item: &mut GetItem| {
-            item.buffer.clear();
-            let buffer_bytes = item.buffer.rdma_buffer_bytes();
-            allocated_bytes += buffer_bytes;
-            if (buffer_bytes > 0 && allocated_bytes > CLIENT_RECEIVE_BYTES_MAX) || until <= Instant::now() {
-                None
-            } else {
-                exposed_memory.expose_buffer(&mut item.buffer)
-            }
-        };
-        let places: Vec<_> = items.iter_mut().map(expose).collect();
-        if places.iter().any(Option::is_some) { places } else { Vec::new() }
-    }
-
-    fn send_cancel(&self, request_id: u64) {
-        let mut frame = Vec::new();
-        Body::Cancel.encode(request_id, 0, &mut frame);
-        self.send(ClientCommand::Frame(frame));
-    }
-
-    /// Queues a command for the writer task. The queue is full only if the peer has read nothing while hundreds of
-    /// requests were sent. The connection is then unusable.
-    pub(super) fn send(&self, command: ClientCommand) {
-        if self.commands.try_send(command).is_err() {
-            self.end(BlockStatus::Overloaded);
-        }
-    }
-}
-
-/// The channel has space for all outcomes of the request, so that it is never full. The caller may have dropped its
-/// end, and then needs no outcome.
-impl OutcomeSink for mpsc::Sender<RequestOutcome> {
-    fn deliver(&self, outcome: RequestOutcome) {
-        let _caller_left = self.try_send(outcome);
-    }
-}
-
-impl RequestTracker for SharedState {
-    fn cancel(&self, request_id: u64) -> bool {
-        let has_exposed_buffers = self.session().has_exposed_buffers(request_id);
-        if has_exposed_buffers {
-            self.send_cancel(request_id);
-        }
-        has_exposed_buffers
-    }
-
-    fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome> {
-        let unanswered = self.session().abandon(request_id, status);
-        if unanswered.is_some() {
-            self.send_cancel(request_id);
-        }
-        unanswered.unwrap_or_default()
-    }
-}
 
 /// Ends the connection when its task ends, also by a panic.
 struct CloseOnDrop<'a>(&'a SharedState, BlockStatus);

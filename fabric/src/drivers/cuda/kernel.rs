@@ -9,7 +9,6 @@ use cudarc::driver::sys;
 use super::check;
 use super::context::Context;
 use super::error::GpuError;
-use super::stream::Direction;
 
 /// Pieces that one launch takes: its parameters are limited to 4 KiB.
 const PIECES_PER_LAUNCH: usize = 240;
@@ -18,6 +17,15 @@ const THREADS: u32 = 256;
 const VECTOR_BYTES: u32 = 16;
 /// Limit for the thread groups that share a piece. With several pieces, that many are enough to saturate the bus.
 const GROUPS_MAX: u32 = 32;
+
+/// Direction of a copy.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Direction {
+    /// From the host to the GPU.
+    ToDevice,
+    /// From the GPU to the host.
+    FromDevice,
+}
 
 /// A part of a block, and its address on the GPU.
 #[repr(C)]

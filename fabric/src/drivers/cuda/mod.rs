@@ -19,10 +19,10 @@ use cudarc::driver::sys;
 
 pub(crate) use context::Context;
 pub use error::GpuError;
-pub(crate) use kernel::Piece;
+pub(crate) use kernel::{Direction, Piece};
 pub(crate) use pinned::PinnedRegion;
 pub(crate) use region::{DeviceRegion, IPC_HANDLE_BYTES, IpcHandle, ordinal_of};
-pub(crate) use stream::{CopyJob, CudaEvent, Direction, HostCopy, Stream, make_stream_wait};
+pub(crate) use stream::{CopyJob, CudaEvent, HostCopy, Stream, make_stream_wait};
 
 /// Converts the result of a driver function.
 fn check(call: &'static str, answer: sys::CUresult) -> Result<(), GpuError> {

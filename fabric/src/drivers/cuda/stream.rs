@@ -9,7 +9,7 @@ use cudarc::driver::sys;
 use super::check;
 use super::context::Context;
 use super::error::GpuError;
-use super::kernel::{Kernel, Piece};
+use super::kernel::{Direction, Kernel, Piece};
 
 /// Pause between two attempts to wait for an event, while the driver refuses because of a graph capture.
 const CAPTURE_RETRY_PAUSE: Duration = Duration::from_millis(1);
@@ -17,15 +17,6 @@ const CAPTURE_RETRY_PAUSE: Duration = Duration::from_millis(1);
 /// Number of pieces from which on a kernel copies a block. Fewer pieces are copied one by one, which occupies no
 /// processor of the GPU.
 const LAUNCH_PIECES_MIN: usize = 4;
-
-/// Direction of the copies of a stream.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Direction {
-    /// From the host to the GPU.
-    ToDevice,
-    /// From the GPU to the host.
-    FromDevice,
-}
 
 /// A copy between a block in host memory and its pieces on the GPU.
 pub(crate) struct HostCopy {
