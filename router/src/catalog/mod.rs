@@ -35,10 +35,11 @@ pub use self::keys::{KeyError, PoolKey, PoolSelector, WorkerKey};
 use self::pool::MemoryBudget;
 pub use self::pool::{EvictionCounts, Pool, PoolStats};
 pub use self::query::{
-    InstanceMatch, MissCause, PrefixEnd, Query, QueryError, QueryResult, RankMatch, StateLoss, TierPrefix,
+    InstanceMatch, MissCause, PrefixEnd, Query, QueryError, QueryResult, RankMatch, TierPrefix,
     WorkerEviction, WorkerMatch,
 };
 pub use self::reports::{AppliedBlocks, ChangeCounts, ChangeError, StoredBlocks};
+pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 

@@ -3,20 +3,13 @@
 use hearth_proto::limits::EVENT_BATCH_BYTES_MAX;
 use hearth_proto::{Classified, ErrorKind};
 
-use super::decode_event::build_event;
+use super::decode_event::{DecodeOptions, build_event};
 use super::event_layout::{EventFields, EventTag};
 use super::message_pack::{MessagePackReader, ParseError, ValueHeader};
 use super::{Batch, DropCounts, DropReason, Event};
 
 /// Events in one batch. SGLang publishes one for each page, which may be a single token.
 pub(super) const EVENT_BATCH_EVENTS_MAX: usize = 1 << 18;
-
-/// Options for [`decode`].
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DecodeOptions {
-    /// If true, tokens are decoded; otherwise they are skipped.
-    pub keep_tokens: bool,
-}
 
 /// The reason why a batch cannot be decoded. Its changes are lost, and a replay would return the same bytes. The
 /// caller discards all blocks of the publisher, and continues with the next batch.

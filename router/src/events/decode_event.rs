@@ -3,10 +3,16 @@
 use hearth_proto::Tier;
 use hearth_proto::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN};
 
-use super::decode::DecodeOptions;
 use super::event_layout::{EventField, EventFields, EventTag};
 use super::message_pack::{MessagePackReader, ParseError, ValueHeader};
 use super::{DropReason, EVENT_BLOCKS_MAX, Event, RemovedEvent, SpecKind, StoredEvent, Tokens};
+
+/// Options for [`decode`](super::decode()).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DecodeOptions {
+    /// If true, tokens are decoded; otherwise they are skipped.
+    pub keep_tokens: bool,
+}
 
 /// Creates an event from its fields, or returns the reason why it is omitted.
 pub(super) fn build_event(fields: &EventFields<'_>, options: DecodeOptions) -> Result<Event, DropReason> {

@@ -7,9 +7,8 @@ use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicUsize, Ordering};
 use crate::sync::{PoisonError, RwLock, RwLockReadGuard};
 
-use super::runs::{HeldInterval, MemberSet, Run};
-use super::write::LockedRun;
-use super::{Member, PrefixIndex};
+use super::Member;
+use super::runs::{HeldInterval, MemberSet};
 
 /// The operation of a sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +39,20 @@ impl Sweeps {
         ActiveSweeps(self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Registers a sweep, so that writers apply its operation to the blocks that they move.
+    pub(super) fn begin(&self, member: Member, action: SweepAction) {
+        self.update(|sweeps| sweeps.push(Sweep { member, action, moved_blocks: AtomicUsize::new(0) }));
+    }
+
+    /// Unregisters a sweep. Returns the number of blocks to which writers applied its operation.
+    pub(super) fn end(&self, member: Member, action: SweepAction) -> usize {
+        let moved = self.update(|sweeps| {
+            let at = sweeps.iter().position(|sweep| sweep.member == member && sweep.action == action)?;
+            Some(sweeps.swap_remove(at).moved_blocks.into_inner())
+        });
+        moved.unwrap_or(0)
+    }
+
     fn update<T>(&self, change: impl FnOnce(&mut Vec<Sweep>) -> T) -> T {
         change(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
     }
@@ -60,42 +73,14 @@ impl ActiveSweeps<'_> {
         })
     }
 
-    /// Applies the copies in progress to blocks that were moved.
-    pub(super) fn copy_members(&self, moved: &mut LockedRun<'_, '_>) {
+    /// Applies the copies in progress to blocks that were moved. `copy_member` adds the moved blocks of its first
+    /// member to its second, and returns their number.
+    pub(super) fn copy_members(&self, mut copy_member: impl FnMut(Member, Member) -> Option<usize>) {
         for sweep in self.0.iter().filter(|_| !PlantedBug::SweepMissesMovedBlocks.is_on()) {
             if let SweepAction::Copy(to) = sweep.action {
-                let copied = moved.copy_member(sweep.member, to).unwrap_or(0);
+                let copied = copy_member(sweep.member, to).unwrap_or(0);
                 sweep.moved_blocks.fetch_add(copied, Ordering::Relaxed);
             }
         }
-    }
-}
-
-impl PrefixIndex {
-    /// Applies an operation to each run with blocks of `member`. Returns the number of affected blocks.
-    pub(super) fn sweep(
-        &self,
-        member: Member,
-        action: SweepAction,
-        change: impl Fn(&mut LockedRun<'_, '_>) -> Option<usize>,
-    ) -> usize {
-        self.sweeps.update(|sweeps| sweeps.push(Sweep { member, action, moved_blocks: AtomicUsize::new(0) }));
-        let mut changed = 0;
-        for number in 1..self.runs.numbers_end() {
-            let guard = &crossbeam_epoch::pin();
-            let is_affected = |run: &Run| {
-                run.body(guard).is_some_and(|body| {
-                    body.intervals().any(|interval| interval.members.contains(MemberSet::single(member)))
-                })
-            };
-            if self.runs.get(number).is_some_and(is_affected) {
-                changed += self.change_run(number, guard, &change).unwrap_or(0);
-            }
-        }
-        let moved = self.sweeps.update(|sweeps| {
-            let at = sweeps.iter().position(|sweep| sweep.member == member && sweep.action == action)?;
-            Some(sweeps.swap_remove(at).moved_blocks.into_inner())
-        });
-        changed + moved.unwrap_or(0)
     }
 }

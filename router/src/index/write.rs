@@ -92,6 +92,29 @@ impl PrefixIndex {
         self.sweep(member, SweepAction::Clear, |locked| locked.clear(member))
     }
 
+    /// Applies an operation to each run with blocks of `member`. Returns the number of affected blocks.
+    pub(super) fn sweep(
+        &self,
+        member: Member,
+        action: SweepAction,
+        change: impl Fn(&mut LockedRun<'_, '_>) -> Option<usize>,
+    ) -> usize {
+        self.sweeps.begin(member, action);
+        let mut changed = 0;
+        for number in 1..self.runs.numbers_end() {
+            let guard = &crossbeam_epoch::pin();
+            let is_affected = |run: &Run| {
+                run.body(guard).is_some_and(|body| {
+                    body.intervals().any(|interval| interval.members.contains(MemberSet::single(member)))
+                })
+            };
+            if self.runs.get(number).is_some_and(is_affected) {
+                changed += self.change_run(number, guard, &change).unwrap_or(0);
+            }
+        }
+        changed + self.sweeps.end(member, action)
+    }
+
     /// Prefetches the table slots of blocks.
     #[inline]
     fn prefetch_blocks(&self, blocks: &[u64], guard: &Guard) {
@@ -412,7 +435,7 @@ impl<'g> LockedRun<'g, '_> {
             update_table();
         }
         moved.replace_body(Some(part));
-        sweeps.copy_members(&mut moved);
+        sweeps.copy_members(|from, to| moved.copy_member(from, to));
         run.touch(self.run.last_used.load(Ordering::Relaxed));
         index.run_filter.add(index.table.keyed_hash(hashes[range.start]));
         update_table();

@@ -1,24 +1,23 @@
 //! A pool: an index, and the workers that report their blocks to it.
 
 mod apply;
-mod levels;
 mod memory;
+pub(in crate::catalog) mod removed_workers;
 mod worker_registry;
 
 use std::sync::Arc;
 
 use hearth_proto::Tier;
 
-pub(in crate::catalog) use self::levels::{LevelMembers, ResultSlot};
 pub use self::memory::EvictionCounts;
 pub(in crate::catalog) use self::memory::MemoryBudget;
 use self::memory::PoolMemory;
+use self::removed_workers::RemovedWorkers;
 use self::worker_registry::WorkerRegistry;
 pub(in crate::catalog) use self::worker_registry::{WorkerEntry, WorkerList, by_worker};
 use super::eviction_history::{EvictionHistory, WorkerNumber};
-use super::query::RemovedWorkers;
 use super::reports::ChangeCounters;
-use super::worker::{BlockNames, PoolWorker, PoolWorkerState, Tiers};
+use super::worker::{BlockNames, LevelMembers, PoolWorker, PoolWorkerState, Tiers};
 use super::{
     CatalogSettings, ChangeCounts, ChangeError, POOL_WORKERS_MAX, PoolKey, StateLoss, WorkerKey, hashes,
 };

@@ -9,9 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 use std::sync::Arc;
 
-use super::levels::LevelMembers;
 use crate::catalog::WorkerKey;
-use crate::catalog::worker::PoolWorker;
+use crate::catalog::worker::{LevelMembers, PoolWorker};
 use crate::index::Member;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

@@ -3,14 +3,13 @@
 //! The pool remembers each block that a worker removed. If a worker loses all of its blocks at once, the pool
 //! remembers only this event, not the blocks.
 
-use std::collections::VecDeque;
-
 use hearth_proto::Tier;
 
-use super::{QUERY_BLOCKS_MAX, Query, QueryResult, REMOVED_WORKERS_MAX};
+use super::{QUERY_BLOCKS_MAX, Query, QueryResult};
 use crate::catalog::eviction_history::{EvictionRecord, WorkerNumber};
+use crate::catalog::pool::removed_workers::RemovedWorker;
 use crate::catalog::pool::{Pool, WorkerEntry, by_worker};
-use crate::catalog::worker::{PoolWorkerState, Tiers};
+use crate::catalog::worker::{PoolWorkerState, StateLoss, Tiers};
 use crate::catalog::{ChangeError, WorkerKey};
 
 /// Blocks after gaps that are looked up to explain one chain, for all workers together.
@@ -30,23 +29,6 @@ pub struct WorkerEviction {
     pub tier: Tier,
     /// Time in milliseconds, by the clock of the reports.
     pub at_ms: u64,
-}
-
-/// The reason why the pool lost its state of a worker.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StateLoss {
-    /// The worker removed all blocks from one tier or from all.
-    Cleared,
-    /// The worker restarted.
-    Restarted,
-    /// Events of the worker were lost in transit.
-    EventsLost,
-    /// The worker held more than the maximum number of blocks, so the oldest were forgotten.
-    TooManyBlocks,
-    /// The router evicted the block for all workers, because its memory budget was exceeded.
-    MemoryFull,
-    /// The worker was unregistered.
-    Unregistered,
 }
 
 /// The reason why the match of a worker ends at a block.
@@ -81,38 +63,6 @@ pub enum MissCause {
     NeverStored,
     /// The worker holds the block, but not all blocks before it.
     ParentMissing,
-}
-
-impl StateLoss {
-    /// Returns a short description for people.
-    pub const fn as_str(self) -> &'static str {
-        match self {
-            Self::Cleared => "the engine cleared its cache",
-            Self::Restarted => "the engine restarted",
-            Self::EventsLost => "events of the engine were lost",
-            Self::TooManyBlocks => "the worker holds more blocks than the router remembers",
-            Self::MemoryFull => "the router's memory budget was exceeded (--router-memory)",
-            Self::Unregistered => "the worker was unregistered",
-        }
-    }
-}
-
-/// The workers that were unregistered most recently, latest first.
-#[derive(Debug, Default)]
-pub(in crate::catalog) struct RemovedWorkers(VecDeque<RemovedWorker>);
-
-#[derive(Debug)]
-struct RemovedWorker {
-    key: WorkerKey,
-    number: WorkerNumber,
-    at_ms: u64,
-}
-
-impl RemovedWorkers {
-    pub(in crate::catalog) fn add(&mut self, key: WorkerKey, number: WorkerNumber, at_ms: u64) {
-        self.0.truncate(REMOVED_WORKERS_MAX - 1);
-        self.0.push_front(RemovedWorker { key, number, at_ms });
-    }
 }
 
 impl Pool {
@@ -208,8 +158,8 @@ impl Pool {
         let is_back =
             |key: &WorkerKey| result.entries().iter().any(|entry| entry.worker.key().name() == key.name());
         let removed = self.removed_workers();
-        for (at, RemovedWorker { key, at_ms, .. }) in removed.0.iter().enumerate() {
-            let is_last = !removed.0.iter().take(at).any(|later| later.key.name() == key.name());
+        for (at, RemovedWorker { key, at_ms, .. }) in removed.iter().enumerate() {
+            let is_last = !removed.iter().take(at).any(|later| later.key.name() == key.name());
             if is_last && !chain.is_empty() && !is_back(key) {
                 let cause = MissCause::StateLost { loss: StateLoss::Unregistered, at_ms: *at_ms };
                 ends.push(PrefixEnd { worker: key.clone(), block: 0, cause });
@@ -261,7 +211,7 @@ impl Pool {
             .max_by_key(|(_, at_ms)| *at_ms);
         let removed = || {
             let removed = self.removed_workers();
-            let same = removed.0.iter().find(|removed| removed.key.name() == worker.key().name())?;
+            let same = removed.iter().find(|removed| removed.key.name() == worker.key().name())?;
             Some((StateLoss::Unregistered, same.at_ms))
         };
         match (dropped, loss.or_else(removed)) {
@@ -284,7 +234,7 @@ impl Pool {
             workers.entries().iter().map(|entry| &entry.worker).find(|worker| worker.number() == number);
         registered.map(|worker| worker.key().clone()).or_else(|| {
             let removed = self.removed_workers();
-            removed.0.iter().find(|removed| removed.number == number).map(|removed| removed.key.clone())
+            removed.iter().find(|removed| removed.number == number).map(|removed| removed.key.clone())
         })
     }
 }

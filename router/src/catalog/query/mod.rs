@@ -8,8 +8,7 @@ use std::sync::Arc;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{Classified, ErrorKind};
 
-pub(in crate::catalog) use self::missing_blocks::RemovedWorkers;
-pub use self::missing_blocks::{MissCause, PrefixEnd, StateLoss, WorkerEviction};
+pub use self::missing_blocks::{MissCause, PrefixEnd, WorkerEviction};
 pub use self::result::{InstanceMatch, QueryResult, RankMatch, TierPrefix, WorkerMatch};
 use super::hashes;
 use super::pool::{Pool, WorkerList};
@@ -20,8 +19,6 @@ use crate::planted_bugs::PlantedBug;
 pub(in crate::catalog) const QUERY_BLOCKS_MAX: usize = 65_536;
 /// Attempts of a query while workers are added or removed. After the last one it locks the worker list.
 pub(in crate::catalog) const QUERY_ATTEMPTS_MAX: usize = 4;
-/// Unregistered workers that a pool remembers.
-pub(in crate::catalog) const REMOVED_WORKERS_MAX: usize = 64;
 
 const _: () = assert!(CHAIN_BLOCKS_MAX <= QUERY_BLOCKS_MAX);
 

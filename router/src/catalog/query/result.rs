@@ -3,7 +3,8 @@
 use std::sync::Arc;
 
 use crate::catalog::WorkerKey;
-use crate::catalog::pool::{ResultSlot, WorkerEntry, WorkerList, by_worker};
+use crate::catalog::pool::{WorkerEntry, WorkerList, by_worker};
+use crate::catalog::worker::ResultSlot;
 use crate::index::PrefixMatches;
 
 /// The number of blocks of a chain that each worker of a pool holds.

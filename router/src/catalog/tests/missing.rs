@@ -130,7 +130,7 @@ fn unregistered_workers_are_remembered_for_a_while() {
         prefix_ends(&pool, &chain),
         [(worker(0), 0, taken_out), (worker(1), 0, MissCause::NeverStored)]
     );
-    for number in 10..10 + crate::catalog::query::REMOVED_WORKERS_MAX as u32 {
+    for number in 10..10 + crate::catalog::pool::removed_workers::REMOVED_WORKERS_MAX as u32 {
         catalog.register(&pool_key(), &worker(number), NOW_MS).unwrap();
         catalog.unregister(&pool_key(), &worker(number)).unwrap();
     }

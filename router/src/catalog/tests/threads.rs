@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use hearth_proto::Tier;
 
-use super::super::pool::LevelMembers;
+use super::super::worker::LevelMembers;
 use super::*;
 use crate::catalog::query::QUERY_ATTEMPTS_MAX;
 

@@ -2,13 +2,16 @@
 
 mod block_names;
 mod hash_table;
+mod levels;
+mod state_loss;
 mod tiers;
 
 pub(in crate::catalog) use self::block_names::{BlockNames, NameUpdate};
+pub(in crate::catalog) use self::levels::{LevelMembers, ResultSlot};
+pub use self::state_loss::StateLoss;
 pub(in crate::catalog) use self::tiers::{LEVELS, Tiers, level_of};
+use super::WorkerKey;
 use super::eviction_history::WorkerNumber;
-use super::pool::LevelMembers;
-use super::{StateLoss, WorkerKey};
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 

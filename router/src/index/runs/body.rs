@@ -10,6 +10,7 @@
 
 use std::ops::Range;
 
+use super::OFFSET_BITS;
 use super::holders::{HeldInterval, MemberSet, is_held, merge_equal_intervals};
 use crate::epoch::OwnedWords;
 use crate::index::Member;
@@ -19,7 +20,6 @@ use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// Maximum number of blocks in a run.
 pub(in crate::index) const BLOCKS_MAX: usize = 1 << OFFSET_BITS;
-pub(in crate::index) const OFFSET_BITS: u32 = 12;
 /// Initial capacity for entries. Most blocks are held by one or two members.
 pub(in crate::index) const ENTRIES_MIN: usize = 2;
 /// Words in the header. The first word has the number of blocks in its low half, and the capacity for entries in 31

@@ -4,7 +4,7 @@
 
 use std::ops::Range;
 
-use super::body::OFFSET_BITS;
+use super::OFFSET_BITS;
 use crate::index::Member;
 
 /// Members per group: the bits of a word that the other fields leave.

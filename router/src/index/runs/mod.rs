@@ -13,12 +13,14 @@ use crossbeam_epoch::Guard;
 use crate::epoch::{OwnedWords, SharedWords};
 use crate::sync::atomic::{AtomicU32, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
-pub(in crate::index) use body::{BLOCKS_MAX, ENTRIES_MIN, OFFSET_BITS, RunBody};
+pub(in crate::index) use body::{BLOCKS_MAX, ENTRIES_MIN, RunBody};
 pub(in crate::index) use holders::{HeldInterval, MemberSet};
 
 /// Runs in the first array. Each further array has as many runs as all arrays before it together.
 const FIRST_ARRAY_RUNS: u32 = 1 << FIRST_ARRAY_BITS;
 const FIRST_ARRAY_BITS: u32 = 8;
+/// Size in bits of the position of a block in its run.
+pub(in crate::index) const OFFSET_BITS: u32 = 12;
 /// Size of a run number in bits.
 pub(in crate::index) const RUN_NUMBER_BITS: u32 = 28;
 const RUN_NUMBER_LAST: u32 = (1 << RUN_NUMBER_BITS) - 1;

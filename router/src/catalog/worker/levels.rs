@@ -1,6 +1,6 @@
 //! Members of the index that represent the levels of one worker.
 
-use crate::catalog::worker::LEVELS;
+use super::LEVELS;
 use crate::index::Member;
 
 /// The member for each level, or none if the worker has reported no blocks for the level.

@@ -1,0 +1,32 @@
+//! Reasons why a pool no longer knows the blocks of a worker.
+
+/// The reason why the pool lost its state of a worker.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateLoss {
+    /// The worker removed all blocks from one tier or from all.
+    Cleared,
+    /// The worker restarted.
+    Restarted,
+    /// Events of the worker were lost in transit.
+    EventsLost,
+    /// The worker held more than the maximum number of blocks, so the oldest were forgotten.
+    TooManyBlocks,
+    /// The router evicted the block for all workers, because its memory budget was exceeded.
+    MemoryFull,
+    /// The worker was unregistered.
+    Unregistered,
+}
+
+impl StateLoss {
+    /// Returns a short description for people.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Cleared => "the engine cleared its cache",
+            Self::Restarted => "the engine restarted",
+            Self::EventsLost => "events of the engine were lost",
+            Self::TooManyBlocks => "the worker holds more blocks than the router remembers",
+            Self::MemoryFull => "the router's memory budget was exceeded (--router-memory)",
+            Self::Unregistered => "the worker was unregistered",
+        }
+    }
+}
