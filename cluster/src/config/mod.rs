@@ -22,6 +22,8 @@ pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Interval of a node's heartbeat to the control leader.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
+/// Interval of the Raft leader's heartbeat.
+pub(crate) const RAFT_HEARTBEAT_MS: u64 = 60;
 /// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
 /// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
 pub(crate) const RAFT_ELECTION_MS_MIN: u64 = 250;
@@ -35,12 +37,16 @@ const STATE_CHECK_MS: u64 = 600_000;
 pub(crate) const PROPOSE_RETRY_MS: u64 = 25;
 /// Timeout of one attempt to commit a command.
 pub(crate) const PROPOSE_ATTEMPT_MS: u64 = 5_000;
+/// How long a proposal or a read waits until this node knows a leader. After that it asks other members. Elections have
+/// ended by then.
+pub(crate) const QUERY_LEADER_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 2;
 /// Number of voters that a group grows to.
 pub(crate) const VOTERS_TARGET: usize = 3;
 /// Calls that may wait on one node for claims of one directory group to end.
 pub(crate) const CLAIM_WAITERS_MAX: usize = 16_384;
 
 const _: () = {
+    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MIN);
     assert!(RAFT_ELECTION_MS_MIN < RAFT_ELECTION_MS_MAX);
     assert!(HEARTBEAT_MS * 4 <= NODE_DOWN_AFTER_MS);
     assert!(PROPOSE_RETRY_MS * 4 <= RAFT_ELECTION_MS_MIN);

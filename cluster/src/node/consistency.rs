@@ -11,8 +11,7 @@ use v1::freshness::Kind;
 use v1::read_index_response::Result as ReadIndexReply;
 
 use super::LocalNode;
-use super::proposals::QUERY_LEADER_AFTER_MS;
-use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS};
+use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::{ReadError, UnreachableVoters};
 use crate::planted_bugs::PlantedBug;
 use crate::raft::{ApplyWaitResult, Group, ReadIndexResult};

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{GroupId, Incarnation, LogIndex, NodeId, v1};
 use tonic::{Code, Request, Status};
 use v1::command::Body;
@@ -10,15 +9,12 @@ use v1::outcome::Kind;
 use v1::propose_response::Result as ProposeReply;
 
 use super::{Freshness, LocalNode};
-use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS};
+use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
 use crate::discovery::{Answer, introduce_to};
 use crate::error::{ProposeError, UnreachableVoters};
 use crate::raft::{Group, ProposalResult};
 use crate::state::{Control, PeerCommand, ProcessAddress, State};
 
-/// How long a proposal waits until this node knows a leader. After that it asks other members. Elections have ended by
-/// then.
-pub(crate) const QUERY_LEADER_AFTER_MS: u64 = RAFT_ELECTION_MS_MAX * 2;
 /// How far the sequence number of a report may be ahead of the directory: decades of reports to other incarnations.
 const SEQUENCE_LEAD_MAX: u64 = 1 << 40;
 /// How long the leader waits for the answer of a process that registers.

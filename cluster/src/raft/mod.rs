@@ -1,10 +1,12 @@
 //! Raft groups: their logs and states, the transport between members, and [`Group`], the handle for the rest of the
 //! crate. Only this module uses openraft and RocksDB.
 
-mod apply_events;
 mod group;
+mod group_time;
 mod log;
 mod network;
+mod replicated_state;
+mod service;
 mod snapshot;
 mod state_machine;
 mod stored_groups;
@@ -12,17 +14,18 @@ mod stored_groups;
 mod tests;
 mod types;
 
-pub(crate) use apply_events::RetentionChanges;
 pub(crate) use group::{
     ApplyWaitResult, Group, GroupError, Members, PendingProposal, ProposalResult, ReadIndexResult, StopReason,
 };
 pub(crate) use log::{Database, Identity, OpenError};
 #[cfg(feature = "sim")]
 pub(crate) use log::{log_entries, stored_vote};
+pub(crate) use network::{Peers, connect, endpoint};
 #[cfg(test)]
-pub(crate) use network::forgeries;
-pub(crate) use network::{Peers, RaftService, check_epoch, connect, endpoint};
+pub(crate) use service::forgeries;
+pub(crate) use service::{RaftService, check_epoch};
 pub use snapshot::RateLimiter;
+pub(crate) use state_machine::RetentionChanges;
 pub(crate) use stored_groups::{StoredGroups, StoredGroupsError};
 #[cfg(feature = "sim")]
 pub(crate) use types::{Entry, LogId};

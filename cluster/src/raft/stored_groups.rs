@@ -13,8 +13,9 @@ use prost::Message;
 
 use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
+use super::replicated_state::{ReplicatedState, read_state};
 use super::snapshot::SnapshotFolder;
-use super::state_machine::{ReplicatedState, StateMachine, read_state};
+use super::state_machine::StateMachine;
 use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
 use crate::config::FolderPath;
 use crate::state::{Control, State};

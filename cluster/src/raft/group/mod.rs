@@ -1,10 +1,8 @@
 //! One Raft group on this node, with the operations for the rest of the crate.
 
-mod group_time;
 mod membership;
 mod reads;
 mod staleness;
-mod state_check;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,27 +22,24 @@ use openraft::raft::{AppendEntriesResponse, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use prost::Message;
 
-pub(super) use self::group_time::GroupTime;
 pub(crate) use self::membership::Members;
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
 pub(super) use self::staleness::CommitReport;
 use self::staleness::StalenessTracker;
-pub(super) use self::state_check::StateCheck;
-use super::apply_events::ApplyEvents;
+use super::group_time::GroupTime;
 use super::log::{Database, LogStore, WalSync};
 use super::network::{Network, Peers};
+use super::replicated_state::{ReplicatedState, read_state};
 use super::snapshot::SnapshotReceiver;
-use super::state_machine::{ReplicatedState, SnapshotTrigger, StateMachine, read_state};
+use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
 use super::types::{CommandBytes, LogId, Proposal, TypeConfig, Vote};
-use crate::config::{RAFT_ELECTION_MS_MIN, Tuning};
+use crate::config::{RAFT_HEARTBEAT_MS, Tuning};
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
 use crate::state::State;
 
 /// How long this node may lack contact with a majority of a group before it is no longer ready.
 const QUORUM_LOST_MS: u64 = 10_000;
-/// Interval of the Raft leader's heartbeat.
-pub(in crate::raft) const RAFT_HEARTBEAT_MS: u64 = 60;
 /// Log entries by which a member may lag before openraft treats it as lagging. `VOTER_LAG_ENTRIES_MAX` decides who may
 /// vote.
 const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
@@ -57,10 +52,7 @@ const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
 /// Pause before a snapshot is requested again while another one is being written.
 const SNAPSHOT_RETRY_MS: u64 = 100;
 
-const _: () = {
-    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MIN);
-    assert!(RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_MS);
-};
+const _: () = assert!(RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_MS);
 
 /// Why a group cannot do an operation.
 #[derive(Debug, thiserror::Error)]

@@ -19,11 +19,13 @@ use serde::de::DeserializeOwned;
 use tonic::{Code, Response, Status};
 
 use super::connections::Peers;
-use super::plausibility::{PeerAnswer, require};
+use super::plausibility::{PeerAnswer, is_contiguous, require};
+use crate::config::RAFT_HEARTBEAT_MS;
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
-use crate::raft::group::{GroupTime, RAFT_HEARTBEAT_MS, StateCheck};
+use crate::raft::group_time::GroupTime;
 use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};
+use crate::raft::state_machine::StateCheck;
 use crate::raft::types::{LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// How long a follower may take to sync and answer one append of a stream. Elections do not depend on it.
@@ -37,7 +39,7 @@ type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + Send + 'a>>;
 type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Format version of the payloads: openraft's messages as this build defines them, encoded with postcard.
-pub(super) const PAYLOAD_VERSION: u32 = 2;
+pub(in crate::raft) const PAYLOAD_VERSION: u32 = 2;
 /// Append requests of one stream that may wait for their answers.
 const STREAM_IN_FLIGHT_MAX: usize = 64;
 
@@ -357,13 +359,6 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     }
 }
 
-/// Whether the entries are contiguous and follow the previous entry. A follower would write entries after a gap, and no
-/// later check would find the gap.
-pub(super) fn is_contiguous(request: &AppendEntriesRequest<TypeConfig>) -> bool {
-    let first = request.prev_log_id.as_ref().map_or(0, |before| before.index.saturating_add(1));
-    request.entries.iter().zip(first..).all(|(entry, index)| entry.index() == index)
-}
-
 /// The file's content from `offset` on, at a limited rate. If the file cannot be read, the stream ends early, and the
 /// receiver refuses the snapshot because its size is wrong.
 fn chunks(snapshot: SnapshotFile, offset: u64) -> impl Stream<Item = v1::SnapshotChunk> + Send {
@@ -425,33 +420,5 @@ fn status_error(status: &Status) -> RPCError<TypeConfig> {
             RPCError::Unreachable(Unreachable::new(status))
         }
         _ => RPCError::Network(NetworkError::new(status)),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use openraft::testing::{blank_ent, log_id};
-
-    use super::*;
-
-    #[test]
-    fn only_contiguous_entries_are_accepted() {
-        let prev = |index| Some(log_id::<TypeConfig>(1, 1, index));
-        for (prev_log_id, indexes, expected) in [
-            (None, vec![], true),
-            (None, vec![0, 1], true),
-            (None, vec![1], false),
-            (prev(4), vec![], true),
-            (prev(4), vec![5, 6], true),
-            (prev(4), vec![6], false),
-            (prev(4), vec![5, 7], false),
-        ] {
-            let case = format!("{indexes:?} after {prev_log_id:?}");
-            let entries = indexes.into_iter().map(|index| blank_ent::<TypeConfig>(1, 1, index)).collect();
-            let vote = Vote::new(1, 1);
-            let message =
-                AppendEntriesRequest::<TypeConfig> { vote, prev_log_id, entries, leader_commit: None };
-            assert_eq!(is_contiguous(&message), expected, "{case}");
-        }
     }
 }

@@ -14,7 +14,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES};
 use crate::planted_bugs::PlantedBug;
-use crate::raft::state_machine::{ReplicatedState, read_state};
+use crate::raft::replicated_state::{ReplicatedState, read_state};
 use crate::state::State;
 
 /// Idle time after which a keep-alive is sent to a peer.
@@ -101,7 +101,7 @@ impl Peers {
         self.0.epoch
     }
 
-    pub(super) fn own_folder(&self) -> v1::DataFolder {
+    pub(in crate::raft) fn own_folder(&self) -> v1::DataFolder {
         self.0.folder.clone()
     }
 
@@ -111,12 +111,12 @@ impl Peers {
     }
 
     /// The folder of this node, if it may be an old copy. A leader of an earlier term must not count its answers.
-    pub(super) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
+    pub(in crate::raft) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
         (!self.0.is_registered.load(Ordering::Relaxed)).then(|| self.own_folder())
     }
 
     /// Whether the folder of another node is older than its last registration.
-    pub(super) fn is_old_folder(&self, node: NodeId, folder: Option<&v1::DataFolder>) -> bool {
+    pub(in crate::raft) fn is_old_folder(&self, node: NodeId, folder: Option<&v1::DataFolder>) -> bool {
         let Some(folder) = folder else { return false };
         let control = read_state(&self.0.control);
         let State::Control(control) = &control.state else { return false };

@@ -1,12 +1,8 @@
-//! The transport between members: openraft's messages over gRPC.
+//! The transport between members: openraft's messages over gRPC. The module `service` receives them.
 
 mod client;
 mod connections;
-#[cfg(test)]
-pub(crate) mod forgeries;
-mod plausibility;
-mod server;
+pub(super) mod plausibility;
 
-pub(super) use client::Network;
+pub(super) use client::{Network, PAYLOAD_VERSION};
 pub(crate) use connections::{Peers, connect, endpoint};
-pub(crate) use server::{RaftService, check_epoch};

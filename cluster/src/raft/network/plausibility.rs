@@ -4,6 +4,7 @@
 use std::cmp::Ordering;
 
 use hearth_proto::{NodeId, v1};
+use openraft::entry::RaftEntry;
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderResponse, VoteRequest,
     VoteResponse,
@@ -12,8 +13,6 @@ use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 use prost::Message;
 
-use super::client::is_contiguous;
-use crate::raft::group::Group;
 use crate::raft::types::{LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
 use crate::state::command;
 
@@ -26,7 +25,7 @@ const INDEX_STEP_MAX: u64 = 1 << 40;
 
 /// A message that no correct member sends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(super) enum ImplausibleMessage {
+pub(in crate::raft) enum ImplausibleMessage {
     #[error("the {name} {given} is implausible after {known}; check the member that sent it")]
     Number { name: &'static str, given: u64, known: u64 },
     #[error("the time {given_ms} is later than {max_ms}; check the clocks of this node and of the sender")]
@@ -39,34 +38,33 @@ pub(super) enum ImplausibleMessage {
 
 /// What a member knows about its group when a message arrives.
 #[derive(Debug)]
-pub(super) struct LocalKnowledge {
-    node: NodeId,
-    vote: Vote,
-    last_index: u64,
-    committed: Option<LogId>,
-    stamp_ms_max: u64,
+pub(in crate::raft) struct LocalKnowledge {
+    pub(in crate::raft) node: NodeId,
+    pub(in crate::raft) vote: Vote,
+    pub(in crate::raft) last_index: u64,
+    pub(in crate::raft) committed: Option<LogId>,
+    pub(in crate::raft) stamp_ms_max: u64,
 }
 
 impl LocalKnowledge {
-    pub(super) fn of(group: &Group, node: NodeId) -> Self {
-        let (vote, last_index, committed) = group.log_state();
-        Self { node, vote, last_index, committed, stamp_ms_max: group.stamp_ms_max() }
-    }
-
     /// Checks the vote of a leader, or that of a candidate. A committed vote would make its node the leader without an
     /// election.
-    pub(super) fn check_sender(&self, vote: &Vote, is_leader: bool) -> Result<(), ImplausibleMessage> {
+    pub(in crate::raft) fn check_sender(
+        &self,
+        vote: &Vote,
+        is_leader: bool,
+    ) -> Result<(), ImplausibleMessage> {
         check_vote(vote, self.vote.leader_id().term())?;
         require(vote.committed == is_leader, "a vote of the wrong kind")?;
         require(node_of(vote) != self.node, "its receiver as its sender")
     }
 
     /// Whether the vote is that of a leader which has not been replaced.
-    pub(super) fn may_lead(&self, vote: &Vote) -> bool {
+    pub(in crate::raft) fn may_lead(&self, vote: &Vote) -> bool {
         self.check_sender(vote, true).is_ok() && *vote >= self.vote
     }
 
-    pub(super) fn check_candidate(
+    pub(in crate::raft) fn check_candidate(
         &self,
         request: &VoteRequest<TypeConfig>,
     ) -> Result<(), ImplausibleMessage> {
@@ -74,7 +72,7 @@ impl LocalKnowledge {
         request.last_log_id.iter().try_for_each(|last| self.check_position(last, &request.vote))
     }
 
-    pub(super) fn check_append(
+    pub(in crate::raft) fn check_append(
         &self,
         append: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<(), ImplausibleMessage> {
@@ -98,7 +96,11 @@ impl LocalKnowledge {
         })
     }
 
-    pub(super) fn check_snapshot(&self, vote: &Vote, meta: &SnapshotMeta) -> Result<(), ImplausibleMessage> {
+    pub(in crate::raft) fn check_snapshot(
+        &self,
+        vote: &Vote,
+        meta: &SnapshotMeta,
+    ) -> Result<(), ImplausibleMessage> {
         self.check_sender(vote, true)?;
         let last = meta.last_log_id.ok_or(ImplausibleMessage::Content("a snapshot without entries"))?;
         self.check_committed(&last, vote)?;
@@ -109,7 +111,7 @@ impl LocalKnowledge {
     }
 
     /// Checks a replicated time. It never goes back, and everything with an earlier deadline expires.
-    pub(super) fn check_time(&self, given_ms: u64) -> Result<(), ImplausibleMessage> {
+    pub(in crate::raft) fn check_time(&self, given_ms: u64) -> Result<(), ImplausibleMessage> {
         let max_ms = self.stamp_ms_max;
         if given_ms <= max_ms { Ok(()) } else { Err(ImplausibleMessage::Time { given_ms, max_ms }) }
     }
@@ -141,8 +143,15 @@ impl LocalKnowledge {
     }
 }
 
+/// Whether the entries are contiguous and follow the previous entry. A follower would write entries after a gap, and no
+/// later check would find the gap.
+pub(super) fn is_contiguous(request: &AppendEntriesRequest<TypeConfig>) -> bool {
+    let first = request.prev_log_id.as_ref().map_or(0, |before| before.index.saturating_add(1));
+    request.entries.iter().zip(first..).all(|(entry, index)| entry.index() == index)
+}
+
 /// The node for which a vote is.
-pub(super) fn node_of(vote: &Vote) -> NodeId {
+pub(in crate::raft) fn node_of(vote: &Vote) -> NodeId {
     NodeId(*vote.leader_id().node_id())
 }
 
@@ -161,7 +170,7 @@ fn check_membership(membership: &Membership<u64, RaftNode>) -> Result<(), Implau
 }
 
 /// Returns an error that names `content` unless the condition holds.
-pub(super) fn require(holds: bool, content: &'static str) -> Result<(), ImplausibleMessage> {
+pub(in crate::raft) fn require(holds: bool, content: &'static str) -> Result<(), ImplausibleMessage> {
     if holds { Ok(()) } else { Err(ImplausibleMessage::Content(content)) }
 }
 
@@ -217,7 +226,7 @@ fn check_higher_vote(vote: &Vote, sent: &Vote) -> Result<(), ImplausibleMessage>
 
 #[cfg(test)]
 mod tests {
-    use openraft::testing::log_id;
+    use openraft::testing::{blank_ent, log_id};
 
     use super::*;
 
@@ -272,6 +281,27 @@ mod tests {
             (HigherVote(Vote::new(u64::MAX, 2)), false),
         ] {
             assert_eq!(answer.check(&Vote::new_committed(5, 1)).is_ok(), is_plausible, "{answer}");
+        }
+    }
+
+    #[test]
+    fn only_contiguous_entries_are_accepted() {
+        let prev = |index| Some(log_id::<TypeConfig>(1, 1, index));
+        for (prev_log_id, indexes, expected) in [
+            (None, vec![], true),
+            (None, vec![0, 1], true),
+            (None, vec![1], false),
+            (prev(4), vec![], true),
+            (prev(4), vec![5, 6], true),
+            (prev(4), vec![6], false),
+            (prev(4), vec![5, 7], false),
+        ] {
+            let case = format!("{indexes:?} after {prev_log_id:?}");
+            let entries = indexes.into_iter().map(|index| blank_ent::<TypeConfig>(1, 1, index)).collect();
+            let vote = Vote::new(1, 1);
+            let message =
+                AppendEntriesRequest::<TypeConfig> { vote, prev_log_id, entries, leader_commit: None };
+            assert_eq!(is_contiguous(&message), expected, "{case}");
         }
     }
 }

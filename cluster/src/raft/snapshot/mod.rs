@@ -32,7 +32,7 @@ use self::stored_file::FileCursor;
 pub(super) use self::stored_file::StoredFile;
 pub(super) use self::write_rate::SnapshotRate;
 use super::log::Database;
-use super::state_machine::ReplicatedState;
+use super::replicated_state::ReplicatedState;
 use super::types::{SnapshotMeta, decode, encode};
 use crate::state::command;
 

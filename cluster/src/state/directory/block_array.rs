@@ -17,12 +17,10 @@ use super::block_record::encode_to;
 use super::free_slots::FreeSlots;
 use super::replica_bits::ReplicaBits;
 use super::slot_index::SLOTS_MAX;
+use super::{CHUNK_BITS, CHUNK_SLOTS};
 
 /// Replicas that fit into the slot of a block.
 const INLINE_REPLICAS_MAX: usize = 4;
-/// Slots that are allocated together: 256 KiB.
-pub(super) const CHUNK_SLOTS: usize = 1 << CHUNK_BITS;
-pub(super) const CHUNK_BITS: u32 = 13;
 
 /// Half a cache line, aligned so that it never crosses the boundary between two lines.
 #[derive(Clone, Copy, Debug)]

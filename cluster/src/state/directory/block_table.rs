@@ -433,7 +433,7 @@ mod tests {
 
     #[test]
     fn chains_are_followed_across_chunks() {
-        let count = super::super::block_array::CHUNK_SLOTS as u16 + 100;
+        let count = super::super::CHUNK_SLOTS as u16 + 100;
         let mut table = BlockTable::default();
         for number in 0..count {
             let fingerprint = fingerprint(number);

@@ -1,7 +1,7 @@
 //! Free slots of the block array. They are taken in order from a chunk that has many, so that blocks that are stored
 //! together are adjacent.
 
-use super::block_array::{CHUNK_BITS, CHUNK_SLOTS};
+use super::{CHUNK_BITS, CHUNK_SLOTS};
 
 const WORDS: usize = CHUNK_SLOTS / 64;
 

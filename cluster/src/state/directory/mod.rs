@@ -33,11 +33,14 @@ use self::replica_bits::ReplicaBits;
 use self::replica_node::{ReplicaNode, TIER_COUNT, tier_index};
 pub(crate) use self::resync::InventoryDigests;
 use super::deltas::{FingerprintDelta, unpack_deltas};
-use super::expiry::{self, ExpiringState};
+use super::expiry::{ExpiringState, block_id};
 use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
 use crate::planted_bugs::PlantedBug;
 
+/// Slots of the block array that are allocated together: 256 KiB.
+const CHUNK_SLOTS: usize = 1 << CHUNK_BITS;
+const CHUNK_BITS: u32 = 13;
 /// Deltas whose blocks are prefetched together.
 const PREFETCH_DELTAS: usize = 32;
 /// The id of a free node number. No node has this id.
@@ -206,10 +209,27 @@ impl Directory {
                 self.purge(NodeId(purge.node_id), Incarnation(purge.incarnation), purge.forget_node)
             }
             _ => {
-                let has_live_replica = expiry::has_live_replica(self, body);
+                let has_live_replica = self.has_live_replica(body);
                 self.expiring.apply(version, body, has_live_replica)
             }
         }
+    }
+
+    /// Whether a node that serves has the block that a command claims, as far as the directory knows.
+    ///
+    /// The directory does not know which nodes serve. The proposer therefore names the dead nodes among those with a
+    /// replica. This information cannot be outdated, because an incarnation that has ended never serves again. Every other
+    /// replica counts as live, even if the proposer did not know it. A block that only dead nodes have can thus be claimed,
+    /// and a block that was stored while the claim was in flight cannot.
+    fn has_live_replica(&self, body: &Body) -> bool {
+        let Body::ClaimPrefill(claim) = body else { return false };
+        let Some(id) = block_id(claim.namespace_id, &claim.key) else { return false };
+        self.replicas(&id).into_iter().any(|replica| {
+            let is_dead = |dead_node: &v1::NodeIncarnation| {
+                dead_node.node_id == replica.node.0 && dead_node.incarnation == replica.incarnation.0
+            };
+            !claim.dead_nodes.iter().any(is_dead)
+        })
     }
 
     /// Adds the replicas, by the totals of each node, to a digest of the state.

@@ -15,7 +15,6 @@ use v1::command::Body;
 
 use self::claims::Claims;
 use self::retentions::Retentions;
-use super::directory::Directory;
 use super::outcome::{self, done, refused};
 use super::record::{RecordError, RecordKey};
 use crate::planted_bugs::PlantedBug;
@@ -72,7 +71,7 @@ impl ExpiringState {
         self.claims.end_by_fingerprint(fingerprint);
     }
 
-    /// Applies a command. `has_live_replica` is the result of the function [`has_live_replica`] for that command.
+    /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
     pub(super) fn apply(&mut self, version: u32, body: &Body, has_live_replica: bool) -> v1::Outcome {
         let now_ms = self.time_ms;
         let last = &mut self.last_number;
@@ -146,24 +145,7 @@ impl ExpiringState {
     }
 }
 
-/// Whether a node that serves has the block that a command claims, as far as the directory knows.
-///
-/// The directory does not know which nodes serve. The proposer therefore names the dead nodes among those with a
-/// replica. This information cannot be outdated, because an incarnation that has ended never serves again. Every other
-/// replica counts as live, even if the proposer did not know it. A block that only dead nodes have can thus be claimed,
-/// and a block that was stored while the claim was in flight cannot.
-pub(super) fn has_live_replica(directory: &Directory, body: &Body) -> bool {
-    let Body::ClaimPrefill(claim) = body else { return false };
-    let Some(id) = block_id(claim.namespace_id, &claim.key) else { return false };
-    directory.replicas(&id).into_iter().any(|replica| {
-        let is_dead = |dead_node: &v1::NodeIncarnation| {
-            dead_node.node_id == replica.node.0 && dead_node.incarnation == replica.incarnation.0
-        };
-        !claim.dead_nodes.iter().any(is_dead)
-    })
-}
-
-fn block_id(namespace: u32, key: &[u8]) -> Option<BlockId> {
+pub(super) fn block_id(namespace: u32, key: &[u8]) -> Option<BlockId> {
     let key = BlockKey::try_from(key).ok()?;
     Some(BlockId { namespace: NamespaceId(namespace), key })
 }

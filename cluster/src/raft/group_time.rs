@@ -6,9 +6,9 @@ use std::time::Instant;
 
 use hearth_proto::NodeId;
 
+use super::types::Vote;
 use crate::environment::now_ms;
 use crate::planted_bugs::PlantedBug;
-use crate::raft::types::Vote;
 
 /// Largest difference to the time that this node knows.
 const STEP_MS_MAX: u64 = 3_600_000;
@@ -28,7 +28,7 @@ const DRIFT_MS_MAX: u64 = 2_000;
 /// after a restart of the whole cluster, the clocks of the voters decide. Their median is right although one clock is
 /// wrong. Of two clocks the earlier one counts, so that nothing expires early.
 #[derive(Clone, Debug)]
-pub(in crate::raft) struct GroupTime(Arc<Mutex<TimeState>>);
+pub(super) struct GroupTime(Arc<Mutex<TimeState>>);
 
 /// A time in milliseconds since 1970, and when this node learned it.
 type Observation = (u64, Instant);
@@ -69,7 +69,7 @@ impl GroupTime {
     }
 
     /// The time of the group, if this node has led it or followed its leader.
-    pub(in crate::raft) fn known_ms(&self, now: Instant) -> Option<u64> {
+    pub(super) fn known_ms(&self, now: Instant) -> Option<u64> {
         self.lock().latest.map(|latest| continue_until(latest, now))
     }
 
@@ -83,7 +83,7 @@ impl GroupTime {
 
     /// Records the time that another member has sent. Zero stands for none. An implausible one is ignored, because it could
     /// not be taken back: everything with a deadline would expire.
-    pub(in crate::raft) fn observe(&self, time_ms: u64, now: Instant) {
+    pub(super) fn observe(&self, time_ms: u64, now: Instant) {
         let mut state = self.lock();
         let max_ms = state.plausible_ms_max(now);
         if time_ms > max_ms {
@@ -95,7 +95,7 @@ impl GroupTime {
 
     /// Records the time in an append, which may still be refused. Adopts an implausible time that one leader reports
     /// consistently, because a node whose own time is wrong would otherwise refuse all entries (INV-RECOVER).
-    pub(in crate::raft) fn record_leader_time(&self, leader: Vote, time_ms: u64, now: Instant) {
+    pub(super) fn record_leader_time(&self, leader: Vote, time_ms: u64, now: Instant) {
         let mut state = self.lock();
         let doubted = state.doubted.take();
         if time_ms <= state.plausible_ms_max(now) {
@@ -114,7 +114,7 @@ impl GroupTime {
     }
 
     /// Records the clock of a voter that has answered this candidate. Zero stands for none.
-    pub(in crate::raft) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
+    pub(super) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
         if clock_ms > 0 {
             self.lock().clocks.insert(voter, (clock_ms, now));
         }

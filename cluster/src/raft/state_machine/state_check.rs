@@ -53,7 +53,7 @@ impl StateCheck {
     }
 
     /// Records the digest of the majority that the leader has sent.
-    pub(super) fn record_agreed(&self, agreed: Option<v1::StateDigest>, now: Instant) {
+    pub(in crate::raft) fn record_agreed(&self, agreed: Option<v1::StateDigest>, now: Instant) {
         let mut digests = self.lock();
         let repeated = digests.reported.filter(|(reported, _)| Some(*reported) == agreed);
         digests.reported = repeated.or(agreed.map(|agreed| (agreed, now)));
@@ -63,7 +63,7 @@ impl StateCheck {
     }
 
     /// Determines the digest on which more than half of the group's members agree. Only the leader can do this.
-    pub(super) fn compare(&self, member_count: usize) {
+    pub(in crate::raft) fn compare(&self, member_count: usize) {
         let mut digests = self.lock();
         let known = digests.own.iter().chain(digests.others.values());
         let mut counts: BTreeMap<(u64, u64), usize> = BTreeMap::new();
@@ -76,7 +76,7 @@ impl StateCheck {
     }
 
     /// The log index at which the state of this member differs from that of the majority, if it does.
-    pub(super) fn diverged_at(&self) -> Option<u64> {
+    pub(in crate::raft) fn diverged_at(&self) -> Option<u64> {
         let digests = self.lock();
         let (own, agreed) = (digests.own?, digests.agreed?);
         (own.log_index == agreed.log_index && own.digest != agreed.digest).then_some(own.log_index)
@@ -84,7 +84,7 @@ impl StateCheck {
 
     /// Whether the leader should append another entry at which the states are compared. Returns true once in each
     /// interval, and only if entries were applied since the last comparison.
-    pub(super) fn is_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
+    pub(in crate::raft) fn is_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
         let mut digests = self.lock();
         let last = *digests.last_request.get_or_insert(now);
         let is_due =

@@ -2,9 +2,12 @@
 //!
 //! Applied state is not written to disk separately. After a restart it is the last snapshot plus the log after it.
 
+mod apply_events;
+mod state_check;
+
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use futures::{Stream, TryStreamExt};
@@ -16,9 +19,10 @@ use prost::Message;
 use tokio::task::JoinHandle;
 use v1::command::Body;
 
-use super::apply_events::ApplyEvents;
-use super::group::StateCheck;
+pub(crate) use self::apply_events::{ApplyEvents, RetentionChanges};
+pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
+use super::replicated_state::{ReplicatedState, read_state, write_state};
 use super::snapshot::{
     SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredFile,
 };
@@ -35,29 +39,6 @@ const SNAPSHOT_EVERY_BYTES: u64 = 64 << 20;
 const SNAPSHOT_BATCH_SLOTS: u32 = 1_024;
 /// Size of an entry in addition to its command: applying even an empty entry takes time.
 const ENTRY_BYTES: u64 = 128;
-
-/// The state of a group, and the last log entry that it reflects. Both change together.
-#[derive(Debug)]
-pub(crate) struct ReplicatedState {
-    pub(crate) state: State,
-    pub(super) applied: Option<LogId>,
-    pub(in crate::raft) membership: StoredMembership,
-    /// The newest command version that contributed to the state. An older build must not continue from it.
-    required_version: u32,
-}
-
-impl ReplicatedState {
-    /// The last applied entry.
-    #[cfg(feature = "sim")]
-    pub(crate) fn applied_id(&self) -> Option<LogId> {
-        self.applied
-    }
-
-    /// The index of the last applied entry.
-    pub(crate) fn applied_index(&self) -> u64 {
-        self.applied.map_or(0, |applied| applied.index)
-    }
-}
 
 /// One group's state machine. Clones share the state.
 #[derive(Clone, Debug)]
@@ -432,16 +413,6 @@ fn load(group: GroupId, meta: &SnapshotMeta, snapshot: &SnapshotFile) -> io::Res
     }
     let (membership, required_version) = (meta.last_membership.clone(), reader.required_version);
     Ok(ReplicatedState { state, applied: meta.last_log_id, membership, required_version })
-}
-
-/// Locks the state for reading. A poisoned lock is used anyway: the panic that poisoned it has already stopped the
-/// group.
-pub(super) fn read_state(replicated: &RwLock<ReplicatedState>) -> RwLockReadGuard<'_, ReplicatedState> {
-    replicated.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-fn write_state(replicated: &RwLock<ReplicatedState>) -> RwLockWriteGuard<'_, ReplicatedState> {
-    replicated.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn invalid_data(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

@@ -1,4 +1,7 @@
-//! Server side of the Raft transport.
+//! Server side of the Raft transport: checks the messages of other members and passes them to their groups.
+
+#[cfg(test)]
+pub(crate) mod forgeries;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -15,11 +18,10 @@ use serde::de::DeserializeOwned;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::client::PAYLOAD_VERSION;
-use super::connections::Peers;
-use super::plausibility::{ImplausibleMessage, LocalKnowledge, node_of, require};
 use crate::environment::now_ms;
 use crate::raft::group::{CommitReport, Group, SNAPSHOT_SEND_MS};
+use crate::raft::network::plausibility::{ImplausibleMessage, LocalKnowledge, node_of, require};
+use crate::raft::network::{PAYLOAD_VERSION, Peers};
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::state_machine::verify;
 use crate::raft::types::{SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
@@ -94,7 +96,7 @@ impl RaftService {
         let message: T =
             decode_shared(&request.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
         self.check_not_removed(group, message.sender())?;
-        let local = LocalKnowledge::of(group, self.node);
+        let local = self.local_knowledge(group);
         // This precedes the check, which refuses the leader's entries until this node has adopted its time.
         if let Some(leader) = message.append_vote().filter(|vote| local.may_lead(vote)) {
             group.time().record_leader_time(leader, request.time_ms, Instant::now());
@@ -122,6 +124,11 @@ impl RaftService {
             return Ok(());
         }
         Err(Status::failed_precondition(format!("node {sender} was removed from the cluster")))
+    }
+
+    fn local_knowledge(&self, group: &Group) -> LocalKnowledge {
+        let (vote, last_index, committed) = group.log_state();
+        LocalKnowledge { node: self.node, vote, last_index, committed, stamp_ms_max: group.stamp_ms_max() }
     }
 }
 
@@ -271,7 +278,7 @@ impl Raft for RaftService {
         let group = self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let (vote, meta): (Vote, SnapshotMeta) =
             decode(&header.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
-        LocalKnowledge::of(group, self.node).check_snapshot(&vote, &meta).map_err(implausible)?;
+        self.local_knowledge(group).check_snapshot(&vote, &meta).map_err(implausible)?;
         self.check_not_removed(group, node_of(&vote))?;
         let receiver = group.snapshot_receiver().try_lock();
         let mut receiver =
@@ -283,7 +290,7 @@ impl Raft for RaftService {
             received.map_err(|_| Status::deadline_exceeded("the snapshot did not arrive in time"))??;
         let (stored_meta, time_ms) = verify_received(&received.file, group.id()).await?;
         // Entries may have been committed during the transfer. After a restart, the metadata in the file counts.
-        let local = LocalKnowledge::of(group, self.node);
+        let local = self.local_knowledge(group);
         require(stored_meta == meta, "other metadata than its snapshot")
             .and_then(|()| local.check_snapshot(&vote, &meta))
             .and_then(|()| local.check_time(time_ms))

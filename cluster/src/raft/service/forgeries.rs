@@ -12,8 +12,8 @@ use openraft::{EntryPayload, Membership};
 use prost::Message;
 use serde::Serialize;
 
-use super::client::PAYLOAD_VERSION;
 use crate::raft::group::Group;
+use crate::raft::network::PAYLOAD_VERSION;
 use crate::raft::snapshot::{SnapshotFile, SnapshotRate, SnapshotWriter, StoredFile};
 use crate::raft::types::{
     CommandBytes, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, encode,
