@@ -2,7 +2,7 @@
 
 use hearth_proto::NamespaceId;
 
-use super::{EffectivePriority, PriorityLevel, QueuePosition};
+use super::{EffectivePriority, QueuePosition};
 
 /// Refers to an entry of the index, and is valid as long as the entry exists.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -16,15 +16,6 @@ impl EntryHandle {
     pub(crate) fn from_bits(bits: u32) -> Self {
         Self(bits)
     }
-}
-
-/// The value of a block for the space that it takes. The lowest value is evicted first.
-///
-/// The size of the block does not matter: a block of twice the size saves about twice the work with each use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct BlockValue {
-    pub(crate) level: PriorityLevel,
-    pub(crate) queue_position: QueuePosition,
 }
 
 /// Why a block is evicted.

@@ -13,9 +13,10 @@ mod priority;
 mod retention;
 
 pub use block::NamespaceLimits;
-pub(crate) use block::{BlockValue, EntryHandle, EvictionGoal, QueuedBlock};
+pub(crate) use block::{EntryHandle, EvictionGoal, QueuedBlock};
 pub(crate) use lirs::{
-    CandidateState, ChainLink, EvictionCandidates, EvictionQueues, LirsPolicy, QueuePosition, Segment, Tick,
+    BlockValue, CandidateState, ChainLink, EvictionCandidates, EvictionQueues, LirsPolicy, QueuePosition,
+    Segment, Tick,
 };
 pub(crate) use priority::{EffectivePriority, PriorityLevel};
 pub(crate) use retention::{BlockRetention, is_worth_writing};

@@ -4,8 +4,8 @@ use super::disk::CrashEffect;
 use super::disk::catalog::PowerFailure;
 use super::disk::faults::Faults;
 use super::oracle::history::BrokenInvariant;
-use super::run::{SimulationOptions, SimulationOutcome, Violation, watch};
-use super::world::World;
+use super::run::{SimulationOutcome, Violation, watch};
+use super::world::{SimulationOptions, World};
 use crate::sync::lock;
 
 /// Number of calls in a history.

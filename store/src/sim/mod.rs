@@ -20,4 +20,5 @@ mod world;
 
 pub use bit_flips::{BitFlips, flip_bits};
 pub use exhaustive_crashes::{CrashCoverage, explore_crashes};
-pub use run::{SimulationCounters, SimulationOptions, SimulationOutcome, Violation, run};
+pub use run::{SimulationCounters, SimulationOutcome, Violation, run};
+pub use world::SimulationOptions;

@@ -6,14 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use super::disk::faults::Faults;
 use super::oracle::history::BrokenInvariant;
 use super::rng::Rng;
-use super::world::World;
-
-/// Options of a simulation.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SimulationOptions {
-    /// Keeps a log of every event.
-    pub verbose: bool,
-}
+use super::world::{SimulationOptions, World};
 
 /// Counters of a simulation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -29,8 +29,8 @@ use crate::eviction::NamespaceLimits;
 use crate::index::{EvictionRecord, NvmeReplica};
 use crate::sync::lock;
 use crate::tiers::deltas::DeltaStatus;
+use crate::tiers::nvme::write::abandon_waiting_writes;
 use crate::tiers::stats::StoreStats;
-use crate::tiers::write::abandon_waiting_writes;
 use crate::tiers::{Core, RemoteReplicas};
 
 /// Interval of log messages about the blocks that are left to write when a store closes.

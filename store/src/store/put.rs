@@ -14,7 +14,7 @@ use crate::index::{BlockVersion, DurabilityResult, LocalTier, NewBlock, NvmeRepl
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{Footer, RecordTag};
 use crate::sync::lock;
-use crate::tiers::write::{WriteJob, submit_write};
+use crate::tiers::nvme::write::{WriteJob, submit_write};
 use crate::tiers::{Core, NvmeTier};
 
 /// Metadata of a put.

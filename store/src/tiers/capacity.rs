@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use super::nvme::write::WriterMessage;
 use super::victims::NvmeCandidates;
-use super::write::WriterMessage;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
 use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};

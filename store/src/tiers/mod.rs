@@ -10,14 +10,13 @@
 mod capacity;
 pub(crate) mod deltas;
 pub(crate) mod evictor;
-mod nvme;
+pub(crate) mod nvme;
 mod pins;
 mod placement;
 mod removal;
 mod reservation;
 pub(crate) mod stats;
 pub(crate) mod victims;
-pub(crate) mod write;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};

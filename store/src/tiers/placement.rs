@@ -5,8 +5,8 @@ use std::sync::{Arc, MutexGuard};
 
 use hearth_proto::{BlockId, NamespaceId, Retention, Tier};
 
+use super::nvme::write::WriterMessage;
 use super::victims::{HostCandidates, NvmeCandidates};
-use super::write::WriterMessage;
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::error::PutError;

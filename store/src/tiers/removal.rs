@@ -3,7 +3,7 @@
 use hearth_proto::{BlockId, Tier};
 use tokio::sync::oneshot;
 
-use super::write::WriterMessage;
+use super::nvme::write::WriterMessage;
 use super::{Core, NvmeTier, REUSE_HINT};
 use crate::error::PutError;
 use crate::eviction::EntryHandle;

@@ -11,7 +11,7 @@ use crate::nvme::catalog::CatalogChanges;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot};
 use crate::planted_bugs::PlantedBug;
 use crate::tiers::Core;
-use crate::tiers::write::{PublishedRecord, RecordWrite, block_entry};
+use crate::tiers::nvme::write::{PublishedRecord, RecordWrite, block_entry};
 
 /// Maximum number of deletions that are kept while the index refuses them. A replica whose deletion is
 /// dropped may be back after the next start; the footer of its record then shows that it is stale.

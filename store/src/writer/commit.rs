@@ -11,7 +11,7 @@ use crate::nvme::format::PreallocatedSlot;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::lock;
 use crate::tiers::NvmeTier;
-use crate::tiers::write::WriterMessage;
+use crate::tiers::nvme::write::WriterMessage;
 
 impl Writer {
     /// Reads the deletions that are queued by now. Their slots may already be reused, and a new record must

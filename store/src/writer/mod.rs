@@ -32,7 +32,9 @@ use crate::nvme::format::PreallocatedSlot;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::lock;
-use crate::tiers::write::{PublishedRecord, RecordWrite, WriteJob, WriterMessage, start_waiting_writes};
+use crate::tiers::nvme::write::{
+    PublishedRecord, RecordWrite, WriteJob, WriterMessage, start_waiting_writes,
+};
 use crate::tiers::{Core, NvmeTier};
 
 /// Slots that are tried for one block before it stays only in the arena.

@@ -25,6 +25,7 @@
 //! (DIP). Its simulated caches are scaled down as in Waldspurger et al., *Cache Modeling and Optimization
 //! using Miniature Simulations*, USENIX ATC 2017.
 
+mod candidates;
 mod miniature;
 mod policy;
 mod queues;
@@ -33,8 +34,9 @@ mod requests;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use candidates::{BlockValue, CandidateState, EvictionCandidates};
 pub use policy::LirsPolicy;
-pub(crate) use queues::{CandidateState, EvictionCandidates, EvictionQueues};
+pub(crate) use queues::EvictionQueues;
 pub use requests::ChainLink;
 
 /// Part of the protected blocks, as a divisor, that may be on probation before they are evicted first. New

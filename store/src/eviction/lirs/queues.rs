@@ -3,41 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::recency::RecencyQueue;
-use super::{PROBATION_DIVISOR, QueuePosition, Segment, Tick};
-use crate::eviction::{BlockValue, EffectivePriority, PriorityLevel};
+use super::{
+    BlockValue, CandidateState, EvictionCandidates, PROBATION_DIVISOR, QueuePosition, Segment, Tick,
+};
+use crate::eviction::{EffectivePriority, PriorityLevel};
 
 /// Candidates that an eviction examines for remote replicas, on average. Each takes about a microsecond.
 const EXAMINED_PER_EVICTION: usize = 4;
 /// Maximum number that one eviction examines, if earlier ones examined fewer.
 const EXAMINED_MAX: usize = 1_024;
-
-/// The current state of a candidate.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CandidateState {
-    /// The last use.
-    pub(crate) used_at: Tick,
-    /// The position that was stored last.
-    pub(crate) queue_position: QueuePosition,
-    /// Position in its chain.
-    pub(crate) depth: u16,
-    /// False if it cannot be evicted now.
-    pub(crate) is_free: bool,
-}
-
-/// Information about candidates that only the caller has. `H` identifies a candidate.
-pub(crate) trait EvictionCandidates<H> {
-    /// The state of a candidate in the queues.
-    fn state(&self, candidate: H) -> CandidateState;
-
-    /// Stores the position of a candidate.
-    fn set_queue_position(&self, candidate: H, queue_position: QueuePosition);
-
-    /// True if another node has a durable replica, so that less is lost with this one.
-    fn has_remote_replica(&self, candidate: H) -> bool;
-
-    /// Gives a candidate the default priority, because its retention has expired. Returns the one before.
-    fn expire(&self, candidate: H) -> PriorityLevel;
-}
 
 /// The candidates of one tier.
 ///

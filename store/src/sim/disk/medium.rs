@@ -6,7 +6,6 @@ use hearth_proto::{BlockId, Generation};
 
 use super::catalog::{CatalogState, Disks, RecordLocation, SimulatedCatalog, is_durable};
 use super::device::SimulatedDevice;
-use crate::sim::workload::payload::BlockName;
 use crate::sync::lock;
 
 pub(crate) struct Medium {
@@ -31,19 +30,19 @@ impl Medium {
         SimulatedCatalog { state: Arc::clone(&self.catalog), disks: self.disks.clone() }
     }
 
-    /// The replica of a name that would survive a crash now; `None` if a fault makes this uncertain. The
+    /// The replica of a block that would survive a crash now; `None` if a fault makes this uncertain. The
     /// error describes why there is none.
-    pub(crate) fn durable(&self, name: BlockName) -> Result<Option<DurableReplica>, &'static str> {
+    pub(crate) fn durable(&self, id: BlockId) -> Result<Option<DurableReplica>, &'static str> {
         let catalog = lock(&self.catalog);
         if catalog.preallocated_locations().any(|location| location.is_excused(&self.disks)) {
             return Ok(None);
         }
-        let entry = catalog.blocks.get(&name.id());
+        let entry = catalog.blocks.get(&id);
         // A record in a preallocated slot counts unless the index names a later put. If both are of the same
         // put, it is preferred.
         let unindexed = catalog
             .unindexed(&self.disks)
-            .filter(|(found, _)| found.id == name.id())
+            .filter(|(found, _)| found.id == id)
             .max_by_key(|(found, _)| found.generation);
         let later =
             unindexed.filter(|(found, _)| entry.is_none_or(|entry| entry.generation <= found.generation));

@@ -157,7 +157,7 @@ impl Oracle {
         if !block.nvme {
             return Ok(());
         }
-        match medium.durable(name) {
+        match medium.durable(name.id()) {
             Ok(durable) => block.intact = durable.map(|durable| IntactReplica { durable, since: self.step }),
             Err(why) => return violated("INV-PUBLISH", format!("{name:?} was published on NVMe: {why}")),
         }
@@ -261,7 +261,7 @@ impl Oracle {
                 }
                 if durable && block.nvme_at == NOW {
                     self.durable += 1;
-                    if let Err(why) = medium.durable(call.name) {
+                    if let Err(why) = medium.durable(call.name.id()) {
                         return violated("INV-ACK", format!("{call:?} was acknowledged as durable: {why}"));
                     }
                 }
@@ -360,7 +360,7 @@ impl Oracle {
             if !block.nvme {
                 return violated("INV-ACK", format!("{name:?} did not survive: {durable:?}"));
             }
-            match medium.durable(name) {
+            match medium.durable(name.id()) {
                 // A failed write may have left the same record in another slot.
                 Ok(Some(found)) if found.generation == durable.generation => {
                     block.intact = Some(IntactReplica { durable: found, since: step });

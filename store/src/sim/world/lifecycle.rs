@@ -25,7 +25,7 @@ use crate::store::recovery::unindexed::WaitForRead;
 use crate::store::recovery::{StoreParts, assemble};
 use crate::store::{NvmeConfig, Store, StoreConfig};
 use crate::sync::{Clock, lock};
-use crate::tiers::write::WriterMessage;
+use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::Writer;
 
 /// Attempts to open a store while the index refuses changes or the power fails.

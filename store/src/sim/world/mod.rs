@@ -18,7 +18,6 @@ use super::disk::medium::Medium;
 use super::oracle::Oracle;
 use super::oracle::history::{BrokenInvariant, violated};
 use super::rng::Rng;
-use super::run::SimulationOptions;
 use super::trace::Trace;
 use super::workload::payload::{BlockName, PayloadVersion, identify, is_payload_of};
 use super::workload::tasks::Tasks;
@@ -36,6 +35,13 @@ const CALLS_MAX: usize = 8;
 const LEASES_MAX: usize = 4;
 /// Steps after which a run counts as stuck.
 const STEPS_MAX: u64 = 50_000;
+
+/// Options of a simulation.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SimulationOptions {
+    /// Keeps a log of every event.
+    pub verbose: bool,
+}
 
 /// The sizes of a simulated store.
 #[derive(Clone, Copy, Debug)]

@@ -16,7 +16,7 @@ use crate::nvme::volume::VolumeSlab;
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 use crate::sync::{Clock, Mailbox};
 use crate::tiers::Core;
-use crate::tiers::write::WriterMessage;
+use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::{CommitThread, Writer};
 
 /// Generations per second of wall-clock time; no store has more puts.

@@ -25,7 +25,7 @@ use crate::nvme::device::Device;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 use crate::nvme::growth::{GROWTH_RETRY_MS, reserve_bytes};
 use crate::sync::{Clock, SimulatedTime};
-use crate::tiers::write::WriterMessage;
+use crate::tiers::nvme::write::WriterMessage;
 use crate::{
     Compression, EvictionReason, GetError, GetOutcome, MissReason, NvmeConfig, PutError, PutMeta, PutOutcome,
     Store, StoreConfig, Tiers,

@@ -7,7 +7,7 @@ use crate::arena::space::record_sectors;
 use crate::index::NvmeReplica;
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::sync::lock;
-use crate::tiers::write::{WriteJob, submit_write};
+use crate::tiers::nvme::write::{WriteJob, submit_write};
 
 /// Enough extents for a few preallocated slots.
 const NVME_EXTENTS: u64 = 16;

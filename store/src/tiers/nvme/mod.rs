@@ -1,12 +1,14 @@
 //! The state of the NVMe tier: volume, space, eviction queues, and the queue into the durability thread.
 
+pub(crate) mod write;
+
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use hearth_proto::Generation;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::write::{PendingWrites, WriteQueue, WriterMessage};
+use self::write::{PendingWrites, WriteQueue, WriterMessage};
 use crate::arena::space::SpaceMap;
 use crate::tiers::evictor::Evictor;
 
