@@ -77,7 +77,7 @@ setup-vllm:
 setup-python-dev:
 	@scripts/setup.sh python python-dev
 
-# Selects packages, because the rest of the workspace enables planted bugs and the simulated disk.
+# Selects packages, because the rest of the workspace enables planted bugs and the simulations.
 build: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth-server -p hearth-cli -p hearth-bench
 	@echo "hearthd, hearth and hearth-bench are in $(CARGO_TARGET_DIR)/release"
@@ -121,6 +121,7 @@ demo: setup
 
 lint: setup
 	python3 scripts/style.py --check
+	scripts/product_features.sh
 	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --workspace --all-targets $(CLIPPY_FLAGS)
 	cargo clippy $(CARGO_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)

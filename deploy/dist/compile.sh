@@ -17,7 +17,7 @@ chmod +x "$compiler"
 ROCKSDB_LIB_DIR="$(CXX="$compiler" scripts/rocksdb.sh --print)"
 export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 
-# Selects packages, because the rest of the workspace enables planted bugs and the simulated disk.
+# Selects packages, because the rest of the workspace enables planted bugs and the simulations.
 cargo zigbuild --locked -j"${JOBS:-2}" --profile dist --target "$target.2.28" \
   -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python >&2
 echo "$CARGO_TARGET_DIR/$target/dist"

@@ -41,7 +41,7 @@
 //! eviction/  the order of eviction
 //! writer/    the durability thread: writes blocks and commits changes of the index on disk
 //! sync/      locks, the clock, the queue into the durability thread
-//! sim/       a deterministic simulation of the store, for tests
+//! sim/       a deterministic simulation of the store, for tests (feature `sim`)
 //! ```
 //!
 //! Callers run on tokio and do not perform disk I/O. Each slab has a disk thread that owns an io_uring, or a
@@ -58,6 +58,7 @@ mod index;
 mod nvme;
 #[doc(hidden)]
 pub mod planted_bugs;
+#[cfg(feature = "sim")]
 #[doc(hidden)]
 pub mod sim;
 mod store;
@@ -76,12 +77,12 @@ pub use eviction::NamespaceLimits;
 pub use index::{EvictionReason, EvictionRecord};
 pub use nvme::device::DiskDriver;
 pub use nvme::format::codec::Compression;
-#[doc(hidden)]
-pub use sim::tier_model as model;
 pub use store::{
     BlockCopy, BlockMetadata, EvictionRank, GetOutcome, MissReason, NvmeConfig, PutMeta, PutOutcome,
     RecoveryReport, SlabConfig, Store, StoreConfig, Tiers,
 };
 pub use tiers::RemoteReplicas;
 pub use tiers::deltas::DeltaStatus;
+#[doc(hidden)]
+pub use tiers::model;
 pub use tiers::stats::StoreStats;

@@ -5,7 +5,8 @@
 //! every 512 bytes what a crash keeps, loses or tears. `oracle` checks every result, delta and restart
 //! against all earlier puts.
 //!
-//! The simulation is used by tests and by `hearth-chaos`; no part of the store depends on it.
+//! The simulation is used by tests and by `hearth-chaos`; no part of the store depends on it. It needs the feature
+//! `sim`, which product builds do not enable.
 
 mod bit_flips;
 mod disk;
@@ -13,7 +14,6 @@ mod exhaustive_crashes;
 mod oracle;
 mod rng;
 mod run;
-pub mod tier_model;
 mod trace;
 mod workload;
 mod world;

@@ -10,6 +10,7 @@
 mod capacity;
 pub(crate) mod deltas;
 pub(crate) mod evictor;
+pub mod model;
 pub(crate) mod nvme;
 mod pins;
 mod placement;
