@@ -5,7 +5,9 @@ use std::fmt;
 use crate::ids::IdError;
 use crate::router;
 
-/// The kind of storage in which a replica is.
+/// The kind of storage in which a replica is. A faster tier compares as less than a slower one.
+///
+/// Code that depends on the tier names every variant, so that a new tier is a compile error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[repr(u8)]
@@ -32,6 +34,14 @@ impl Tier {
             3 => Some(Self::Nvme),
             4 => Some(Self::Remote),
             _ => None,
+        }
+    }
+
+    /// Returns whether a replica in this tier survives a restart of its node.
+    pub const fn is_durable(self) -> bool {
+        match self {
+            Self::Nvme => true,
+            Self::Gpu | Self::Host | Self::Remote => false,
         }
     }
 

@@ -74,7 +74,7 @@ pub mod policy {
 pub use arena::{Lease, SlotMut};
 pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutError, ReserveError};
 pub use eviction::NamespaceLimits;
-pub use index::{EvictionReason, EvictionRecord};
+pub use index::{EvictionReason, EvictionRecord, LocalTier};
 pub use nvme::device::DiskDriver;
 pub use nvme::format::codec::Compression;
 pub use store::{

@@ -51,7 +51,7 @@ impl ClientState {
         let wire_tier = match target.tier {
             Tier::Host => v1::Tier::Host,
             Tier::Nvme => v1::Tier::Nvme,
-            tier => return Err(RequestError::PrefetchTier { tier }),
+            tier @ (Tier::Gpu | Tier::Remote) => return Err(RequestError::PrefetchTier { tier }),
         };
         let deadline = self.deadline(timeout);
         let lookup = self.lookup(chain, attempt_deadline(deadline, 2)).await;
@@ -67,7 +67,7 @@ impl ClientState {
         let mut blocks_by_node: BTreeMap<NodeId, Vec<usize>> = BTreeMap::new();
         for (index, replicas) in lookup.replicas().iter().enumerate() {
             // The node that has the least to do.
-            let rank = |node, tier| (target.node.is_some_and(|target| node != target), tier != Tier::Host);
+            let rank = |node, tier: Tier| (target.node.is_some_and(|target| node != target), tier);
             if let Some(source) = replicas.iter().min_by_key(|replica| rank(replica.node, replica.tier)) {
                 blocks_by_node.entry(source.node).or_default().push(index);
             }

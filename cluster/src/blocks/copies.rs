@@ -95,8 +95,11 @@ impl LocalNode {
                         copies.push(NodeReplica { node: replica.node, host: false, nvme: false });
                         copies.len() - 1
                     });
-                    copies[at].host |= replica.tier == Tier::Host;
-                    copies[at].nvme |= replica.tier == Tier::Nvme;
+                    match replica.tier {
+                        Tier::Host => copies[at].host = true,
+                        Tier::Nvme => copies[at].nvme = true,
+                        Tier::Gpu | Tier::Remote => {}
+                    }
                 }
                 visit(position, &copies);
                 position += 1;
@@ -107,7 +110,7 @@ impl LocalNode {
     pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
         let result = self.lookup(id.namespace, std::slice::from_ref(&id.key));
         // Without a disk of its own, this node keeps blocks no better than the memory of another one.
-        let counts = |tier: Tier| tier == Tier::Nvme || !self.has_disk();
+        let counts = |tier: Tier| tier.is_durable() || !self.has_disk();
         let elsewhere = |node: NodeId, tier: Tier| node != self.node_id() && counts(tier) && self.is_up(node);
         result.replicas.iter().flatten().any(|replica| elsewhere(replica.node, replica.tier))
     }

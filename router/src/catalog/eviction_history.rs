@@ -36,7 +36,8 @@ const WORKER_BITS: u32 = 20;
 const OCCUPIED: u64 = 1 << 63;
 
 const _: () = assert!(SETS * WAYS == SLOTS && SETS.is_power_of_two());
-const _: () = assert!(TIME_BITS + WORKER_BITS + 2 < u64::BITS);
+// A record has two bits for its tier.
+const _: () = assert!(TIME_BITS + WORKER_BITS + 2 < u64::BITS && Tier::ALL.len() <= 4);
 
 /// The eviction records of all pools.
 #[derive(Debug, Default)]

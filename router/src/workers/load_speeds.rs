@@ -14,7 +14,7 @@ const CLUSTER: u64 = 0x6a09_e667_f3bc_c908;
 pub struct SourceTier {
     /// True for the worker's own machine, false for the nodes of the cluster.
     pub is_local: bool,
-    /// The tier: [`Tier::Host`], or any other for slower storage.
+    /// The tier. The router estimates one speed for tiers in memory, and one for the slower ones.
     pub tier: Tier,
 }
 
@@ -43,6 +43,14 @@ impl SourceTier {
         Self { is_local: false, tier: Tier::Nvme },
     ];
 
+    /// Returns whether the source has the speed of memory, not that of a disk.
+    pub(super) const fn is_memory(self) -> bool {
+        match self.tier {
+            Tier::Gpu | Tier::Host => true,
+            Tier::Nvme | Tier::Remote => false,
+        }
+    }
+
     pub(super) const fn origin(self) -> Origin {
         if self.is_local { Origin::Worker } else { Origin::Cluster }
     }
@@ -50,7 +58,7 @@ impl SourceTier {
     /// Returns the link from this source to a worker.
     pub(super) const fn link(self, worker: WorkerId) -> LinkId {
         let path = if self.is_local { worker.0 } else { worker.0 ^ CLUSTER };
-        let tier = if matches!(self.tier, Tier::Host) { Tier::Host } else { Tier::Nvme };
+        let tier = if self.is_memory() { Tier::Host } else { Tier::Nvme };
         LinkId { tier, path: PathId(path) }
     }
 }
@@ -120,7 +128,7 @@ impl LoadPaths {
 
     const fn prior(&self, source_tier: SourceTier) -> LinkSpeed {
         let PathPriors { local_host, local_disk, cluster_host, cluster_disk } = self.priors;
-        match (source_tier.is_local, matches!(source_tier.tier, Tier::Host)) {
+        match (source_tier.is_local, source_tier.is_memory()) {
             (true, true) => local_host,
             (true, false) => local_disk,
             (false, true) => cluster_host,

@@ -20,7 +20,7 @@ mod working_sets;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use hearth_proto::{Tier, hex};
+use hearth_proto::hex;
 use smallvec::SmallVec;
 
 pub use self::ids::{FamilyId, WorkerRef, session_id};
@@ -342,11 +342,11 @@ impl Fleet {
     /// Returns the blocks that a worker has and can load, the fastest source first.
     fn worker_prefix(&self, worker: WorkerId, prefix: TierPrefix, cluster: ClusterPrefix) -> WorkerPrefix {
         let mut worker_prefix = WorkerPrefix::resident(prefix.gpu_blocks);
-        let there = |source_tier: SourceTier| match (source_tier.is_local, source_tier.tier) {
-            (true, Tier::Host) => prefix.host_blocks,
-            (true, _) => prefix.disk_blocks,
-            (false, Tier::Host) => cluster.host_blocks,
-            (false, _) => cluster.disk_blocks,
+        let there = |source_tier: SourceTier| match (source_tier.is_local, source_tier.is_memory()) {
+            (true, true) => prefix.host_blocks,
+            (true, false) => prefix.disk_blocks,
+            (false, true) => cluster.host_blocks,
+            (false, false) => cluster.disk_blocks,
         };
         let source = |source_tier: SourceTier| LoadSource {
             tier: source_tier.tier,

@@ -2,10 +2,10 @@
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
-use hearth_proto::{BlockId, Priority, Retention, Tier, v1};
+use hearth_proto::{BlockId, Priority, Retention, v1};
 use hearth_server_common::grpc::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
 use hearth_server_common::grpc::status::{malformed, status_of};
-use hearth_store::Store;
+use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
@@ -75,9 +75,11 @@ impl RetentionRpc for RetentionService {
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
         let tier = match request.tier() {
-            v1::Tier::Host => Tier::Host,
-            v1::Tier::Nvme => Tier::Nvme,
-            _ => return Err(malformed("blocks can be prefetched to the tiers host and nvme")),
+            v1::Tier::Host => LocalTier::Host,
+            v1::Tier::Nvme => LocalTier::Nvme,
+            v1::Tier::Unspecified | v1::Tier::Gpu | v1::Tier::Remote => {
+                return Err(malformed("blocks can be prefetched to the tiers host and nvme"));
+            }
         };
         let node = self.cluster.nodes().into_iter().find(|node| node.node_id == request.node_id);
         let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;

@@ -75,7 +75,12 @@ impl TransferMetrics {
 
     /// Returns the timer of a get, which the caller drops when the block is sent.
     pub(crate) fn time_get(&self, tier: Tier, started_at: Instant) -> LatencyTimer {
-        self.get_seconds[usize::from(tier != Tier::Host)].time_from(started_at)
+        let [memory, nvme] = self.get_seconds;
+        let histogram = match tier {
+            Tier::Gpu | Tier::Host => memory,
+            Tier::Nvme | Tier::Remote => nvme,
+        };
+        histogram.time_from(started_at)
     }
 
     /// Records a block that was stored.

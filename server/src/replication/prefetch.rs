@@ -9,7 +9,7 @@ use hearth_cluster::Cluster;
 use hearth_fabric::BlockStatus;
 use hearth_proto::v1::PrefetchOutcome;
 use hearth_proto::{BlockId, NamespaceId, NodeId, Tier, Urgency, v1};
-use hearth_store::{GetOutcome, Store};
+use hearth_store::{GetOutcome, LocalTier, Store};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::copy::send_copy;
@@ -34,7 +34,7 @@ pub(crate) struct Prefetcher {
 /// Where blocks will be needed.
 pub(crate) struct PrefetchTarget {
     pub(crate) node: v1::Node,
-    pub(crate) tier: Tier,
+    pub(crate) tier: LocalTier,
 }
 
 impl Prefetcher {
@@ -52,8 +52,8 @@ impl Prefetcher {
         deadline: Instant,
     ) -> Vec<PrefetchOutcome> {
         let capacity_bytes = match target.tier {
-            Tier::Host => target.node.host_capacity_bytes,
-            _ => target.node.nvme_capacity_bytes,
+            LocalTier::Host => target.node.host_capacity_bytes,
+            LocalTier::Nvme => target.node.nvme_capacity_bytes,
         };
         let mut budget_bytes = capacity_bytes / TIER_DIVISOR;
         let check = |id| {
@@ -81,7 +81,7 @@ impl Prefetcher {
         if node != self.cluster.node_id() {
             return self.send_block(id, target, node, deadline).await;
         }
-        if target.tier == Tier::Nvme {
+        if target.tier == LocalTier::Nvme {
             // Memory is faster than requested.
             let is_stored = self.store.contains(id).any();
             return if is_stored { PrefetchOutcome::Ready } else { PrefetchOutcome::NotStored };
@@ -106,7 +106,9 @@ impl Prefetcher {
             Err(_) => return PrefetchOutcome::Failed,
         };
         let peer = self.peers.get(node, &target.node.data_address);
-        match send_copy(&peer, &self.cluster, *id, &copy, target.tier == Tier::Nvme, deadline).await {
+        match send_copy(&peer, &self.cluster, *id, &copy, Tier::from(target.tier).is_durable(), deadline)
+            .await
+        {
             Ok(()) => PrefetchOutcome::Ready,
             Err(BlockStatus::Full | BlockStatus::Overloaded) => PrefetchOutcome::Full,
             Err(_) => PrefetchOutcome::Failed,

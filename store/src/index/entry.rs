@@ -61,11 +61,22 @@ pub(crate) enum NvmeReplica {
     Stored(u32),
 }
 
-/// A tier with candidates for eviction.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LocalTier {
+/// One of the tiers in which a store keeps blocks, the faster one first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum LocalTier {
+    /// The arena in DRAM.
     Host,
+    /// The slabs on NVMe.
     Nvme,
+}
+
+impl From<LocalTier> for hearth_proto::Tier {
+    fn from(tier: LocalTier) -> Self {
+        match tier {
+            LocalTier::Host => Self::Host,
+            LocalTier::Nvme => Self::Nvme,
+        }
+    }
 }
 
 impl LocalTier {

@@ -88,7 +88,7 @@ impl EvictionReason {
             {
                 Self::NotWritten(priority)
             }
-            (EvictionGoal::Space, _) => Self::LowestRank(priority),
+            (EvictionGoal::Space, LocalTier::Host | LocalTier::Nvme) => Self::LowestRank(priority),
         }
     }
 }

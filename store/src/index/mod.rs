@@ -7,7 +7,8 @@ mod table;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-pub(crate) use entry::{BlockVersion, IndexEntry, LocalTier, NewBlock, NvmeReplica, SECTORS_MAX};
+pub use entry::LocalTier;
+pub(crate) use entry::{BlockVersion, IndexEntry, NewBlock, NvmeReplica, SECTORS_MAX};
 use eviction_history::EvictionHistory;
 pub use eviction_history::{EvictionReason, EvictionRecord};
 use hearth_proto::{BlockDelta, BlockId, Tier, Urgency};

@@ -373,7 +373,7 @@ fn promote(core: &Core, record: &StoredRecord, block: &Arc<HostBlock>) {
     block.set_queue_position(core.admit(id, entry.depth(), LocalTier::Host, core.clock.now_us()));
     let handle = shard.find(id).expect("the shard is locked since the entry was found");
     shard.set_host(handle, Arc::clone(block));
-    core.report_delta(id, Tier::Host, true, record.payload_len);
+    core.report_delta(id, LocalTier::Host, true, record.payload_len);
     drop(shard);
     core.enqueue_host(id, block);
 }

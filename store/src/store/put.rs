@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::{AckLevel, BlockId, Generation, Priority, Retention, Tier};
+use hearth_proto::{AckLevel, BlockId, Generation, Priority, Retention};
 use tokio::sync::oneshot;
 
 use super::get::verify_recovered;
@@ -172,7 +172,7 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
         verified: true,
     });
     shard.set_host(handle, Arc::clone(block));
-    core.report_delta(&request.id, Tier::Host, true, request.payload_len);
+    core.report_delta(&request.id, LocalTier::Host, true, request.payload_len);
     core.counters.puts.add(1);
     core.counters.put_bytes.add(u64::from(request.payload_len));
     if core.nvme.is_some() && !written {

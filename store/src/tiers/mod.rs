@@ -24,7 +24,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use deltas::DeltaQueue;
 use evictor::Evictor;
-use hearth_proto::{BlockDelta, BlockId, Generation, Tier};
+use hearth_proto::{BlockDelta, BlockId, Generation};
 pub(crate) use nvme::{GenerationAllocator, NvmeTier};
 use pins::Pins;
 use stats::StoreCounters;
@@ -86,28 +86,28 @@ impl Core {
 
     /// Counts a replica that was added or is about to be removed, and queues its delta. The caller holds the
     /// lock of the shard.
-    pub(crate) fn report_delta(&self, id: &BlockId, tier: Tier, added: bool, payload_len: u32) {
+    pub(crate) fn report_delta(&self, id: &BlockId, tier: LocalTier, added: bool, payload_len: u32) {
         let blocks = match tier {
-            Tier::Host => &self.counters.host_blocks,
-            _ => &self.counters.nvme_blocks,
+            LocalTier::Host => &self.counters.host_blocks,
+            LocalTier::Nvme => &self.counters.nvme_blocks,
         };
         if added {
             blocks.add(1);
         } else {
             blocks.subtract(1);
         }
-        if tier == Tier::Nvme {
+        if tier == LocalTier::Nvme {
             let bytes = &self.counters.nvme_payload_bytes;
             if added { bytes.add(u64::from(payload_len)) } else { bytes.subtract(u64::from(payload_len)) }
         }
-        let policy = self.policies.of(if tier == Tier::Host { LocalTier::Host } else { LocalTier::Nvme });
+        let policy = self.policies.of(tier);
         let hash = self.index.hash(id);
         if added {
             policy.record_insertion(hash);
         } else {
             policy.record_removal(hash);
         }
-        self.deltas.push(BlockDelta { id: *id, tier, added, payload_len });
+        self.deltas.push(BlockDelta { id: *id, tier: tier.into(), added, payload_len });
     }
 
     /// Records a use of a block. The caller holds the lock of its shard.

@@ -130,7 +130,7 @@ impl Core {
             shard.host(handle).expect("a candidate of the arena tier is in the arena").queue_position();
         let queued = shard.entry(handle).queued(LocalTier::Host, position);
         let host = shard.take_host(handle).expect("it was there a moment ago");
-        self.report_delta(&id, Tier::Host, false, payload_len);
+        self.report_delta(&id, LocalTier::Host, false, payload_len);
         self.remove_if_empty(&mut shard, handle, Tier::Host, reason);
         drop(shard);
         self.dequeue_host(evictor, handle, &queued, &host);
@@ -169,7 +169,7 @@ impl Core {
         if entry.is_pinned() {
             lock(&self.pins).leave_arena(&version.id);
         }
-        self.report_delta(&version.id, Tier::Nvme, true, payload_len);
+        self.report_delta(&version.id, LocalTier::Nvme, true, payload_len);
         shard.complete_waiters(&version.id, &Ok(()));
         let handle = shard.find(&version.id).expect("the shard is locked since the entry was found");
         self.enqueue_nvme(nvme, &mut evictor, &mut shard, handle);
@@ -294,7 +294,7 @@ impl Core {
         let entry = shard.entry_mut(handle);
         let queued = |entry: &IndexEntry, tier| match (tier, &host) {
             (LocalTier::Host, Some(host)) => entry.queued(tier, host.queue_position()),
-            _ => entry.queued(tier, entry.queue_position()),
+            (LocalTier::Host, None) | (LocalTier::Nvme, _) => entry.queued(tier, entry.queue_position()),
         };
         let before = [LocalTier::Host, LocalTier::Nvme].map(|tier| queued(entry, tier));
         if !change(entry, host.as_deref()) {
@@ -390,7 +390,7 @@ impl Core {
         let detached =
             DetachedReplica { sector, queued: entry.queued(LocalTier::Nvme, entry.queue_position()) };
         entry.set_nvme(NvmeReplica::Absent);
-        self.report_delta(&entry.id(), Tier::Nvme, false, entry.payload_len());
+        self.report_delta(&entry.id(), LocalTier::Nvme, false, entry.payload_len());
         detached
     }
 

@@ -45,7 +45,7 @@ impl Core {
         let queued = host.map(|position| shard.entry(handle).queued(LocalTier::Host, position));
         let host = shard.take_host(handle);
         if host.is_some() {
-            self.report_delta(id, Tier::Host, false, payload_len);
+            self.report_delta(id, LocalTier::Host, false, payload_len);
         }
         let detached = match replica {
             NvmeReplica::Stored(_) => Some(self.detach_nvme_replica(&mut shard, handle)),

@@ -141,7 +141,7 @@ fn medium(tier: Tier) -> Vec<u8> {
     match tier {
         Tier::Gpu => nil(),
         Tier::Host => text("CPU_PINNED"),
-        _ => text("STORAGE"),
+        Tier::Nvme | Tier::Remote => text("STORAGE"),
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::v1::operate_client::OperateClient;
-use hearth_proto::{BlockId, NodeId, Tier, v1};
+use hearth_proto::{BlockId, NodeId, v1};
 use hearth_server_common::peers::open_channel;
 use hearth_store::Store;
 use tonic::{Code, Request};
@@ -109,7 +109,7 @@ fn count_unreported_in_store(cluster: &Cluster, store: &Store) -> BlockTotals {
     };
     let mut batch: Vec<LocalBlock> = Vec::with_capacity(BATCH_BLOCKS);
     let _all = store.for_each_replica(|delta| {
-        let is_durable = delta.tier == Tier::Nvme;
+        let is_durable = delta.tier.is_durable();
         // A block with replicas in several tiers appears several times in a row.
         match batch.last_mut().filter(|block| block.id == delta.id) {
             Some(block) => block.is_durable |= is_durable,

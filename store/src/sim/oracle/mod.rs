@@ -140,14 +140,18 @@ impl Oracle {
     fn apply(&mut self, delta: &BlockDelta) -> Result<Option<DurableReplica>, BrokenInvariant> {
         let name = BlockName::of(&delta.id);
         let block = &mut self.blocks[name.0 as usize];
-        let held = if delta.tier == Tier::Host { &mut block.host } else { &mut block.nvme };
+        let held = match delta.tier {
+            Tier::Host => &mut block.host,
+            Tier::Nvme => &mut block.nvme,
+            Tier::Gpu | Tier::Remote => return foreign_tier(delta),
+        };
         if std::mem::replace(held, delta.added) == delta.added {
             return violated("INV-PUBLISH", format!("{name:?}: a delta changes nothing: {delta:?}"));
         }
         block.update_steps(self.step);
         match delta.tier {
             Tier::Nvme => Ok(block.intact.take().map(|intact| intact.durable)),
-            _ => Ok(None),
+            Tier::Gpu | Tier::Host | Tier::Remote => Ok(None),
         }
     }
 
@@ -169,7 +173,11 @@ impl Oracle {
         let mut held = vec![(false, false); self.blocks.len()];
         for delta in store.inventory() {
             let block = &mut held[BlockName::of(&delta.id).0 as usize];
-            if delta.tier == Tier::Host { block.0 = true } else { block.1 = true }
+            match delta.tier {
+                Tier::Host => block.0 = true,
+                Tier::Nvme => block.1 = true,
+                Tier::Gpu | Tier::Remote => return foreign_tier(&delta),
+            }
         }
         for (number, (block, held)) in self.blocks.iter().zip(&held).enumerate() {
             if (block.host, block.nvme) != *held {
@@ -381,4 +389,9 @@ impl Oracle {
         let is_held = |name: &BlockName| self.blocks[name.0 as usize].held_at == NOW;
         (0..NAMES).map(BlockName).filter(is_held).collect()
     }
+}
+
+/// Returns the violation of a delta for a tier that a store does not have.
+pub(crate) fn foreign_tier<T>(delta: &BlockDelta) -> Result<T, BrokenInvariant> {
+    violated("INV-PUBLISH", format!("a delta names a tier that no store has: {delta:?}"))
 }

@@ -17,6 +17,7 @@ use crate::sim::disk::catalog::{DATA_OFFSET, FailedExtents};
 use crate::sim::disk::device::SimulatedDevice;
 use crate::sim::disk::faults::Faults;
 use crate::sim::disk::medium::Medium;
+use crate::sim::oracle::foreign_tier;
 use crate::sim::oracle::history::{BrokenInvariant, violated};
 use crate::sim::rng::Rng;
 use crate::sim::workload::CallKind;
@@ -209,7 +210,8 @@ impl World {
         for delta in store_run.store.inventory() {
             match delta.tier {
                 Tier::Host => host_sectors += u64::from(record_sectors(delta.payload_len as usize)),
-                _ => nvme_bytes += self.medium.record_len(&delta.id) as u64,
+                Tier::Nvme => nvme_bytes += self.medium.record_len(&delta.id) as u64,
+                Tier::Gpu | Tier::Remote => return foreign_tier(&delta),
             }
         }
         let host_bytes = host_sectors * SECTOR_BYTES as u64;

@@ -15,6 +15,7 @@ from vllm.v1.outputs import KVConnectorOutput
 from ... import BlockResults, Client, Job
 from ...client import KEYS_MAX, key_batches
 from ...engine.hints import FinishedHints, Hints
+from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ..kv_events import BlockNamer, StoredBlockEvents
 from ..layout import WorkerRegistration, adapter_of, adapter_salt, check_compatibility, new_salt
@@ -232,7 +233,8 @@ class Scheduler:
         tiers = lookup.tiers()[first - lookup.first : end - lookup.first]
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
         urgency = tracked.hints.urgency(request.priority)
-        self._loads += [replace(transfer, tier=max(tiers), compute_seconds=seconds, urgency=urgency) for transfer in transfers]
+        tier = slowest_tier(tiers)
+        self._loads += [replace(transfer, tier=tier, compute_seconds=seconds, urgency=urgency) for transfer in transfers]
         # A restarted node has blocks without their names.
         self._namer.name_blocks(request, first, transfers[0].keys, self._parent(request, first))
 
