@@ -4,6 +4,7 @@ import asyncio
 import os
 import select
 import threading
+import time
 
 import numpy as np
 import pytest
@@ -90,11 +91,15 @@ def test_changes_after_a_cancelled_put_are_never_stored(client):
     """The put is cancelled while checksums are computed, while bytes are sent, and afterwards."""
     blocks = np.zeros((16, 2 << 20), np.uint8)
     got, stored = np.zeros_like(blocks), 0
+    began = time.monotonic()
+    client.put_from([os.urandom(32) for _ in blocks], blocks)
+    put_seconds = time.monotonic() - began
     for value in range(1, 41):
         keys = [os.urandom(32) for _ in blocks]
         blocks[:] = value
         job = client.submit_put(keys, blocks)
-        job.wait(value / 4_000)
+        # The cancellations are spread over the duration of a put on this machine. The last one follows its end.
+        job.wait(put_seconds * (value - 1) / 40 if value < 40 else None)
         job.cancel()
         blocks[:] = 255
         hits = list(client.get_into(keys, got))
