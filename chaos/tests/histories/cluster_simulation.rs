@@ -2,25 +2,33 @@
 
 use std::path::Path;
 
-use hearth_chaos::simulation_runner::{run_seed, run_seeds, sum_figure};
+use hearth_chaos::simulation_runner::{SeedResult, run_seed, run_seeds, sum_figure};
+use hearth_seeds::commit_seeds;
 
 use crate::MACHINE_LOCK;
 
-/// Number of seeds per test run.
+/// Number of fixed seeds per test run.
 const SEEDS: u64 = 20;
+/// Number of seeds that change with the commit.
+const COMMIT_SEEDS: u64 = 4;
 
 fn program() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"))
 }
 
-#[test]
-fn every_invariant_holds_in_every_history() {
-    let _machine = MACHINE_LOCK.blocking_lock();
-    let histories = run_seeds(program(), 0, SEEDS, &[]).unwrap();
+fn run_without_violation(first_seed: u64, count: u64) -> Vec<SeedResult> {
+    let histories = run_seeds(program(), first_seed, count, &[]).expect("the simulation starts");
     for history in &histories {
         let seed = history.seed;
         assert_eq!(history.violation, None, "hearth-chaos cluster --seed {seed} --verbose");
     }
+    histories
+}
+
+#[test]
+fn every_invariant_holds_in_every_history() {
+    let _machine = MACHINE_LOCK.blocking_lock();
+    let histories = run_without_violation(0, SEEDS);
     let sum = |name| sum_figure(&histories, name);
     let figures = [
         "/acknowledged",
@@ -41,6 +49,12 @@ fn every_invariant_holds_in_every_history() {
         sum("/leaderships") > 2 * SEEDS && sum("/acknowledged") > 50 * SEEDS,
         "the histories contain too few faults or operations"
     );
+}
+
+#[test]
+fn every_invariant_holds_with_the_seeds_of_this_commit() {
+    let _machine = MACHINE_LOCK.blocking_lock();
+    run_without_violation(commit_seeds("cluster simulation", COMMIT_SEEDS).start, COMMIT_SEEDS);
 }
 
 #[test]

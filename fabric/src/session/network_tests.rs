@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::frame::{BlockCodec, Body, GetBlock, Header, PutEntry};
 use hearth_proto::limits::FRAME_HEADER_BYTES;
+use hearth_seeds::commit_seeds;
 
 use super::tests::{Collected, fill};
 use super::*;
@@ -287,6 +288,13 @@ fn run(
 fn network_faults_never_corrupt_or_delay_blocks() {
     let received_blocks: usize = (1..=SEEDS).map(|seed| simulate(seed).1).sum();
     assert!(received_blocks as u64 > SEEDS * REQUESTS, "too few blocks were received: {received_blocks}");
+}
+
+#[test]
+fn network_faults_are_harmless_with_the_seeds_of_this_commit() {
+    for seed in commit_seeds("session simulation", SEEDS / 5) {
+        simulate(seed);
+    }
 }
 
 #[test]

@@ -1,10 +1,11 @@
 //! Runs the simulation of the store. `hearth-chaos store` runs any number of seeds.
 
+use hearth_seeds::commit_seeds;
 use hearth_store::sim::{
     CrashCoverage, SimulationCounters, SimulationOptions, explore_crashes, flip_bits, run,
 };
 
-/// Number of seeds in a test run.
+/// Number of fixed seeds in a test run.
 const SEEDS: u64 = 10_000;
 /// Number of small histories that crash at every boundary.
 const HISTORIES: u64 = 60;
@@ -21,6 +22,13 @@ fn every_invariant_holds_in_every_history() {
     println!("{SEEDS} seeds: {counters:?}");
     let least = [counters.crashes, counters.hits, counters.misses, counters.durable];
     assert!(least.iter().all(|count| *count > SEEDS), "too few events in the histories: {counters:?}");
+}
+
+#[test]
+fn every_invariant_holds_with_the_seeds_of_this_commit() {
+    for seed in commit_seeds("store simulation", SEEDS / 5) {
+        run(seed, &SimulationOptions::default()).unwrap_or_else(|violation| panic!("{violation}"));
+    }
 }
 
 #[test]
@@ -41,6 +49,13 @@ fn crashes_lose_nothing_that_was_acknowledged() {
     }
     println!("{HISTORIES} histories: {coverage:?}");
     assert!(coverage.crashes > 2 * coverage.boundaries && coverage.volatile_max >= 3, "{coverage:?}");
+}
+
+#[test]
+fn crashes_lose_nothing_with_the_seeds_of_this_commit() {
+    for seed in commit_seeds("store simulation with a crash at every boundary", HISTORIES / 5) {
+        explore_crashes(seed).unwrap_or_else(|violation| panic!("{violation}"));
+    }
 }
 
 #[test]
