@@ -22,10 +22,18 @@ INDEXER_FLAGS ?=
 VLLM_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/vllm
 SGLANG_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/sglang
 
-# Folder in which the Python package is built and tested.
+# Folder for the wheel, and for the tools that build, check and test the Python package.
 PYTHON_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/python
 PYTEST_FLAGS ?=
 LMCACHE_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lmcache
+
+# Tests import the package from this folder, with the native module of the dev profile. PYTHONPATH precedes the packages
+# of an environment, so a wheel that is installed there has no effect.
+PACKAGE_DIR := $(DEBUG_DIR)/python
+PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(PACKAGE_DIR)"
+
+# Folder for cargo-deny.
+DENY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/cargo-deny
 
 # Folder for the programs of agents.
 AGENTS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/agents
@@ -38,15 +46,18 @@ DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
 .PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
+.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-vllm-adapter test-vllm-restart test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
 	@echo "make demo    runs an agent workload on three nodes and verifies every byte (TRACE=path replays a trace file)"
 	@echo "make test    runs all Rust tests"
-	@echo "make lint    formatting, wording, links in documents, and clippy"
+	@echo "make lint    formatting, wording, links in documents, clippy, ruff, mypy and cargo-deny (needs PyPI)"
 	@echo "make docs    writes the generated pages of docs/reference"
 	@echo "make ci-full runs all tests for a machine without a GPU, which takes hours"
-	@echo "make test-python  tests the wheel of the Python package with real nodes (needs PyPI)"
+	@echo "make test-python  tests the Python package with real nodes (needs PyPI)"
+	@echo "make test-adapters  tests the adapters for vLLM, SGLang and LMCache without a model (needs PyPI, 7 GB)"
+	@echo "make test-vllm-restart  restarts a real vLLM, which loads its prompt (needs PyPI, 6 GB)"
 	@echo "make agents        agents on two engines with a small model, behind the gateway (needs PyPI, 6 GB)"
 	@echo "make test-engines  tests with Dynamo's indexer, vLLM, SGLang and LMCache (needs PyPI, 7 GB)"
 	@echo "make test-releases  tests the last releases of vLLM, SGLang and LMCache (needs PyPI, 10 GB, an hour)"
@@ -86,9 +97,24 @@ build: setup
 gateway: setup
 	cargo build --release $(CARGO_FLAGS) -p hearth-gateway
 
-wheel: setup-python
-	@JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
+python-environment: setup-python
+	@scripts/venv.sh "$(PYTHON_DIR)" client/python/tests/requirements.txt
+
+# The client alone is built with other features than together with the server. A separate target folder avoids rebuilds.
+wheel: python-environment
+	rm -rf "$(PYTHON_DIR)/wheel"
+	CARGO_TARGET_DIR="$(PYTHON_DIR)/target" "$(PYTHON_DIR)/venv/bin/maturin" build --quiet --release $(CARGO_FLAGS) \
+		--manifest-path client/python/Cargo.toml --out "$(PYTHON_DIR)/wheel"
 	@ls "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
+
+# Builds the programs and libraries for the tests in Python. With the examples, crates have the features of `make test`.
+dev-build: setup
+	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples
+
+python-package: dev-build
+	rm -rf "$(PACKAGE_DIR)"
+	cp -r client/python/python "$(PACKAGE_DIR)"
+	cp "$(DEBUG_DIR)/lib_hearth.so" "$(PACKAGE_DIR)/hearth/_hearth.abi3.so"
 
 dist:
 	@scripts/setup.sh python dist
@@ -97,15 +123,14 @@ dist:
 	export PATH="$(DIST_DIR)/venv/bin:$$PATH" && binaries="$$(JOBS=$(JOBS) deploy/dist/compile.sh "$$(uname -m)")" && \
 		deploy/dist/package.py "$$binaries" dist
 
-# Builds the programs, and an environment with the tools for tests/deploy and the package hearth.
-deploy-environment: setup
+# Installs the tools for tests/deploy.
+deploy-environment: python-package
 	@scripts/setup.sh python dist deploy
-	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples
-	tests/deploy/install.sh "$(DEPLOY_DIR)" "$(DEBUG_DIR)"
+	tests/deploy/install.sh "$(DEPLOY_DIR)"
 
 # A plugin of the package cloudcoil would create clusters with kind.
 DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/conda/bin:$$PATH" BINARIES="$(DEBUG_DIR)" \
-	HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(DEPLOY_DIR)/python" PYTHONDONTWRITEBYTECODE=1 \
+	$(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 \
 	PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest $(PYTEST_FLAGS)
 
 test-deploy: deploy-environment
@@ -119,7 +144,16 @@ demo: setup
 	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth-bench
 	"$(DEBUG_DIR)/hearth-bench" demo $(if $(TRACE),--trace "$(TRACE)") $(DEMO_FLAGS)
 
-lint: setup
+lint: lint-rust lint-python lint-dependencies
+
+lint-python: python-environment
+	"$(PYTHON_DIR)/venv/bin/ruff" check --no-cache
+	cd client/python && "$(PYTHON_DIR)/venv/bin/mypy" --cache-dir "$(PYTHON_DIR)/mypy"
+
+lint-dependencies: setup
+	scripts/cargo_deny.sh "$(DENY_DIR)" --locked check bans licenses sources
+
+lint-rust: setup
 	python3 scripts/style.py --check
 	scripts/product_features.sh
 	cargo fmt --all --check
@@ -154,16 +188,16 @@ test: setup
 	cargo test $(CARGO_FLAGS) --workspace
 	cargo test $(CARGO_FLAGS) $(SHUTTLE_TESTS)
 
+PYTHON_TESTS = cd client/python && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
+
 # PYTEST_FLAGS="-k asyncio" selects tests.
-test-python: setup setup-python
-	cargo build $(CARGO_FLAGS) --workspace --bin hearthd
-	JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
-	cargo build --release $(CARGO_FLAGS) -p hearth-fake-cuda --target-dir "$(PYTHON_DIR)/target"
-	cd client/python && HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONDONTWRITEBYTECODE=1 \
-		HEARTH_CUDA="$(PYTHON_DIR)/target/release/libhearth_fake_cuda.so" \
-		"$(PYTHON_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+test-python: python-package python-environment
+	export HEARTH_CUDA="$(DEBUG_DIR)/libhearth_fake_cuda.so" && $(PYTHON_TESTS) $(PYTEST_FLAGS)
 
 test-engines: test-indexers test-vllm test-sglang test-lmcache
+
+# The tests of the adapters that need the engines' classes and real nodes, but no running model.
+test-adapters: test-vllm-adapter test-sglang test-lmcache-adapter
 
 # INDEXER_FLAGS="--seed N --workloads N --chains N" changes the workloads.
 test-indexers: setup setup-python
@@ -173,52 +207,68 @@ test-indexers: setup setup-python
 		--hearthd "$(DEBUG_DIR)/hearthd" --vllm "$(INDEXERS_DIR)/vllm_kv_events.py" $(INDEXER_FLAGS)
 	DYNAMO_PYTHON="$(INDEXERS_DIR)/venv/bin/python" cargo test $(CARGO_FLAGS) --workspace --test end_to_end events:: -- --ignored
 
-# Builds the binaries and a Python environment with vLLM and the package hearth.
-vllm-environment: setup setup-vllm
-	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth
-	JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
-	tests/engines/vllm/install.sh "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
+vllm-environment: python-package setup-vllm
+	tests/engines/vllm/install.sh "$(VLLM_DIR)"
+
+VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) \
+	env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" "$(VLLM_DIR)/venv/bin/python" -m pytest
 
 # vLLM computes on the CPU. PYTEST_FLAGS="-k tier" selects tests.
 test-vllm: vllm-environment
-	cd tests/engines/vllm && HEARTHD="$(DEBUG_DIR)/hearthd" \
-		env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" \
-		"$(VLLM_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	$(VLLM_TESTS) $(PYTEST_FLAGS)
+
+test-vllm-adapter: vllm-environment
+	$(VLLM_TESTS) without_engine $(PYTEST_FLAGS)
+
+test-vllm-restart: vllm-environment
+	$(VLLM_TESTS) "test_kinds.py::test_a_restarted_engine_loads_its_prompt[attention to all tokens]"
+
+# Restarts vLLM if the adapter, the client, the protocol or the engine's flags have changed since the test last passed here.
+# With the variable MAKE in a call of if_changed.sh, `make --dry-run` would run the script and record a pass.
+test-vllm-changed:
+	scripts/if_changed.sh "$(VLLM_DIR)/passed-restart" client fabric proto cli/src/commands/engine.rs tests/engines/vllm \
+		-- make test-vllm-restart
 
 # Tests SGLang's cache and its controller without a GPU or a model. SGLang compiles a module for this in the first run.
 test-sglang: setup-python-dev vllm-environment
-	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
-	cd tests/engines/sglang && HEARTHD="$(DEBUG_DIR)/hearthd" CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
+	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
+	cd tests/engines/sglang && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
 		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 		env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(SGLANG_DIR)/pycache" \
 		"$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
+lmcache-environment: vllm-environment
+	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)"
+
+LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
+	LMCACHE_TRACK_USAGE=false env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(LMCACHE_DIR)/pycache" \
+	"$(LMCACHE_DIR)/venv/bin/python" -m pytest
+
 # Tests LMCache's servers and its adapters for plugins, native clients and Redis on the CPU.
-test-lmcache: vllm-environment
-	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)" "$(PYTHON_DIR)"/wheel/hearth_kv-*.whl
-	cd tests/engines/lmcache && HEARTHD="$(DEBUG_DIR)/hearthd" CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
-		LMCACHE_TRACK_USAGE=false env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(LMCACHE_DIR)/pycache" \
-		"$(LMCACHE_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+test-lmcache: lmcache-environment
+	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
+
+test-lmcache-adapter: lmcache-environment
+	$(LMCACHE_TESTS) test_adapters.py $(PYTEST_FLAGS)
 
 # Tests the last releases of the engines, with the environments of the targets above, and writes the page about them.
 test-releases: test-vllm test-sglang test-lmcache
 	for engine in vllm sglang lmcache; do \
-		HEARTHD="$(DEBUG_DIR)/hearthd" CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 LMCACHE_TRACK_USAGE=false \
+		$(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 LMCACHE_TRACK_USAGE=false \
 			PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
 			"$(dir $(VLLM_DIR))$$engine/venv/bin/python" tests/engines/releases.py $$engine || exit 1; \
 	done
 
 # Tests the gateway with the official clients, Claude Code and Codex, and compares prompts with vLLM's.
 test-agents: vllm-environment
-	cargo build $(CARGO_FLAGS) --workspace --bins --examples
 	tests/agents/install.sh "$(AGENTS_DIR)"
-	cd tests/agents && BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM="$(VLLM_DIR)/venv/bin/vllm" \
+	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM="$(VLLM_DIR)/venv/bin/vllm" \
 		PYTHONDONTWRITEBYTECODE=1 "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Runs two agents on three nodes, two vLLM engines with a small model, and the gateway.
 agents: vllm-environment
-	cargo build $(CARGO_FLAGS) --workspace --bins
-	PYTHONPATH=client/python/tests "$(VLLM_DIR)/venv/bin/python" tests/agents/demo.py "$(VLLM_DIR)/venv/bin/vllm" "$(DEBUG_DIR)"
+	PYTHONPATH="$(PACKAGE_DIR):client/python/tests" "$(VLLM_DIR)/venv/bin/python" \
+		tests/agents/demo.py "$(VLLM_DIR)/venv/bin/vllm" "$(DEBUG_DIR)"
 
 # Packs what `run.sh` in the archive needs on a machine with a GPU, without network, Rust or vLLM.
 gpu-bundle: build wheel
@@ -229,12 +279,9 @@ test-gpu: setup
 	cargo test $(CARGO_FLAGS) --workspace --test gpu -- --ignored --nocapture device::
 	$(MAKE) test-gpu-python
 
-# The same from Python. Without a GPU the tests are skipped. Tensors are tested if the environment has torch.
-test-gpu-python: setup setup-python
-	cargo build $(CARGO_FLAGS) --workspace --bin hearthd
-	JOBS=$(JOBS) client/python/tests/install.sh "$(PYTHON_DIR)"
-	cd client/python && HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONDONTWRITEBYTECODE=1 HEARTH_CUDA=libcuda.so.1 \
-		"$(PYTHON_DIR)/venv/bin/python" -m pytest tests/test_gpu.py $(PYTEST_FLAGS)
+# Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
+test-gpu-python: python-package python-environment
+	export HEARTH_CUDA=libcuda.so.1 && $(PYTHON_TESTS) tests/test_gpu.py $(PYTEST_FLAGS)
 
 # Needs root and Debian, and Debian's mirrors for the first run. FILTER=name selects tests.
 test-lab: setup
@@ -245,12 +292,16 @@ test-lab-nvme: setup
 	tests/lab/run.sh "$(LAB_DIR)" nvme $(CARGO_FLAGS)
 
 # Runs the lab tests whose sources have changed since they last passed on this machine.
-test-lab-changed: setup
-	tests/lab/if_changed.sh "$(LAB_DIR)" rdma $(CARGO_FLAGS)
-	tests/lab/if_changed.sh "$(LAB_DIR)" nvme $(CARGO_FLAGS)
+test-lab-changed: test-lab-rdma-changed test-lab-nvme-changed
+
+test-lab-rdma-changed:
+	scripts/if_changed.sh "$(LAB_DIR)/passed-rdma" fabric proto crypto/tls tests/lab -- make test-lab FILTER=
+
+test-lab-nvme-changed:
+	scripts/if_changed.sh "$(LAB_DIR)/passed-nvme" store/src/nvme/device tests/lab -- make test-lab-nvme FILTER=
 
 # Runs all tests for a machine without a GPU, and the release build. Takes hours and downloads 8 GB of packages.
-ci-full: lint test build
+ci-full: lint test build wheel
 	$(MAKE) demo test-lab test-lab-nvme test-python test-engines test-agents test-deploy dist test-dist
 
 # Checks that every planted bug is found. TEST_FLAGS=--nocapture prints the seeds that find them.

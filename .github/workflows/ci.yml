@@ -9,8 +9,16 @@ permissions:
   contents: read
 
 jobs:
-  test:
+  # The steps of `.ci/run` that need no root.
+  check:
     runs-on: ubuntu-24.04
+    strategy:
+      fail-fast: false
+      matrix:
+        targets:
+          - lint
+          - test test-python
+          - test-adapters test-vllm-restart
     steps:
       - uses: actions/checkout@v4
-      - run: make JOBS=$(nproc) lint test
+      - run: make --keep-going JOBS=$(nproc) ${{ matrix.targets }}

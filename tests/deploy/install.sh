@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Installs the Python packages and Helm for these tests, and the package hearth with the module of a debug build.
-# Usage: install.sh FOLDER BINARIES.
+# Installs the Python packages and Helm for these tests. Usage: install.sh FOLDER.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
@@ -11,7 +10,3 @@ if ! command -v helm >/dev/null && [ ! -x "$folder/conda/bin/helm" ]; then
   command -v micromamba >/dev/null || { echo "deploy: install Helm (https://helm.sh) or micromamba" >&2; exit 1; }
   micromamba create --quiet --yes --prefix "$folder/conda" --channel conda-forge kubernetes-helm
 fi
-
-rm -rf "$folder/python"
-cp -r "$here/../../client/python/python" "$folder/python"
-cp "$2/lib_hearth.so" "$folder/python/hearth/_hearth.abi3.so"

@@ -16,11 +16,8 @@ KEY = b"k" * 32
 
 @pytest.fixture(scope="module")
 def driver() -> Driver:
-    """A CUDA driver with a GPU."""
-    try:
-        return Driver(os.environ["HEARTH_CUDA"])
-    except (KeyError, OSError, RuntimeError) as why:
-        pytest.skip(f"there is no GPU: {why!r}")
+    """The CUDA driver that `HEARTH_CUDA` names. The tests fail if it does not load or has no GPU."""
+    return Driver(os.environ["HEARTH_CUDA"])
 
 
 def client_buffer(memory: Any) -> Any:

@@ -1,14 +1,12 @@
 #!/usr/bin/env bash
-# Creates a Python environment with LMCache for the CPU (120 MB) and the package hearth. It uses the packages of vLLM's
-# environment. Usage: install.sh FOLDER VLLM_FOLDER WHEEL.
+# Creates a Python environment with LMCache for the CPU (120 MB). It uses the packages of vLLM's environment.
+# Usage: install.sh FOLDER VLLM_FOLDER.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
 folder="$1"
 vllm="$2"
-wheel="$3"
 libraries_of() { "$1/venv/bin/python" -c 'import sysconfig; print(sysconfig.get_path("platlib"))'; }
 
 "$here/../../../scripts/venv.sh" "$folder" "$here/requirements.txt" --no-cache-dir --no-deps
 libraries_of "$vllm" >"$(libraries_of "$folder")/vllm.pth"
-"$folder/venv/bin/python" -m pip --disable-pip-version-check --quiet install --force-reinstall --no-deps "$wheel"

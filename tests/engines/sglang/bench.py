@@ -1,6 +1,6 @@
 """Benchmark: transfers of pages between SGLang's memory and a node, compared with copies within that memory.
 
-    HEARTHD=.../hearthd python bench.py      # with the environment of `make test-sglang`
+    HEARTHD=.../hearthd python bench.py      # in the environment of `make test-sglang`, with the wheel of `make wheel`
 
 Both transfer the same bytes in turns. Every page is verified. The output has the medians and their ratio.
 """

@@ -1,6 +1,6 @@
 """Benchmark: transfers of chunks between the memory of vLLM's tiering manager and a node, compared with copies.
 
-    HEARTHD=.../hearthd python bench_tier.py      # with the environment of `make test-vllm`
+    HEARTHD=.../hearthd python bench_tier.py      # in the environment of `make test-vllm`, with the wheel of `make wheel`
 
 One engine loads the chunks that another one has stored. Every byte is verified. The output has the medians and their
 ratio.
