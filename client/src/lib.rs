@@ -61,7 +61,7 @@ pub use hearth_fabric::{
 };
 pub use hearth_proto::{TraceId, TraceParent, Urgency};
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};
-pub use routing::{ChainWatch, RouteError, Routing};
+pub use routing::{RouteError, Routing};
 pub use rpc::{CallError, ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
 pub use store_breaker::StoreBreaker;
 pub use trace::{current_trace, new_trace, with_trace};

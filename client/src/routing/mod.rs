@@ -5,7 +5,6 @@
 //! (INV-HARMLESS).
 
 mod error;
-mod watch;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -21,7 +20,6 @@ use crate::rpc::{CallFailure, ClientState, NO_NODE_CALLED, RetryPolicy};
 use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::{RetryDecision, retry_decision};
-pub use watch::ChainWatch;
 
 /// The request routers of a cluster. Cheap to clone.
 ///
@@ -133,13 +131,6 @@ impl Routing {
         let request = router::ExplainRequest { chain: Some(chain) };
         let call = async |channel, request| service(channel).explain(request).await;
         self.call_any(request, self.state.deadline(timeout), call).await
-    }
-
-    /// Watches which blocks of a chain are cached. The first request is sent by [`ChainWatch::changed`].
-    ///
-    /// *Units*: the router checks every `interval`, from 10 ms to one minute; `None` is 100 ms.
-    pub fn watch(&self, chain: router::Chain, interval: Option<Duration>) -> ChainWatch {
-        ChainWatch::new(self.clone(), chain, interval)
     }
 
     /// Asks routers until one answers, or returns an error that the others would return too.

@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use futures::{Stream, StreamExt};
+use futures::Stream;
 use hearth_client::{Client, ClientConfig, RouteError};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
@@ -37,8 +37,6 @@ struct FakeRouterState {
     /// Ids of the received placement requests.
     placed_requests: Mutex<Vec<String>>,
 }
-
-type LookupStream = Pin<Box<dyn Stream<Item = Result<router::LookupResponse, Status>> + Send>>;
 
 impl FakeRouter {
     async fn start(name: &'static str, behavior: Behavior) -> (Self, String) {
@@ -78,7 +76,6 @@ impl FakeRouter {
 
 #[tonic::async_trait]
 impl Router for FakeRouter {
-    type WatchStream = LookupStream;
     type EventsStream = Pin<Box<dyn Stream<Item = Result<router::EventsResponse, Status>> + Send>>;
 
     async fn lookup(
@@ -110,22 +107,6 @@ impl Router for FakeRouter {
         _: Request<router::ReportRequest>,
     ) -> Result<Response<router::ReportResponse>, Status> {
         self.respond(router::ReportResponse { accepted: 1, rejected: Vec::new() }).await
-    }
-
-    /// Sends the same update twice, then one with a missing block. The first router then ends the stream.
-    async fn watch(&self, _: Request<router::WatchRequest>) -> Result<Response<LookupStream>, Status> {
-        let (first, aged) = (
-            self.lookup_response(),
-            router::LookupResponse { staleness_ms: Some(7), ..self.lookup_response() },
-        );
-        let miss = Some(router::Miss::default());
-        let gone = router::LookupResponse { miss, ..self.lookup_response() };
-        let answers = futures::stream::iter([first, aged, gone].map(Ok));
-        let answers: LookupStream = match self.0.name {
-            "first" => Box::pin(answers),
-            _ => Box::pin(answers.chain(futures::stream::pending())),
-        };
-        self.respond(answers).await
     }
 
     async fn explain(
@@ -265,25 +246,4 @@ async fn a_router_that_cannot_answer_leaves_it_to_the_next() {
         (error == RouteError::Unknown { detail: "first refuses".into() }).then_some(())
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_watch_reports_changes_and_fails_over() {
-    let (first, _second, client) = two_routers(Behavior::Answer, Behavior::Answer).await;
-    let mut watch = client.routing().watch(chain(), None);
-    let summarize = |lookup: &Option<router::LookupResponse>| {
-        lookup.as_ref().map(|lookup| (lookup.workers[0].instance.clone(), lookup.miss.is_some()))
-    };
-    for missing in [false, true] {
-        let lookup = watch.changed(Some(TEST_TIMEOUT)).await.expect("the router answers");
-        assert_eq!(summarize(&lookup), Some(("first".into(), missing)));
-    }
-    first.set_behavior(Behavior::Refuse(Code::ResourceExhausted));
-    for missing in [false, true] {
-        let lookup = watch.changed(Some(TEST_TIMEOUT)).await.expect("the second one answers");
-        assert_eq!(summarize(&lookup), Some(("second".into(), missing)));
-    }
-    let (started, timeout) = (Instant::now(), Duration::from_millis(300));
-    assert_eq!(watch.changed(Some(timeout)).await, Ok(None), "nothing changes any more");
-    assert!(started.elapsed() >= timeout);
 }

@@ -15,8 +15,6 @@ use crate::json::ErrorResponse;
 
 /// Largest number of event sources that one router follows.
 pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
-/// Largest number of blocks in a watched chain.
-pub(crate) const ROUTER_WATCH_BLOCKS_MAX: usize = 16_384;
 
 /// Reason why the router refuses a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -48,12 +46,6 @@ pub(crate) enum ApiError {
     ShortPrompt { tokens: u32, blocks: usize },
     #[error("a report can have {ROUTER_MEASURES_MAX} measurements of each kind; split it")]
     TooManyMeasurements,
-    #[error("a watched chain can have {ROUTER_WATCH_BLOCKS_MAX} blocks; watch its first blocks")]
-    WatchedChainTooLong,
-    #[error("the interval of a watch must be 10 to 60,000 milliseconds, not {0}")]
-    Interval(u32),
-    #[error("this router has reached its limit of watches; end one, or use another router")]
-    TooManyWatches,
     #[error("this router has reached its limit of concurrent explanations; retry, or use another router")]
     TooManyExplanations,
     #[error("no worker of this name is registered for this model; see /workers")]
@@ -100,7 +92,7 @@ impl ApiError {
     fn code(&self) -> Code {
         match self {
             Self::UnknownWorker | Self::Select(SelectError::UnknownPool) => Code::NotFound,
-            Self::TooManyWatches | Self::TooManyExplanations => Code::ResourceExhausted,
+            Self::TooManyExplanations => Code::ResourceExhausted,
             Self::Follow(FollowError::Stopping) => Code::Unavailable,
             Self::Follow(FollowError::AlreadyFollowed) => Code::AlreadyExists,
             Self::Follow(_) => Code::ResourceExhausted,
@@ -120,13 +112,9 @@ impl From<ApiError> for Status {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let code = match (&self, self.code()) {
-            (
-                Self::Query(_)
-                | Self::StoredChainTooLong
-                | Self::WatchedChainTooLong
-                | Self::TooManyMeasurements,
-                _,
-            ) => StatusCode::PAYLOAD_TOO_LARGE,
+            (Self::Query(_) | Self::StoredChainTooLong | Self::TooManyMeasurements, _) => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
             (_, Code::NotFound) => StatusCode::NOT_FOUND,
             (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
             (_, Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,

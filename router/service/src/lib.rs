@@ -66,8 +66,6 @@ pub use self::usage::UsageReport;
 const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
 /// Largest number of concurrent dumps.
 const DUMPS_MAX: usize = 4;
-/// Largest number of concurrent watches.
-const ROUTER_WATCHES_MAX: usize = 256;
 /// Largest number of concurrent explanations, because each one calls all other nodes.
 const EXPLAINS_MAX: usize = 16;
 
@@ -98,11 +96,9 @@ struct RoutingInner {
     cluster: OnceLock<Cluster>,
     /// Set together with `cluster`.
     evictions: OnceLock<Box<dyn EvictionSource>>,
-    watch_permits: Arc<Semaphore>,
     explain_permits: Arc<Semaphore>,
     dump_permits: Arc<Semaphore>,
-    /// Threads that process KV events and run the lookups of watches. They are separate, so that a burst of
-    /// either does not delay Raft.
+    /// Threads that process KV events. They are separate, so that a burst does not delay Raft.
     threads: Handle,
     stop: CancellationToken,
 }
@@ -157,7 +153,6 @@ impl Routing {
             peers: Mutex::default(),
             cluster: OnceLock::new(),
             evictions: OnceLock::new(),
-            watch_permits: Arc::new(Semaphore::new(ROUTER_WATCHES_MAX)),
             explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
             dump_permits: Arc::new(Semaphore::new(DUMPS_MAX)),
             threads,
@@ -222,10 +217,6 @@ impl Routing {
 
     fn now_ms(&self) -> u64 {
         self.0.clock.now_ms()
-    }
-
-    fn watch_permits(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.0.watch_permits)
     }
 
     fn dump_permits(&self) -> Arc<Semaphore> {

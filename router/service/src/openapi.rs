@@ -69,13 +69,6 @@ call!(
     "Reports the measurements and the load of a worker."
 );
 call!(
-    watch,
-    "/v1/watch",
-    router::WatchRequest,
-    200 router::LookupResponse,
-    "Repeats a lookup and sends each changed result as a server-sent event."
-);
-call!(
     explain,
     "/v1/explain",
     router::ExplainRequest,
@@ -143,7 +136,6 @@ view!(metrics, "/metrics", [], String as "text/plain", "Returns the metrics of t
         place,
         complete,
         report,
-        watch,
         explain,
         register,
         unregister,

@@ -34,7 +34,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 79] = [
+pub(crate) const CALLS: [(&str, CallGroup); 77] = [
     ("/hearth.v1.Admin/Status", Status),
     ("/hearth.v1.Announce/Blocks", Membership),
     ("/hearth.v1.Claims/Claim", Blocks),
@@ -79,7 +79,6 @@ pub(crate) const CALLS: [(&str, CallGroup); 79] = [
     ("/hearth.router.v1.Router/Lookup", Router),
     ("/hearth.router.v1.Router/Place", Router),
     ("/hearth.router.v1.Router/Report", Router),
-    ("/hearth.router.v1.Router/Watch", Router),
     ("/hearth.routers.v1.RouterPeers/Departed", Membership),
     ("/hearth.routers.v1.RouterPeers/Known", Membership),
     ("/hearth.routers.v1.RouterPeers/Relay", Membership),
@@ -112,7 +111,6 @@ pub(crate) const CALLS: [(&str, CallGroup); 79] = [
     ("/v1/lookup", Router),
     ("/v1/place", Router),
     ("/v1/report", Router),
-    ("/v1/watch", Router),
     ("/workers", Router),
 ];
 

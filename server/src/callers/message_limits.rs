@@ -48,7 +48,7 @@ impl MessageLimits {
     pub(super) fn of_call(path: &str) -> Option<Self> {
         let (bytes_max, nested_path): (_, &[u64]) = match path.strip_prefix("/hearth.router.v1.Router/") {
             // `chain`, and `stored` in it.
-            Some("Lookup" | "Place" | "Watch" | "Explain") => (ROUTER_REQUEST_BYTES_MAX, &[1, 10]),
+            Some("Lookup" | "Place" | "Explain") => (ROUTER_REQUEST_BYTES_MAX, &[1, 10]),
             // `worker`.
             Some("Events") => (EVENT_BATCH_BYTES_MAX, &[1]),
             // `blocks`.

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{
     Chain, CompleteRequest, EngineWorker, EventsRequest, LookupRequest, PlaceRequest, PlaceResponse,
-    ReportRequest, StoredChain, Tier, Urgency, WatchRequest, WorkerMatch,
+    ReportRequest, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
@@ -245,27 +245,6 @@ async fn a_restarted_router_catches_up_with_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_reports_every_change() {
-    let cluster = nodes(1).await;
-    let (port, mut router) = (cluster.nodes[0].http_port, router(&cluster, 0).await);
-    let mut engine = Engine::start().await;
-    register(port, &engine, "e").await;
-    let request = WatchRequest { chain: Some(chain(10)), interval_ms: 10 };
-    let mut answers = router.watch(request).await.expect("the stream starts").into_inner();
-    let first = answers.message().await.expect("the stream is open").expect("the stream has a first message");
-    assert_eq!((first.blocks, first.workers[0].gpu_blocks), (10, 0));
-    engine.stored(&[1, 2, 3], None, &tokens(0..3), "GPU").await;
-    let next = answers.message().await.expect("the stream is open").expect("the stream has a next message");
-    assert_eq!(next.workers[0].gpu_blocks, 3);
-    engine.removed(&[2], "GPU").await;
-    let next = answers.message().await.expect("the stream is open").expect("the stream has a next message");
-    assert_eq!(next.workers[0].gpu_blocks, 1);
-    let gone = json!({ "modelname": "m", "instance_id": "e" });
-    assert_eq!(post(port, "/unregister", &gone).await.0, 200);
-    assert_eq!(answers.message().await.expect_err("the model has no workers").code(), Code::NotFound);
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_streaming_engine_is_known_while_its_stream_is_open() {
     let cluster = nodes(1).await;
     let mut router = router(&cluster, 0).await;
@@ -450,8 +429,6 @@ async fn invalid_placements_are_refused_with_the_reason() {
         ("/v1/complete", json!({ "request_id": "" }), 400, "32 hexadecimal digits"),
         ("/v1/report", json!({ "model": "m", "instance": "unknown" }), 404, "see /workers"),
         ("/v1/report", json!({ "model": "m", "instance": "" }), 400, "no name"),
-        ("/v1/watch", json!({ "chain": { "model": "m" }, "interval_ms": 1 }), 400, "must be 10 to 60,000"),
-        ("/v1/watch", json!({ "chain": { "model": "other" } }), 404, "no worker is registered"),
     ] {
         let (code, answer) = post(port, path, &request).await;
         let reason = answer["error"].as_str().unwrap_or_default();
@@ -499,7 +476,6 @@ async fn the_openapi_description_matches_every_path_and_response() {
         "/v1/lookup",
         "/v1/place",
         "/v1/report",
-        "/v1/watch",
         "/workers",
     ];
     assert_eq!(paths, expected);

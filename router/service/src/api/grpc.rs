@@ -2,11 +2,11 @@
 
 use std::pin::Pin;
 
-use futures::{Stream, StreamExt};
+use futures::Stream;
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
     CompleteRequest, CompleteResponse, EventsRequest, EventsResponse, ExplainRequest, ExplainResponse,
-    LookupRequest, LookupResponse, PlaceRequest, PlaceResponse, ReportRequest, ReportResponse, WatchRequest,
+    LookupRequest, LookupResponse, PlaceRequest, PlaceResponse, ReportRequest, ReportResponse,
 };
 use hearth_server_common::grpc::request::deadline_of;
 use hearth_server_common::run_blocking;
@@ -37,12 +37,9 @@ impl RouterApi {
     }
 }
 
-type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
-
 #[tonic::async_trait]
 impl Router for RouterApi {
-    type WatchStream = ResponseStream<LookupResponse>;
-    type EventsStream = ResponseStream<EventsResponse>;
+    type EventsStream = Pin<Box<dyn Stream<Item = Result<EventsResponse, Status>> + Send>>;
 
     async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
         self.handle(request.into_inner(), |routing, request| routing.lookup(&request)).await
@@ -65,11 +62,6 @@ impl Router for RouterApi {
 
     async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
         Ok(Response::new(self.0.report(request.into_inner())?))
-    }
-
-    async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let answers = self.0.watch(request.into_inner())?.map(|response| response.map_err(Status::from));
-        Ok(Response::new(Box::pin(answers)))
     }
 
     async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {

@@ -4,13 +4,10 @@ use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
 use axum::extract::State;
-use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
-use futures::{Stream, StreamExt};
 use hearth_server_common::run_blocking;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::explain::EXPLAIN_MS_MAX;
@@ -27,7 +24,6 @@ pub(crate) fn routes(routing: Routing) -> Router {
         .route("/v1/place", post(place))
         .route("/v1/complete", post(complete))
         .route("/v1/report", post(report))
-        .route("/v1/watch", post(watch))
         .route("/v1/explain", post(explain))
         .with_state(routing)
 }
@@ -58,24 +54,6 @@ async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
         .explain(read, deadline)
         .await
         .map_or_else(IntoResponse::into_response, |response| Json(response).into_response())
-}
-
-/// Answers `Watch` with server-sent events. Each contains the response to a lookup; the last one
-/// may be an error.
-async fn watch(State(routing): State<Routing>, body: Bytes) -> Response {
-    match parse_json(&body).map_err(ApiError::from).and_then(|request| routing.watch(request)) {
-        Ok(responses) => Sse::new(events(responses)).keep_alive(KeepAlive::default()).into_response(),
-        Err(error) => error.into_response(),
-    }
-}
-
-fn events<T: Serialize>(
-    responses: impl Stream<Item = Result<T, ApiError>> + Send,
-) -> impl Stream<Item = Result<Event, axum::Error>> + Send {
-    responses.map(|response| match response {
-        Ok(response) => Event::default().event("lookup").json_data(response),
-        Err(error) => Ok(Event::default().event("error").data(error.to_string())),
-    })
 }
 
 /// Parses and handles a request. A large one runs on a thread for blocking work, so that it does

@@ -9,7 +9,6 @@ mod lookup;
 mod place;
 mod reasons;
 mod report;
-mod watch;
 
 pub(crate) use self::grpc::RouterApi;
 pub(crate) use self::json::routes;
