@@ -156,7 +156,7 @@ mod tests {
                 "model": "m", "seq_hashes": [1, -1, 18446744073709551615, "2", "-2", "0xff"],
                 "stored": { "layout_id": "00ff", "prefix_hashes": ["01", "0A"] }
             },
-            "urgency": "urgent", "temperature_s": 0.5, "unknown_field": 7
+            "urgency": "urgent", "unknown_field": 7
         }"#;
         let request: PlaceRequest = serde_json::from_str(text).expect("the request is valid");
         let stored = StoredChain {
@@ -169,12 +169,8 @@ mod tests {
             stored: Some(stored),
             ..Chain::default()
         };
-        let expected = PlaceRequest {
-            chain: Some(chain),
-            urgency: Urgency::Urgent.into(),
-            temperature_s: Some(0.5),
-            ..PlaceRequest::default()
-        };
+        let expected =
+            PlaceRequest { chain: Some(chain), urgency: Urgency::Urgent.into(), ..PlaceRequest::default() };
         assert_eq!(request, expected);
         let written = serde_json::to_string(&request).expect("it can be written");
         assert_eq!(serde_json::from_str::<PlaceRequest>(&written).expect("it is one"), expected);

@@ -48,7 +48,7 @@ use hearth_proto::routers::router_peers_server::RouterPeersServer;
 use hearth_proto::{BlockId, ClusterId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
-use hearth_router::workers::{Fleet, PathPriors};
+use hearth_router::workers::Fleet;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -145,7 +145,7 @@ impl Routing {
             catalog: Arc::new(Catalog::new(settings)),
             bytes_max,
             metrics: metrics::RouterMetrics::new(),
-            fleet: Mutex::new(Fleet::new(placement::PlacementSettings::default(), PathPriors::default())),
+            fleet: Mutex::new(Fleet::new(placement::PlacementSettings::default())),
             usage: Mutex::default(),
             clock: Clock::start(),
             registry: Registry::default(),

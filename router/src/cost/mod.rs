@@ -11,8 +11,8 @@ pub(crate) mod tests;
 pub use decode::{DecodeModel, DecodeReport, DecodeSpeed};
 pub use link::{LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId, TransferReport};
 pub use prefill::{ModelStats, PrefillCurve, PrefillModel, PrefillReport, PrefillWork};
+pub use range::RangeError;
 pub(crate) use range::check_count;
-pub use range::{RangeError, Seconds};
 
 /// Tokens in one prompt, and cached tokens before the computed ones.
 pub(crate) const PLACEMENT_TOKENS_MAX: u32 = 1 << 22;

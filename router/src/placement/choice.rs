@@ -9,7 +9,7 @@ use super::held_prefix::WorkerPrefix;
 use super::load_plan::{LoadCut, LoadPlan};
 use super::request::PlacementRequest;
 use super::settings::{PlacementSettings, WhenFull};
-use super::tie_break::{gumbel_noise, rendezvous_weight};
+use super::tie_break::rendezvous_weight;
 use super::worker::{Worker, WorkerId};
 use crate::cost::PLACEMENT_SECONDS_MAX;
 
@@ -156,7 +156,7 @@ impl Classified for PlaceError {
 pub struct Explanation {
     /// The result of [`place`].
     pub placement: Result<Placement, PlaceError>,
-    /// All candidates: eligible ones first, ordered by score, then the excluded ones in their original order.
+    /// All candidates: eligible ones first, ordered by total cost, then the excluded ones in their original order.
     pub candidates: Vec<EvaluatedCandidate>,
 }
 
@@ -178,9 +178,6 @@ pub struct CandidateCost {
     pub terms: CostTerms,
     /// The blocks to load and to compute.
     pub plan: LoadPlan,
-    /// The total cost with the random part, in seconds. Candidates are ordered by it. Ties are resolved as described
-    /// for [`place`].
-    pub score_s: f64,
 }
 
 /// Chooses a worker.
@@ -253,7 +250,6 @@ pub fn explain(
         outcome: Ok(CandidateCost {
             terms: scored.terms,
             plan: LoadPlan::at(request.prompt, &candidates[scored.index].prefix, scored.cut),
-            score_s: scored.score_s,
         }),
     });
     Explanation { placement, candidates: considered.chain(others).collect() }
@@ -262,7 +258,7 @@ pub fn explain(
 /// Returns the bonus for the session's worker. It grows with the time that loading and computing take longer
 /// elsewhere.
 fn affinity_s(request: &PlacementRequest, candidates: &[Candidate<'_>], settings: &PlacementSettings) -> f64 {
-    let least = settings.affinity.value();
+    let least = settings.affinity_s;
     let Some(preferred) = request.preferred.filter(|_| settings.move_percent > 0) else { return least };
     let (mut here_s, mut elsewhere_s) = (f64::INFINITY, f64::INFINITY);
     for Candidate { worker, prefix } in candidates {
@@ -290,7 +286,6 @@ struct ScoredCandidate {
     index: usize,
     terms: CostTerms,
     cut: LoadCut,
-    score_s: f64,
     /// Tokens to prefill, blocks, sequences.
     load: [u64; 3],
     tie_weight: u64,
@@ -358,15 +353,11 @@ impl ScoredCandidate {
             total_s,
         };
         debug_assert!(total_s.is_finite());
-        let temperature_s = settings.temperature.value();
-        let noise_s =
-            if temperature_s > 0.0 { temperature_s * gumbel_noise(request.seed, worker.id) } else { 0.0 };
         Self {
             worker: worker.id,
             index,
             terms,
             cut,
-            score_s: total_s - noise_s,
             load: [worker.load.queue.total().tokens(), worker.load.blocks, worker.load.sequences],
             tie_weight: rendezvous_weight(request.tie_break, worker.id),
             excluded: check_capacity(worker, blocks, queue_s, settings).err(),
@@ -375,8 +366,9 @@ impl ScoredCandidate {
 
     /// Orders candidates, the best first.
     fn order(&self, other: &Self) -> Ordering {
-        self.score_s
-            .total_cmp(&other.score_s)
+        self.terms
+            .total_s
+            .total_cmp(&other.terms.total_s)
             .then_with(|| self.load.cmp(&other.load))
             .then_with(|| other.tie_weight.cmp(&self.tie_weight))
             .then_with(|| self.worker.cmp(&other.worker))
@@ -423,7 +415,7 @@ fn check_capacity(
     let blocks_most = u128::from(blocks_max) * u128::from(settings.memory_percent) / 100;
     let blocks_most = u64::try_from(blocks_most).unwrap_or(u64::MAX);
     let blocks_free = blocks_most.saturating_sub(worker.load.blocks);
-    let queue_max_s = settings.queue_max.value();
+    let queue_max_s = settings.queue_max_s;
     if worker.is_offline {
         Err(ExclusionReason::Offline)
     } else if worker.is_draining {

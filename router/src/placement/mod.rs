@@ -40,7 +40,7 @@ use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use crate::cost::PLACEMENT_TOKENS_MAX;
 pub use crate::cost::{
     DecodeModel, DecodeReport, DecodeSpeed, LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, ModelStats,
-    PathId, PrefillCurve, PrefillModel, PrefillReport, PrefillWork, RangeError, Seconds, TransferReport,
+    PathId, PrefillCurve, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport,
 };
 pub use choice::{
     Candidate, CandidateCost, CostTerms, EvaluatedCandidate, ExclusionReason, Explanation, PlaceError,

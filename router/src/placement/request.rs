@@ -30,8 +30,6 @@ pub struct PlacementRequest {
     /// Hash of the session or, without one, of the chain's first block. It resolves ties: equal numbers select the
     /// same worker, and different ones spread over all.
     pub tie_break: u64,
-    /// Seed for the random part of the choice, if the settings have one.
-    pub seed: u64,
 }
 
 impl Prompt {
@@ -88,6 +86,6 @@ impl Prompt {
 impl PlacementRequest {
     /// Creates an ordinary request of which only the prompt is known.
     pub const fn new(prompt: Prompt) -> Self {
-        Self { prompt, urgency: Urgency::Normal, output_tokens: None, preferred: None, tie_break: 0, seed: 0 }
+        Self { prompt, urgency: Urgency::Normal, output_tokens: None, preferred: None, tie_break: 0 }
     }
 }

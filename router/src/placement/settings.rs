@@ -1,12 +1,10 @@
 //! Settings of placements.
 
-use crate::cost::Seconds;
-
 /// Settings of placements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PlacementSettings {
     /// Minimum bonus for the worker that served the session before.
-    pub affinity: Seconds,
+    pub affinity_s: f64,
     /// Percentage of the additional time for loading and computing elsewhere that is added to the bonus. The request
     /// itself pays this time once. Requests behind it in the queue wait for it too, and blocks that it displaces must
     /// be loaded or computed again.
@@ -15,11 +13,8 @@ pub struct PlacementSettings {
     /// set just fills its memory. The cost is proportional to the working set. It exceeds 100, because sessions that do
     /// not fit into the memory together evict each other in every turn.
     pub eviction_percent: u32,
-    /// Randomness of the choice: a worker that is slower by this time is chosen `e` times less often. With zero the
-    /// fastest worker is always chosen.
-    pub temperature: Seconds,
     /// Longest wait. Workers with a longer queue are chosen only if all are like that.
-    pub queue_max: Seconds,
+    pub queue_max_s: f64,
     /// Expected memory use, in percent of the worker's memory, above which a worker is chosen only if all are like
     /// that. It can exceed 100, because waiting for free memory is often faster than computing elsewhere, and because
     /// blocks that sequences share are counted for each of them.
@@ -44,11 +39,10 @@ impl Default for PlacementSettings {
     /// The percentages are results of simulations with traces (`hearth-bench router-simulation`).
     fn default() -> Self {
         Self {
-            affinity: Seconds::from_ms(500),
+            affinity_s: 0.5,
             move_percent: 200,
             eviction_percent: 400,
-            temperature: Seconds::ZERO,
-            queue_max: Seconds::from_ms(60_000),
+            queue_max_s: 60.0,
             memory_percent: 200,
             when_full: WhenFull::TakeBest,
             output_tokens: 256,

@@ -1,4 +1,4 @@
-//! Deterministic tie-breaking and random numbers for choices. All inputs are arguments.
+//! Deterministic tie-breaking for choices. All inputs are arguments.
 
 use super::worker::WorkerId;
 
@@ -11,20 +11,6 @@ use super::worker::WorkerId;
 #[inline]
 pub(super) fn rendezvous_weight(number: u64, worker: WorkerId) -> u64 {
     mix_bits(mix_bits(number) ^ mix_bits(worker.0 ^ 0x9e37_79b9_7f4a_7c15))
-}
-
-/// Returns a sample of the Gumbel distribution for a seed and a worker. Choosing the worker with the lowest value of
-/// cost minus `t` times sample selects each worker with a probability proportional to `exp(-cost / t)`, independent
-/// of the order of workers.
-///
-/// *Source*: E. J. Gumbel, Statistical theory of extreme values and some practical applications, 1954.
-#[inline]
-pub(super) fn gumbel_noise(seed: u64, worker: WorkerId) -> f64 {
-    // The constant separates the samples from the weights for ties. The sample is between zero and one, both
-    // excluded.
-    let drawn =
-        ((rendezvous_weight(seed ^ 0x5851_f42d_4c95_7f2d, worker) >> 12) as f64 + 0.5) / (1_u64 << 52) as f64;
-    -(-drawn.ln()).ln()
 }
 
 /// Mixes a number, so that each bit of the result depends on every bit of the input.
@@ -56,13 +42,5 @@ mod tests {
             wins[worker.expect("there are eight") as usize] += 1;
         }
         assert!(wins.iter().all(|wins| (900..1_100).contains(wins)), "{wins:?}");
-    }
-
-    #[test]
-    fn the_noise_has_the_expected_mean() {
-        let draws = (0..20_000).map(|seed| gumbel_noise(seed, WorkerId(3)));
-        let mean = draws.inspect(|draw| assert!(draw.is_finite())).sum::<f64>() / 20_000.0;
-        // Euler's constant.
-        assert!((mean - 0.5772).abs() < 0.03, "{mean}");
     }
 }

@@ -18,19 +18,9 @@ pub struct SourceTier {
     pub tier: Tier,
 }
 
-/// Assumed speeds of links without measurements.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct PathPriors {
-    local_host: LinkSpeed,
-    local_disk: LinkSpeed,
-    cluster_host: LinkSpeed,
-    cluster_disk: LinkSpeed,
-}
-
 /// The speeds of all links.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct LoadPaths {
-    priors: PathPriors,
     links: LinkModels,
 }
 
@@ -61,31 +51,26 @@ impl SourceTier {
         let tier = if self.is_memory() { Tier::Host } else { Tier::Nvme };
         LinkId { tier, path: PathId(path) }
     }
-}
 
-impl Default for PathPriors {
-    /// Host memory over 16 lanes of PCIe 4.0, a fast NVMe drive, a network of 100 Gb/s, and NVMe drives over this
-    /// network.
-    fn default() -> Self {
-        let speed = |latency_s, bytes_per_second| {
-            LinkSpeed::new(latency_s, bytes_per_second).expect("the constants are within their ranges")
+    /// Returns the speed that is assumed for a link from this source until it has measurements.
+    fn prior(self) -> LinkSpeed {
+        let (latency_s, bytes_per_second) = match (self.is_local, self.is_memory()) {
+            // Host memory over 16 lanes of PCIe 4.0.
+            (true, true) => (2e-4, 20e9),
+            // A fast NVMe drive.
+            (true, false) => (1e-3, 6e9),
+            // A network of 100 Gb/s.
+            (false, true) => (1e-3, 10e9),
+            // NVMe drives over this network.
+            (false, false) => (2e-3, 5e9),
         };
-        Self {
-            local_host: speed(2e-4, 20e9),
-            local_disk: speed(1e-3, 6e9),
-            cluster_host: speed(1e-3, 10e9),
-            cluster_disk: speed(2e-3, 5e9),
-        }
+        LinkSpeed::new(latency_s, bytes_per_second).expect("the constants are within their ranges")
     }
 }
 
 impl LoadPaths {
-    pub(super) fn new(priors: PathPriors) -> Self {
-        Self { priors, links: LinkModels::default() }
-    }
-
     pub(super) fn speed(&self, source_tier: SourceTier, worker: WorkerId) -> LinkSpeed {
-        self.links.speed(source_tier.link(worker)).unwrap_or(self.prior(source_tier))
+        self.links.speed(source_tier.link(worker)).unwrap_or_else(|| source_tier.prior())
     }
 
     /// Learns from a measured transfer. Transfers over links beyond the limit are ignored.
@@ -95,7 +80,7 @@ impl LoadPaths {
         worker: WorkerId,
         transfer: TransferReport,
     ) -> Result<(), RangeError> {
-        let (link, prior) = (source_tier.link(worker), self.prior(source_tier));
+        let (link, prior) = (source_tier.link(worker), source_tier.prior());
         match self.links.add(link, prior).and_then(|()| self.links.report(link, transfer)) {
             Err(LinkError::InvalidTransfer(error)) => Err(error),
             Ok(()) | Err(LinkError::Unknown | LinkError::Full) => Ok(()),
@@ -105,7 +90,7 @@ impl LoadPaths {
     /// Adds a link with its prior, so that bytes in flight can be counted.
     pub(super) fn add_link(&mut self, source_tier: SourceTier, worker: WorkerId) {
         // Beyond the limit of links, bytes in flight are not counted.
-        let _ = self.links.add(source_tier.link(worker), self.prior(source_tier));
+        let _ = self.links.add(source_tier.link(worker), source_tier.prior());
     }
 
     pub(super) fn begin_transfer(&mut self, link: LinkId, bytes: u64) {
@@ -123,16 +108,6 @@ impl LoadPaths {
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
         for source_tier in SourceTier::ALL {
             self.links.remove(source_tier.link(worker));
-        }
-    }
-
-    const fn prior(&self, source_tier: SourceTier) -> LinkSpeed {
-        let PathPriors { local_host, local_disk, cluster_host, cluster_disk } = self.priors;
-        match (source_tier.is_local, source_tier.is_memory()) {
-            (true, true) => local_host,
-            (true, false) => local_disk,
-            (false, true) => cluster_host,
-            (false, false) => cluster_disk,
         }
     }
 }

@@ -25,7 +25,7 @@ use smallvec::SmallVec;
 
 pub use self::ids::{FamilyId, WorkerRef, session_id};
 use self::load_speeds::LoadPaths;
-pub use self::load_speeds::{PathPriors, SourceTier};
+pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LoadsInFlight, RequestLoads};
 pub use self::request::{ClusterPrefix, RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
 pub use self::sessions::Sessions;
@@ -65,12 +65,12 @@ pub struct Fleet {
 
 impl Fleet {
     /// Creates a fleet without workers.
-    pub fn new(settings: PlacementSettings, priors: PathPriors) -> Self {
+    pub fn new(settings: PlacementSettings) -> Self {
         Self {
             settings,
             workers: BTreeMap::new(),
             families: BTreeMap::new(),
-            load_paths: LoadPaths::new(priors),
+            load_paths: LoadPaths::default(),
             reservations: ReservationTable::default(),
             sessions: Sessions::default(),
             working_sets: WorkingSets::default(),
@@ -310,7 +310,6 @@ impl Fleet {
             preferred: preferred
                 .or_else(|| routing_request.session.and_then(|session| self.sessions.worker(session))),
             tie_break: routing_request.session.unwrap_or(routing_request.first_block),
-            seed: routing_request.request.0 as u64,
         };
         let workers: Vec<_> = worker_candidates
             .iter()

@@ -6,7 +6,7 @@ use super::ids::WorkerRef;
 use crate::catalog::TierPrefix;
 use crate::placement::{
     PLACEMENT_OUTPUT_TOKENS_MAX, PlaceError, Placement, PlacementSettings, RESERVATION_MS_MAX, RangeError,
-    RequestId, Reservation, Seconds, WhenFull,
+    RequestId, Reservation, WhenFull,
 };
 
 /// A request to be placed.
@@ -29,8 +29,6 @@ pub struct RoutingRequest {
     /// The hash of the chain's first block. Requests without a session that start with the same block prefer the same
     /// worker.
     pub first_block: u64,
-    /// Randomness of the choice; `None` uses the settings.
-    pub temperature: Option<Seconds>,
     /// If true, the request is refused when all workers are full.
     pub refuse_when_full: bool,
     /// If true, no worker is reserved.
@@ -99,7 +97,6 @@ impl RoutingRequest {
             urgency: Urgency::Normal,
             session: None,
             first_block: 0,
-            temperature: None,
             refuse_when_full: false,
             is_dry_run: false,
             expires_in_ms: hearth_proto::limits::RESERVATION_MS_DEFAULT,
@@ -130,7 +127,6 @@ impl RoutingRequest {
 
     pub(super) fn settings(&self, settings: PlacementSettings) -> PlacementSettings {
         PlacementSettings {
-            temperature: self.temperature.unwrap_or(settings.temperature),
             when_full: if self.refuse_when_full { WhenFull::Refuse } else { settings.when_full },
             ..settings
         }

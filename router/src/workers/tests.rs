@@ -15,7 +15,7 @@ fn worker(number: u32) -> WorkerRef {
 }
 
 fn fleet() -> Fleet {
-    Fleet::new(PlacementSettings::default(), PathPriors::default())
+    Fleet::new(PlacementSettings::default())
 }
 
 fn candidate(number: u32, gpu: u32, host: u32, disk: u32) -> WorkerCandidate {

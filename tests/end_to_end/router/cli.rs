@@ -105,8 +105,7 @@ async fn lookup_shows_the_blocks_of_engines_and_nodes() {
     let stored = ["00000000000000aa", "00000000000000bb"];
     let put = fixture.run(&["put", file, "--block-bytes", "1000", "--hash", stored[0], "--hash", stored[1]]);
     assert_eq!(put.code, Some(0), "{}", put.error);
-    let ask =
-        ["lookup", "--model", "m", "--block-size", "16", "--seq-hashes", "0xaa,0xbb,0xcc", "--layout", "raw"];
+    let ask = ["lookup", "--model", "m", "--block-size", "16", "0xaa", "0xbb", "0xcc", "--layout", "raw"];
     // A busy node reports blocks some time after it has acknowledged them.
     TestCluster::wait_until("the node's blocks are counted", TIMEOUT, async || {
         let found = fixture.run(&[&ask[..], &["-o", "json"]].concat());

@@ -422,7 +422,6 @@ async fn invalid_placements_are_refused_with_the_reason() {
         ("/v1/place", with("request_id", json!("7")), 400, "32 hexadecimal digits"),
         ("/v1/place", with("urgency", json!("soon")), 400, "not valid JSON"),
         ("/v1/place", with("expires_in_ms", json!(1_u64 << 50)), 400, "counts as over"),
-        ("/v1/place", with("temperature_s", json!(-1.0)), 400, "a time in seconds"),
         ("/v1/place", with("prompt_tokens", json!(1_u64 << 31)), 400, "tokens of a prompt"),
         ("/v1/place", with("block_bytes", json!(1_u64 << 50)), 400, "bytes of a block"),
         ("/v1/place", with("instances", json!(["unknown"])), 404, "see /workers"),

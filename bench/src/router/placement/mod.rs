@@ -18,7 +18,7 @@ use hearth_router::catalog::{
 };
 use hearth_router::placement::{self, RequestId, ReservationChange};
 use hearth_router::workers::{
-    ClusterPrefix, FamilyId, Fleet, PathPriors, ReportedLoad, RoutingRequest, WorkerCandidate, WorkerReport,
+    ClusterPrefix, FamilyId, Fleet, ReportedLoad, RoutingRequest, WorkerCandidate, WorkerReport,
 };
 use hearth_workload::{BenchReport, Figure, Goal};
 use rand::Rng;
@@ -84,7 +84,7 @@ fn place_in_process(requests: u128, rng: &mut ChaCha8Rng) -> anyhow::Result<(Vec
     let sessions = random_sessions(rng);
     register_sessions(&pool, &names, &sessions)?;
     let family = FamilyId::of(&key);
-    let mut fleet = Fleet::new(placement::PlacementSettings::default(), PathPriors::default());
+    let mut fleet = Fleet::new(placement::PlacementSettings::default());
     for name in &names {
         fleet.apply_report(family.worker(name), &random_report(rng), 0);
     }

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum, ValueHint};
 use hearth_proto::json::Hash64;
-use hearth_proto::{LayoutId, PrefixHash, hex, router, size};
+use hearth_proto::{LayoutId, PrefixHash, hex, router};
 
 use self::number_file::read_numbers;
 use super::raw_layout;
@@ -14,7 +14,7 @@ use crate::exit::BadRequest;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:\n  hearth lookup --model llama --tokens-file prompt.json\n  \
-    hearth lookup --model llama --block-size 16 --seq-hashes 17,-4,0xff -o json | jq '.workers[0].gpu_blocks'\n\n\
+    hearth lookup --model llama --block-size 16 17 -4 0xff -o json | jq '.workers[0].gpu_blocks'\n\n\
     Exit status 3: at least one block is not cached.")]
 pub(crate) struct LookupArgs {
     #[command(flatten)]
@@ -42,28 +42,12 @@ pub(crate) struct PlaceArgs {
     /// Session of the request, such as a conversation. Its requests prefer the same worker.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "NAME")]
     session: String,
-    /// Number of prompt tokens. Default: that of the chain, plus one if the chain is given by hashes.
-    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "COUNT")]
-    prompt_tokens: u32,
     /// Expected number of generated tokens.
     #[arg(long, value_name = "COUNT")]
     output_tokens: Option<u32>,
     /// Candidate instances. Default: all.
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     instances: Vec<String>,
-    /// Size of a block, summed over all ranks of a worker. Default: the size that workers reported, or 2 MiB.
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
-    block_bytes: Option<u64>,
-    /// Randomness of the choice, in seconds of cost: a worker that is slower by this value is chosen e times
-    /// less often. Default: the cheapest worker is always chosen.
-    #[arg(long, value_name = "SECONDS")]
-    temperature: Option<f64>,
-    /// Fails if all workers are full or have long queues, instead of choosing the best of them.
-    #[arg(long)]
-    refuse_when_full: bool,
-    /// Seconds after which the reservation expires if the request is not completed. Default: ten minutes.
-    #[arg(long, requires = "reserve", value_name = "SECONDS")]
-    expires: Option<u64>,
     #[command(flatten)]
     chain: ChainArgs,
 }
@@ -117,7 +101,7 @@ pub(crate) struct ChainArgs {
     /// `put` stored them under.
     #[arg(long, value_name = "HEX|NAME")]
     layout: Option<LayoutName>,
-    /// Prefix hashes of the blocks on the nodes, in chain order. Default: each of --seq-hashes as 8 bytes.
+    /// Prefix hashes of the blocks on the nodes, in chain order. Default: each HASH as 8 bytes.
     #[arg(long, value_delimiter = ',', requires = "layout", value_name = "HEX,...")]
     prefix_hashes: Vec<PrefixHash>,
 }
@@ -135,18 +119,12 @@ struct PromptArgs {
     /// File with the token ids: a JSON array, or numbers separated by spaces or commas. - is standard input.
     #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
     tokens_file: Option<PathBuf>,
-    /// The hashes as a comma-separated list.
-    #[arg(long, value_delimiter = ',', allow_hyphen_values = true, value_name = "HASH,...")]
-    seq_hashes: Vec<Hash64>,
     /// File with the hashes, in the format of --tokens-file.
     #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
     seq_hashes_file: Option<PathBuf>,
     /// Hash of each block's own tokens, as used by Dynamo.
     #[arg(long, value_delimiter = ',', allow_hyphen_values = true, value_name = "HASH,...")]
     block_hashes: Vec<Hash64>,
-    /// File with these hashes, in the format of --tokens-file.
-    #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
-    block_hashes_file: Option<PathBuf>,
 }
 
 impl ChainArgs {
@@ -167,15 +145,8 @@ impl ChainArgs {
             block_size: self.block_size,
             additional_salt: self.additional_salt,
             token_ids: values_or_file(prompt.tokens, prompt.tokens_file.as_deref())?,
-            // At most one of the two is set.
-            seq_hashes: hash_bits(values_or_file(
-                [prompt.hashes, prompt.seq_hashes].concat(),
-                prompt.seq_hashes_file.as_deref(),
-            )?),
-            block_hashes: hash_bits(values_or_file(
-                prompt.block_hashes,
-                prompt.block_hashes_file.as_deref(),
-            )?),
+            seq_hashes: hash_bits(values_or_file(prompt.hashes, prompt.seq_hashes_file.as_deref())?),
+            block_hashes: hash_bits(prompt.block_hashes),
             cache_salt: self.cache_salt,
             stored,
         })
@@ -191,17 +162,13 @@ impl PlaceArgs {
         Ok(router::PlaceRequest {
             chain: Some(self.chain.chain()?),
             request_id: self.request_id.map(|RequestId(id)| id).unwrap_or_default(),
-            prompt_tokens: self.prompt_tokens,
             output_tokens: self.output_tokens,
             urgency: self.urgency.into(),
             session: self.session,
             instances: self.instances,
             explain: self.explain,
             dry_run: !self.reserve,
-            expires_in_ms: self.expires.unwrap_or(0).saturating_mul(1_000),
-            temperature_s: self.temperature,
-            refuse_when_full: self.refuse_when_full,
-            block_bytes: self.block_bytes.unwrap_or(0),
+            ..router::PlaceRequest::default()
         })
     }
 }

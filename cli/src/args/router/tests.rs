@@ -28,7 +28,6 @@ fn a_chain_accepts_exactly_one_kind_of_name() {
     let base = Chain { model: "m".into(), ..Chain::default() };
     assert_eq!(parse_chain(&["--tokens", "1,2"]), Ok(Chain { token_ids: vec![1, 2], ..base.clone() }));
     let hashes = Chain { seq_hashes: vec![u64::MAX, 255], ..base.clone() };
-    assert_eq!(parse_chain(&["--seq-hashes", "-1,0xff"]), Ok(hashes.clone()));
     assert_eq!(parse_chain(&["-1", "0xff"]), Ok(hashes));
     assert_eq!(parse_chain(&["--block-hashes", "3"]), Ok(Chain { block_hashes: vec![3], ..base.clone() }));
 
@@ -36,18 +35,14 @@ fn a_chain_accepts_exactly_one_kind_of_name() {
     std::fs::write(file.path(), "[7, 8]").expect("writable");
     let path = file.path().to_str().expect("a printable path");
     assert_eq!(parse_chain(&["--tokens-file", path]), Ok(Chain { token_ids: vec![7, 8], ..base.clone() }));
-    assert_eq!(
-        parse_chain(&["--seq-hashes-file", path]),
-        Ok(Chain { seq_hashes: vec![7, 8], ..base.clone() })
-    );
-    assert_eq!(parse_chain(&["--block-hashes-file", path]), Ok(Chain { block_hashes: vec![7, 8], ..base }));
+    assert_eq!(parse_chain(&["--seq-hashes-file", path]), Ok(Chain { seq_hashes: vec![7, 8], ..base }));
 
     for (flags, message) in [
         (&[][..], "required"),
-        (&["--tokens", "1", "--seq-hashes", "2"], "cannot be used with"),
+        (&["--tokens", "1", "--block-hashes", "2"], "cannot be used with"),
         (&["--tokens", "1", "2"], "cannot be used with"),
         (&["--tokens", "-1"], "--tokens"),
-        (&["--seq-hashes", "0xfg"], "not a 64-bit hash"),
+        (&["0xfg"], "not a 64-bit hash"),
         (&["--tokens", "1", "--prefix-hashes", "0011223344556677"], "--layout"),
     ] {
         let error = parse_chain(flags).expect_err("the arguments are invalid");
@@ -94,7 +89,7 @@ fn a_chain_has_its_tenant_layout_and_salts() {
         ..Chain::default()
     };
     assert_eq!(parse_chain(&flags), Ok(expected));
-    let named = parse_chain(&["--seq-hashes", "1", "--layout", "raw"]).expect("the arguments are valid");
+    let named = parse_chain(&["1", "--layout", "raw"]).expect("the arguments are valid");
     assert_eq!(named.stored.map(|stored| stored.layout_id[..].to_vec()), Some(raw_layout("raw").0.to_vec()));
 }
 
@@ -112,41 +107,26 @@ fn place_reserves_nothing_without_the_flag() {
         "background",
         "--session",
         "s",
-        "--prompt-tokens",
-        "7",
         "--output-tokens",
         "0",
         "--instances",
         "a,b",
-        "--block-bytes",
-        "1MiB",
-        "--temperature",
-        "0.5",
-        "--refuse-when-full",
-        "--expires",
-        "5",
     ];
     let expected = PlaceRequest {
         chain: default_request.chain,
         request_id: id.to_lowercase(),
-        prompt_tokens: 7,
         output_tokens: Some(0),
         urgency: Urgency::Background.into(),
         session: "s".into(),
         instances: vec!["a".into(), "b".into()],
         explain: true,
         dry_run: false,
-        expires_in_ms: 5_000,
-        temperature_s: Some(0.5),
-        refuse_when_full: true,
-        block_bytes: 1 << 20,
+        ..PlaceRequest::default()
     };
     assert_eq!(parse_place(&flags), Ok(expected));
-    for (flags, message) in [
-        (["--expires", "5"], "--reserve"),
-        (["--request-id", "12"], "32 hexadecimal digits"),
-        (["--urgency", "soon"], "background"),
-    ] {
+    for (flags, message) in
+        [(["--request-id", "12"], "32 hexadecimal digits"), (["--urgency", "soon"], "background")]
+    {
         let error = parse_place(&flags).expect_err("the arguments are invalid");
         assert!(error.contains(message), "{flags:?}: {error}");
     }

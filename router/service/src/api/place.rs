@@ -6,7 +6,7 @@ use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use hearth_proto::router::{self, CompleteRequest, CompleteResponse, PlaceRequest, PlaceResponse, Stage};
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
-    ReservationChange, Seconds,
+    ReservationChange,
 };
 use hearth_router::workers::{
     FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
@@ -127,7 +127,6 @@ fn build_request(
         urgency: urgency.into(),
         session: session.map(|session| session_id(found.pool.key(), session)),
         first_block: chain_query.first_block_hash(block_size),
-        temperature: request.temperature_s.map(Seconds::new).transpose()?,
         refuse_when_full: request.refuse_when_full,
         is_dry_run: request.dry_run,
         ..RoutingRequest::new(id, tokens, block_size)
@@ -179,10 +178,9 @@ impl<'a> PlacementCandidates<'a> {
             let (instance, dp_rank) = self.names[candidate.candidate_index];
             let named = router::Candidate { instance: instance.to_owned(), dp_rank, ..Default::default() };
             match candidate.outcome {
-                Ok(CandidateCost { terms: cost_terms, plan: load_plan, score_s }) => router::Candidate {
+                Ok(CandidateCost { terms: cost_terms, plan: load_plan }) => router::Candidate {
                     terms: Some(terms(&cost_terms)),
                     plan: Some(plan(&load_plan)),
-                    score_s,
                     ..named
                 },
                 Err(reason) => router::Candidate { excluded: reason.to_string(), ..named },

@@ -55,29 +55,20 @@ fn workers() -> impl Strategy<Value = Vec<(Worker, WorkerPrefix)>> {
 
 fn request() -> impl Strategy<Value = PlacementRequest> {
     let urgency = prop::sample::select(Urgency::ALL.to_vec());
-    let rest = (prop::option::of(0..50_000_u32), prop::option::of(0..80_u64), any::<u64>(), any::<u64>());
-    (prompt(), urgency, rest).prop_map(|(prompt, urgency, (output_tokens, preferred, tie_break, seed))| {
-        PlacementRequest {
-            prompt,
-            urgency,
-            output_tokens,
-            preferred: preferred.map(WorkerId),
-            tie_break,
-            seed,
-        }
+    let rest = (prop::option::of(0..50_000_u32), prop::option::of(0..80_u64), any::<u64>());
+    (prompt(), urgency, rest).prop_map(|(prompt, urgency, (output_tokens, preferred, tie_break))| {
+        PlacementRequest { prompt, urgency, output_tokens, preferred: preferred.map(WorkerId), tie_break }
     })
 }
 
 fn settings() -> impl Strategy<Value = PlacementSettings> {
-    let temperature = prop_oneof![Just(Seconds::ZERO), (0.0..5.0_f64).prop_map(|s| Seconds::new(s).unwrap())];
     let percents = (prop_oneof![Just(0), 1..400_u32], prop_oneof![Just(100), 0..300_u32]);
     let when_full = prop::sample::select(vec![WhenFull::TakeBest, WhenFull::Refuse]);
-    (temperature, 0.0..10.0_f64, 0.0..100.0_f64, percents, when_full).prop_map(
-        |(temperature, affinity, queue_max, (move_percent, memory_percent), when_full)| PlacementSettings {
-            affinity: Seconds::new(affinity).unwrap(),
+    (0.0..10.0_f64, 0.0..100.0_f64, percents, when_full).prop_map(
+        |(affinity_s, queue_max_s, (move_percent, memory_percent), when_full)| PlacementSettings {
+            affinity_s,
             move_percent,
-            temperature,
-            queue_max: Seconds::new(queue_max).unwrap(),
+            queue_max_s,
             memory_percent,
             when_full,
             ..PlacementSettings::default()
@@ -88,7 +79,7 @@ fn settings() -> impl Strategy<Value = PlacementSettings> {
 /// A small bonus, no cost of eviction, no overcommitment of memory, and full workers are never chosen.
 fn strict() -> PlacementSettings {
     PlacementSettings {
-        affinity: Seconds::from_ms(50),
+        affinity_s: 0.05,
         move_percent: 0,
         eviction_percent: 0,
         memory_percent: 100,
@@ -129,8 +120,8 @@ proptest! {
         for one in &explained.candidates {
             prop_assert_eq!(one.worker, workers[one.candidate_index].0.id);
             let Ok(considered) = &one.outcome else { continue };
-            prop_assert!(considered.score_s >= best);
-            best = considered.score_s;
+            prop_assert!(considered.terms.total_s >= best);
+            best = considered.terms.total_s;
             let CostTerms { load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s, total_s } = considered.terms;
             for term in [load_s, compute_s, queue_s, decode_s, eviction_s, affinity_s] {
                 prop_assert!(term.is_finite() && term >= 0.0);
@@ -138,7 +129,7 @@ proptest! {
             let sum = load_s + compute_s + queue_s + decode_s + eviction_s - affinity_s;
             prop_assert!((total_s - sum).abs() <= 1e-9 * (1.0 + sum.abs()));
             prop_assert!(affinity_s == 0.0 || request.preferred == Some(one.worker));
-            prop_assert!(settings.move_percent > 0 || affinity_s <= settings.affinity.value());
+            prop_assert!(settings.move_percent > 0 || affinity_s <= settings.affinity_s);
             prop_assert_eq!((considered.plan.load_s, considered.plan.compute_s), (load_s, compute_s));
         }
         match (&explained.placement, &explained.candidates[0].outcome) {
@@ -249,7 +240,7 @@ fn a_session_stays_within_its_affinity() {
     ];
     assert_eq!(chosen(&stay, &workers, &strict()), WorkerId(1));
     assert_eq!(chosen(&simple(), &workers, &strict()), WorkerId(2));
-    let little = PlacementSettings { affinity: Seconds::from_ms(40), ..strict() };
+    let little = PlacementSettings { affinity_s: 0.04, ..strict() };
     assert_eq!(chosen(&stay, &workers, &little), WorkerId(2));
 }
 
@@ -279,24 +270,6 @@ fn the_least_loaded_of_equal_workers_is_chosen() {
         ];
         assert_eq!(chosen(&PlacementRequest { tie_break, ..simple() }, &workers, &strict()), WorkerId(2));
     }
-}
-
-#[test]
-fn the_temperature_sets_how_often_slower_workers_are_chosen() {
-    // The second worker has a wait of a little over 25 ms, three tenths of the temperature.
-    let workers = [
-        (idle(1), WorkerPrefix::resident(0)),
-        (with_queue(2, Urgency::Normal, 500), WorkerPrefix::resident(0)),
-    ];
-    let settings = PlacementSettings { temperature: Seconds::from_ms(84), ..strict() };
-    let waits = workers[1].0.prefill.seconds(workers[1].0.load.queue.total());
-    let expected = 1.0 / (1.0 + (-waits / 0.084).exp());
-    let draws = 20_000_u64;
-    let first = (0..draws).filter(|seed| {
-        chosen(&PlacementRequest { seed: *seed, ..simple() }, &workers, &settings) == WorkerId(1)
-    });
-    let share = first.count() as f64 / draws as f64;
-    assert!((share - expected).abs() < 0.015, "{share} instead of {expected}");
 }
 
 #[test]

@@ -160,7 +160,7 @@ impl RequestRouter for HearthRouter {
 
     fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
-            "affinity_s": self.settings.affinity.value(),
+            "affinity_s": self.settings.affinity_s,
             "affinity_percent_of_what_moving_takes": self.settings.move_percent,
             "eviction_percent": self.settings.eviction_percent,
             "memory_percent": self.settings.memory_percent,

@@ -7,7 +7,7 @@ mod prefix_index;
 
 use hearth_proto::Urgency;
 
-use hearth_router::placement::{PlacementSettings, Seconds};
+use hearth_router::placement::PlacementSettings;
 
 use super::arrivals::{Arrivals, BlockNumber, Job};
 use super::fleet::{Fleet, FleetNotification};
@@ -103,7 +103,7 @@ impl RouterKind {
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(fleet.workers)),
             Self::HearthOwnCost => {
                 let settings = PlacementSettings {
-                    affinity: Seconds::from_ms(50),
+                    affinity_s: 0.05,
                     move_percent: 0,
                     eviction_percent: 0,
                     memory_percent: 100,
