@@ -38,7 +38,7 @@ pub use self::query::{
     InstanceMatch, MissCause, PrefixEnd, Query, QueryError, QueryResult, RankMatch, TierPrefix,
     WorkerEviction, WorkerMatch,
 };
-pub use self::reports::{AppliedBlocks, ChangeCounts, ChangeError, StoredBlocks};
+pub use self::reports::{AppliedBlocks, ChangeError, StoredBlocks};
 pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};

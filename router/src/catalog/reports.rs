@@ -3,7 +3,6 @@
 use hearth_proto::{Classified, ErrorKind};
 
 use crate::events::EVENT_BLOCKS_MAX;
-use crate::sync::atomic::{AtomicU64, Ordering};
 
 /// Consecutive blocks of a chain that a worker holds in a tier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,7 +29,6 @@ pub struct AppliedBlocks {
 
 /// The reason why a report was refused as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-#[repr(usize)]
 pub enum ChangeError {
     /// The worker is not registered with this pool. The caller registers it.
     #[error("the worker is not registered with this pool: register it")]
@@ -53,10 +51,6 @@ pub enum ChangeError {
 }
 
 impl ChangeError {
-    /// All reasons.
-    pub const ALL: [Self; 5] =
-        [Self::UnknownWorker, Self::UnknownParent, Self::TokensMismatch, Self::TooManyBlocks, Self::Full];
-
     /// Returns the name used in labels.
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -75,60 +69,6 @@ impl Classified for ChangeError {
             Self::UnknownWorker => ErrorKind::Reroute,
             Self::UnknownParent | Self::TokensMismatch | Self::TooManyBlocks => ErrorKind::FixRequest,
             Self::Full => ErrorKind::Stop,
-        }
-    }
-}
-
-/// Numbers of reports and blocks by result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ChangeCounts {
-    /// Reports that were applied.
-    pub applied: u64,
-    /// Reports that were refused, in the order of [`ChangeError::ALL`].
-    pub dropped: [u64; ChangeError::ALL.len()],
-    /// Blocks that were forgotten because a worker or the memory reached a limit.
-    pub forgotten: u64,
-    /// Blocks for which a worker reported the same hash with other tokens.
-    pub contradicted: u64,
-    /// Removed blocks that the worker was not known to hold.
-    pub unknown_removed: u64,
-}
-
-impl ChangeCounts {
-    /// Returns the number of reports that were refused for this reason.
-    pub const fn dropped_count(&self, reason: ChangeError) -> u64 {
-        self.dropped[reason as usize]
-    }
-}
-
-/// The counters behind [`ChangeCounts`].
-#[derive(Debug, Default)]
-pub(super) struct ChangeCounters {
-    pub(super) applied: AtomicU64,
-    dropped: [AtomicU64; ChangeError::ALL.len()],
-    pub(super) forgotten: AtomicU64,
-    pub(super) contradicted: AtomicU64,
-    pub(super) unknown_removed: AtomicU64,
-}
-
-impl ChangeCounters {
-    /// Counts a report.
-    pub(super) fn count<T>(&self, outcome: &Result<T, ChangeError>) {
-        let counter = match outcome {
-            Ok(_) => &self.applied,
-            Err(reason) => &self.dropped[*reason as usize],
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
-    }
-
-    pub(super) fn read(&self) -> ChangeCounts {
-        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        ChangeCounts {
-            applied: read(&self.applied),
-            dropped: std::array::from_fn(|reason| read(&self.dropped[reason])),
-            forgotten: read(&self.forgotten),
-            contradicted: read(&self.contradicted),
-            unknown_removed: read(&self.unknown_removed),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Model for the duration of decoding steps.
 
 use super::fit::LeastSquaresFit;
-use super::prefill::ModelStats;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_COUNT_MAX, PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
 
@@ -38,7 +37,6 @@ pub struct DecodeModel {
     prior: DecodeSpeed,
     speed: DecodeSpeed,
     fit: LeastSquaresFit<3>,
-    stats: ModelStats,
 }
 
 impl DecodeSpeed {
@@ -78,12 +76,7 @@ impl DecodeSpeed {
 impl DecodeModel {
     /// Creates a model from a prior. A coefficient that is zero in the prior stays zero.
     pub fn new(prior: DecodeSpeed) -> Self {
-        Self {
-            prior,
-            speed: prior,
-            fit: LeastSquaresFit::new(DECODE_WINDOW_REPORTS),
-            stats: ModelStats::default(),
-        }
+        Self { prior, speed: prior, fit: LeastSquaresFit::new(DECODE_WINDOW_REPORTS) }
     }
 
     /// Learns from a measured step.
@@ -94,18 +87,16 @@ impl DecodeModel {
     /// ignored. It indicates a defect of its sender.
     pub fn report(&mut self, report: DecodeReport) -> Result<(), RangeError> {
         let DecodeReport { sequences, blocks, seconds } = report;
-        check_count("sequences of a step", sequences, 1, PLACEMENT_COUNT_MAX)
-            .and_then(|()| check_count("blocks of a step", blocks, 0, PLACEMENT_COUNT_MAX))
-            .and_then(|()| check("seconds of a step", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX))
-            .inspect_err(|_| self.stats.rejected += 1)?;
+        check_count("sequences of a step", sequences, 1, PLACEMENT_COUNT_MAX)?;
+        check_count("blocks of a step", blocks, 0, PLACEMENT_COUNT_MAX)?;
+        check("seconds of a step", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
         let terms = self.prior.terms(sequences, blocks);
         let whole: f64 = terms.iter().sum();
         if whole <= 0.0 {
             // A prior without any duration cannot be scaled.
             return Ok(());
         }
-        self.stats.accepted += 1;
-        self.stats.clamped += u64::from(self.fit.learn(terms.map(|term| term / whole), seconds / whole));
+        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
         let [fixed, sequence, block] = self.fit.factors();
         self.speed = DecodeSpeed {
             fixed_s: self.prior.fixed_s * fixed,
@@ -118,10 +109,5 @@ impl DecodeModel {
     /// Returns the current speed.
     pub const fn speed(&self) -> DecodeSpeed {
         self.speed
-    }
-
-    /// Returns the numbers of accepted and rejected reports.
-    pub const fn stats(&self) -> ModelStats {
-        self.stats
     }
 }

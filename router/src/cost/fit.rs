@@ -56,10 +56,10 @@ impl<const N: usize> LeastSquaresFit<N> {
         self.factors
     }
 
-    /// Learns from a measurement. Returns whether it was an outlier.
+    /// Learns from a measurement.
     ///
     /// *Invariants*: shares are not negative and add up to one; the ratio is finite and positive.
-    pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) -> bool {
+    pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) {
         let expected = dot(&shares, &self.factors);
         let clamped = ratio.clamp(expected / MODEL_OUTLIER_FACTOR, expected * MODEL_OUTLIER_FACTOR);
         let is_outlier = clamped != ratio;
@@ -76,7 +76,6 @@ impl<const N: usize> LeastSquaresFit<N> {
             *moment = *moment * forgetting_factor + weight * share * clamped;
         }
         self.factors = self.solve_within_bounds(self.prior_weights());
-        is_outlier
     }
 
     /// Returns the weights of the prior, which counts like a measurement of each term alone. The weight decreases for

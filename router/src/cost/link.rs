@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use hearth_proto::{Classified, ErrorKind, Tier};
 
 use super::fit::LeastSquaresFit;
-use super::prefill::ModelStats;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
 
@@ -49,7 +48,6 @@ pub struct LinkModel {
     prior: LinkSpeed,
     fit: LeastSquaresFit<2>,
     in_flight_bytes: u64,
-    stats: ModelStats,
 }
 
 impl LinkSpeed {
@@ -89,7 +87,7 @@ impl LinkModel {
     /// Creates a model from a prior. A latency of zero in the prior stays zero.
     pub fn new(prior: LinkSpeed) -> Self {
         let fit = LeastSquaresFit::new(LINK_WINDOW_TRANSFERS);
-        Self { prior, fit, in_flight_bytes: 0, stats: ModelStats::default() }
+        Self { prior, fit, in_flight_bytes: 0 }
     }
 
     /// Learns from a measured transfer.
@@ -100,16 +98,12 @@ impl LinkModel {
     /// indicates a defect of its sender.
     pub fn report(&mut self, transfer: TransferReport) -> Result<(), RangeError> {
         let TransferReport { bytes, ahead_bytes, seconds } = transfer;
-        check_count("bytes of a transfer", bytes, 1, LINK_TRANSFER_BYTES_MAX)
-            .and_then(|()| check_count("bytes ahead of a transfer", ahead_bytes, 0, LINK_TRANSFER_BYTES_MAX))
-            .and_then(|()| {
-                check("seconds of a transfer", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)
-            })
-            .inspect_err(|_| self.stats.rejected += 1)?;
+        check_count("bytes of a transfer", bytes, 1, LINK_TRANSFER_BYTES_MAX)?;
+        check_count("bytes ahead of a transfer", ahead_bytes, 0, LINK_TRANSFER_BYTES_MAX)?;
+        check("seconds of a transfer", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
         let terms = [self.prior.start_s, self.prior.byte_s * (bytes + ahead_bytes) as f64];
         let whole: f64 = terms.iter().sum();
-        self.stats.accepted += 1;
-        self.stats.clamped += u64::from(self.fit.learn(terms.map(|term| term / whole), seconds / whole));
+        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
         Ok(())
     }
 
@@ -133,11 +127,6 @@ impl LinkModel {
         let [latency, byte] = self.fit.factors();
         let byte_s = self.prior.byte_s * byte;
         LinkSpeed { start_s: self.prior.start_s * latency + byte_s * self.in_flight_bytes as f64, byte_s }
-    }
-
-    /// Returns the numbers of accepted and rejected reports.
-    pub const fn stats(&self) -> ModelStats {
-        self.stats
     }
 }
 

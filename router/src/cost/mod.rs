@@ -10,7 +10,7 @@ pub(crate) mod tests;
 
 pub use decode::{DecodeModel, DecodeReport, DecodeSpeed};
 pub use link::{LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId, TransferReport};
-pub use prefill::{ModelStats, PrefillCurve, PrefillModel, PrefillReport, PrefillWork};
+pub use prefill::{PrefillCurve, PrefillModel, PrefillReport, PrefillWork};
 pub use range::RangeError;
 pub(crate) use range::check_count;
 

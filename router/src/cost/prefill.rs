@@ -48,18 +48,6 @@ pub struct PrefillModel {
     prior: PrefillCurve,
     curve: PrefillCurve,
     fit: LeastSquaresFit<3>,
-    stats: ModelStats,
-}
-
-/// The numbers of measurements by result.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ModelStats {
-    /// Accepted measurements.
-    pub accepted: u64,
-    /// Accepted measurements that were outliers and counted only up to the limit.
-    pub clamped: u64,
-    /// Impossible measurements, which were ignored.
-    pub rejected: u64,
 }
 
 impl PrefillCurve {
@@ -110,12 +98,7 @@ impl PrefillCurve {
 impl PrefillModel {
     /// Creates a model from a prior. A coefficient that is zero in the prior stays zero.
     pub fn new(prior: PrefillCurve) -> Self {
-        Self {
-            prior,
-            curve: prior,
-            fit: LeastSquaresFit::new(PREFILL_WINDOW_REPORTS),
-            stats: ModelStats::default(),
-        }
+        Self { prior, curve: prior, fit: LeastSquaresFit::new(PREFILL_WINDOW_REPORTS) }
     }
 
     /// Learns from a measured prefill.
@@ -125,16 +108,12 @@ impl PrefillModel {
     /// a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The report is counted and ignored. It indicates a
     /// defect of its sender.
     pub fn report(&mut self, report: PrefillReport) -> Result<(), RangeError> {
-        let checked = PrefillWork::new(report.new_tokens, report.cached_tokens).and_then(|work| {
-            let seconds =
-                check("seconds of a prefill", report.seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
-            Ok((work, seconds))
-        });
-        let (work, seconds) = checked.inspect_err(|_| self.stats.rejected += 1)?;
+        let work = PrefillWork::new(report.new_tokens, report.cached_tokens)?;
+        let seconds =
+            check("seconds of a prefill", report.seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
         let terms = self.prior.terms(work);
         let whole: f64 = terms.iter().sum();
-        self.stats.accepted += 1;
-        self.stats.clamped += u64::from(self.fit.learn(terms.map(|term| term / whole), seconds / whole));
+        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
         let [base, token, pair] = self.fit.factors();
         self.curve = PrefillCurve {
             base_s: self.prior.base_s * base,
@@ -147,11 +126,6 @@ impl PrefillModel {
     /// Returns the current curve.
     pub const fn curve(&self) -> PrefillCurve {
         self.curve
-    }
-
-    /// Returns the numbers of accepted and rejected reports.
-    pub const fn stats(&self) -> ModelStats {
-        self.stats
     }
 }
 

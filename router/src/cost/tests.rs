@@ -106,13 +106,9 @@ proptest! {
     ) {
         let mut model = PrefillModel::new(PrefillCurve::PRIOR);
         for report in reports {
-            let (before, stats) = (model.curve(), model.stats());
-            match model.report(report) {
-                Ok(()) => prop_assert_eq!(model.stats().accepted, stats.accepted + 1),
-                Err(_) => {
-                    prop_assert_eq!(model.curve(), before);
-                    prop_assert_eq!(model.stats(), ModelStats { rejected: stats.rejected + 1, ..stats });
-                }
+            let before = model.curve();
+            if model.report(report).is_err() {
+                prop_assert_eq!(model.curve(), before);
             }
             for (new, cached) in LENGTHS {
                 let ratio = seconds(&model.curve(), new, cached) / seconds(&PrefillCurve::PRIOR, new, cached);
@@ -162,7 +158,6 @@ fn invalid_reports_are_refused_and_counted() {
     }
     assert_eq!(model.curve(), PrefillCurve::PRIOR);
     model.report(good).unwrap();
-    assert_eq!(model.stats(), ModelStats { accepted: 1, clamped: 0, rejected: 8 });
 
     let mut links = LinkModels::default();
     let id = LinkId { tier: Tier::Nvme, path: PathId(7) };
@@ -179,8 +174,6 @@ fn invalid_reports_are_refused_and_counted() {
         assert!(matches!(links.report(id, absurd), Err(LinkError::InvalidTransfer(_))));
     }
     links.report(id, good).unwrap();
-    let stats = links.model_mut(id).map(|model| model.stats());
-    assert_eq!(stats, Some(ModelStats { accepted: 1, clamped: 0, rejected: 5 }));
 }
 
 #[test]
@@ -192,7 +185,6 @@ fn one_report_changes_a_model_by_at_most_the_outlier_factor() {
             .unwrap();
         let ratio = seconds(&model.curve(), 2_000, 0) / seconds(&PrefillCurve::PRIOR, 2_000, 0);
         assert!((1.0 / MODEL_OUTLIER_FACTOR..=MODEL_OUTLIER_FACTOR).contains(&ratio), "{ratio}");
-        assert_eq!(model.stats().clamped, 1);
     }
 }
 
@@ -242,5 +234,5 @@ fn a_decode_model_learns_step_times() {
         let error = model.report(DecodeReport { sequences, blocks, seconds }).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::FixRequest);
     }
-    assert_eq!((model.speed(), model.stats().rejected, model.stats().accepted), (before, 6, 2_000));
+    assert_eq!(model.speed(), before);
 }

@@ -55,11 +55,9 @@ pub struct StoredEvent {
     pub parent: Option<u64>,
     /// Tokens in a block; 0 for offloaded blocks of vLLM, which have no tokens in the event.
     pub block_tokens: u32,
-    /// Number of tokens, or of token pairs, in the event. It may exceed the tokens of the blocks: with a sliding
-    /// window, an engine reports only its last blocks but all tokens.
-    pub token_count: u32,
-    /// The tokens, if the caller requested them.
-    pub tokens: Option<Tokens>,
+    /// The tokens. There may be more than the blocks have: with a sliding window, an engine reports only its last
+    /// blocks but all tokens.
+    pub tokens: Tokens,
     /// The tier of the blocks.
     pub tier: Tier,
     /// The adapter with which they were computed.
@@ -74,10 +72,6 @@ pub struct StoredEvent {
     pub group: Option<u32>,
     /// The kind of these layers.
     pub spec_kind: Option<SpecKind>,
-    /// The size of the sliding window of these layers, in tokens.
-    pub window_tokens: Option<u32>,
-    /// The session for which they were computed.
-    pub session: Option<Box<str>>,
 }
 
 /// Blocks that an engine no longer holds.

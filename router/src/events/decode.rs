@@ -3,7 +3,7 @@
 use hearth_proto::limits::EVENT_BATCH_BYTES_MAX;
 use hearth_proto::{Classified, ErrorKind};
 
-use super::decode_event::{DecodeOptions, build_event};
+use super::decode_event::build_event;
 use super::event_layout::{EventFields, EventTag};
 use super::message_pack::{MessagePackReader, ParseError, ValueHeader};
 use super::{Batch, DropCounts, DropReason, Event};
@@ -80,15 +80,15 @@ impl Classified for DecodeError {
 ///
 /// # Errors
 /// [`DecodeError`]; the batch as a whole is lost.
-pub fn decode(payload: &[u8], options: DecodeOptions) -> Result<Batch, DecodeError> {
+pub fn decode(payload: &[u8]) -> Result<Batch, DecodeError> {
     if payload.len() > EVENT_BATCH_BYTES_MAX {
         return Err(DecodeError::TooLong { len: payload.len() });
     }
     let mut reader = MessagePackReader::new(payload);
     let mut draft = PartialBatch::default();
     match reader.read_header()? {
-        ValueHeader::Array(len) => draft.read_array(&mut reader, len, options)?,
-        ValueHeader::Map(len) => draft.read_map(&mut reader, len, options)?,
+        ValueHeader::Array(len) => draft.read_array(&mut reader, len)?,
+        ValueHeader::Map(len) => draft.read_map(&mut reader, len)?,
         _ => return Err(DecodeError::Unexpected { at: 0, expected: "a batch" }),
     }
     if !reader.is_at_end() {
@@ -109,16 +109,11 @@ struct PartialBatch {
 }
 
 impl PartialBatch {
-    fn read_array(
-        &mut self,
-        reader: &mut MessagePackReader<'_>,
-        len: usize,
-        options: DecodeOptions,
-    ) -> Result<(), DecodeError> {
+    fn read_array(&mut self, reader: &mut MessagePackReader<'_>, len: usize) -> Result<(), DecodeError> {
         for position in 0..len {
             match position {
                 0 => self.ts_s = Some(read_time(reader)?),
-                1 => self.events = Some(read_events(reader, options)?),
+                1 => self.events = Some(read_events(reader)?),
                 2 => self.dp_rank = read_rank(reader)?,
                 _ => {
                     reader.next_value()?;
@@ -128,12 +123,7 @@ impl PartialBatch {
         Ok(())
     }
 
-    fn read_map(
-        &mut self,
-        reader: &mut MessagePackReader<'_>,
-        len: usize,
-        options: DecodeOptions,
-    ) -> Result<(), DecodeError> {
+    fn read_map(&mut self, reader: &mut MessagePackReader<'_>, len: usize) -> Result<(), DecodeError> {
         for _ in 0..len {
             let at = reader.position();
             match reader.next_value()?.read_text() {
@@ -141,7 +131,7 @@ impl PartialBatch {
                 Ok(b"events") if self.events.is_some() => {
                     return Err(DecodeError::Unexpected { at, expected: "a new key (`events` is repeated)" });
                 }
-                Ok(b"events") => self.events = Some(read_events(reader, options)?),
+                Ok(b"events") => self.events = Some(read_events(reader)?),
                 Ok(b"data_parallel_rank" | b"attn_dp_rank" | b"dp_rank") => self.dp_rank = read_rank(reader)?,
                 _ => {
                     reader.next_value()?;
@@ -171,10 +161,7 @@ fn read_rank(reader: &mut MessagePackReader<'_>) -> Result<Option<u32>, DecodeEr
     value.read_u32().map(Some).map_err(|_| DecodeError::Unexpected { at, expected: "a data-parallel rank" })
 }
 
-fn read_events(
-    reader: &mut MessagePackReader<'_>,
-    options: DecodeOptions,
-) -> Result<(Vec<Event>, DropCounts), DecodeError> {
+fn read_events(reader: &mut MessagePackReader<'_>) -> Result<(Vec<Event>, DropCounts), DecodeError> {
     let at = reader.position();
     let ValueHeader::Array(count) = reader.read_header()? else {
         return Err(DecodeError::Unexpected { at, expected: "an array of events" });
@@ -185,7 +172,7 @@ fn read_events(
     let (mut events, mut dropped) = (Vec::new(), DropCounts::default());
     for _ in 0..count {
         let fields = EventFields::read(reader)?;
-        match build_event(&fields, options) {
+        match build_event(&fields) {
             Ok(event) => events.push(event),
             Err(reason) => {
                 dropped.add(reason);

@@ -7,17 +7,10 @@ use super::event_layout::{EventField, EventFields, EventTag};
 use super::message_pack::{MessagePackReader, ParseError, ValueHeader};
 use super::{DropReason, EVENT_BLOCKS_MAX, Event, RemovedEvent, SpecKind, StoredEvent, Tokens};
 
-/// Options for [`decode`](super::decode()).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DecodeOptions {
-    /// If true, tokens are decoded; otherwise they are skipped.
-    pub keep_tokens: bool,
-}
-
 /// Creates an event from its fields, or returns the reason why it is omitted.
-pub(super) fn build_event(fields: &EventFields<'_>, options: DecodeOptions) -> Result<Event, DropReason> {
+pub(super) fn build_event(fields: &EventFields<'_>) -> Result<Event, DropReason> {
     match fields.tag {
-        EventTag::Stored => build_stored(fields, options).map(Event::Stored),
+        EventTag::Stored => build_stored(fields).map(Event::Stored),
         EventTag::Removed => build_removed(fields).map(Event::Removed),
         EventTag::Cleared => read_medium(fields).map(|tier| Event::Cleared { tier }),
         EventTag::Unknown => Err(DropReason::UnknownType),
@@ -25,10 +18,9 @@ pub(super) fn build_event(fields: &EventFields<'_>, options: DecodeOptions) -> R
     }
 }
 
-fn build_stored(fields: &EventFields<'_>, options: DecodeOptions) -> Result<StoredEvent, DropReason> {
+fn build_stored(fields: &EventFields<'_>) -> Result<StoredEvent, DropReason> {
     let tier = read_tier(fields)?;
-    let mut token_ids = fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?;
-    let tokens = options.keep_tokens.then(|| read_tokens(token_ids)).transpose()?;
+    let tokens = read_tokens(fields.get(EventField::TokenIds).ok_or(DropReason::Malformed)?)?;
     // Some versions of SGLang store other values in this position.
     let lora_name = read_text(fields, EventField::LoraName).unwrap_or(None);
     let keys = ExtraKeys::read(fields, lora_name.as_deref())?;
@@ -39,7 +31,6 @@ fn build_stored(fields: &EventFields<'_>, options: DecodeOptions) -> Result<Stor
         hashes: read_hashes(fields)?,
         parent: fields.get(EventField::Parent).map(|mut value| read_hash(&mut value)).transpose()?,
         block_tokens: read_number(fields, EventField::BlockTokens)?.ok_or(DropReason::Malformed)?,
-        token_count: u32::try_from(token_ids.read_array_len()?).map_err(|_| DropReason::Malformed)?,
         tokens,
         tier,
         lora_name,
@@ -48,8 +39,6 @@ fn build_stored(fields: &EventFields<'_>, options: DecodeOptions) -> Result<Stor
             .get(EventField::SpecKind)
             .map(|mut value| value.read_text().map(SpecKind::from_wire))
             .transpose()?,
-        window_tokens: read_number(fields, EventField::Window)?,
-        session: read_text(fields, EventField::Session)?,
     })
 }
 

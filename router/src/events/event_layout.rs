@@ -30,10 +30,8 @@ pub(super) enum EventField {
     ExtraKeys,
     Group,
     SpecKind,
-    Window,
     Locality,
     Ownership,
-    Session,
     CopiesLeft,
     Salt,
 }
@@ -42,7 +40,8 @@ pub(super) enum EventField {
 const FIELD_COUNT: usize = EventField::Salt as usize + 1;
 
 /// Fields of `BlockStored` by their position after the tag. `lora_id` is skipped: vLLM no longer sets it, and in
-/// SGLang it has a meaning only within one process. Older layouts have fewer fields.
+/// SGLang it has a meaning only within one process. So is the size of the sliding window, which the router does not
+/// need. Older layouts have fewer fields.
 ///
 /// *Source*: `BlockStored` of vLLM and SGLang, with `array_like`.
 const STORED_FIELDS: &[Option<EventField>] = &[
@@ -56,10 +55,9 @@ const STORED_FIELDS: &[Option<EventField>] = &[
     Some(EventField::ExtraKeys),
     Some(EventField::Group),
     Some(EventField::SpecKind),
-    Some(EventField::Window),
+    None,
     Some(EventField::Locality),
     Some(EventField::Ownership),
-    Some(EventField::Session),
 ];
 
 /// Fields of `BlockRemoved`.
@@ -162,10 +160,8 @@ impl EventField {
             b"extra_keys" => Self::ExtraKeys,
             b"group_idx" => Self::Group,
             b"kv_cache_spec_kind" => Self::SpecKind,
-            b"kv_cache_spec_sliding_window" => Self::Window,
             b"locality" => Self::Locality,
             b"ownership" => Self::Ownership,
-            b"session_id" => Self::Session,
             b"remaining_copy_counts" => Self::CopiesLeft,
             b"cache_salt" => Self::Salt,
             _ => return None,

@@ -23,7 +23,6 @@ mod zmq_message;
 
 pub use batch::{Batch, DropCounts, DropReason, Event, RemovedEvent, SpecKind, StoredEvent, Tokens};
 pub use decode::{DecodeError, decode};
-pub use decode_event::DecodeOptions;
 pub use encode::{BatchWriter, NamedBlock, is_extra_keys_list};
 pub use stream::{BatchOutcome, ClearReason, EventStream, StreamAction, StreamStats};
 pub use zmq_message::{EventMessage, FrameError, replay_request};

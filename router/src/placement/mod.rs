@@ -39,8 +39,8 @@ use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 
 use crate::cost::PLACEMENT_TOKENS_MAX;
 pub use crate::cost::{
-    DecodeModel, DecodeReport, DecodeSpeed, LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, ModelStats,
-    PathId, PrefillCurve, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport,
+    DecodeModel, DecodeReport, DecodeSpeed, LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId,
+    PrefillCurve, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport,
 };
 pub use choice::{
     Candidate, CandidateCost, CostTerms, EvaluatedCandidate, ExclusionReason, Explanation, PlaceError,

@@ -3,7 +3,7 @@
 use std::collections::{BTreeSet, HashMap};
 
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, v1};
-use hearth_router::events::{BatchWriter, DecodeOptions, Event, NamedBlock, decode};
+use hearth_router::events::{BatchWriter, Event, NamedBlock, decode};
 
 use super::batch_log::{BatchLog, BatchLookup, PUBLISHED_BYTES_MAX};
 use super::block_names::BlockNames;
@@ -44,13 +44,13 @@ fn delta(id: BlockId, tier: Tier, added: bool) -> BlockDelta {
 
 /// Applies a batch like a router, which rejects blocks whose parent it does not know.
 fn apply_batch(view: &mut RouterView, batch: BatchWriter) {
-    let batch = decode(&batch.finish(0.0), DecodeOptions { keep_tokens: true }).expect("a valid batch");
+    let batch = decode(&batch.finish(0.0)).expect("a valid batch");
     for event in batch.events {
         match event {
             Event::Stored(stored) => {
                 let is_known = |hash| view.contains(&(hash, false)) || view.contains(&(hash, true));
                 let hash = stored.hashes[0];
-                assert_eq!(stored.tokens.expect("a stored block has tokens").ids, [hash as u32; 16]);
+                assert_eq!(stored.tokens.ids, [hash as u32; 16]);
                 if stored.parent.is_none_or(is_known) {
                     view.insert((hash, stored.tier == Tier::Nvme));
                 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearth_client::{Chain, Client};
 use hearth_proto::{AckLevel, Tier, v1};
-use hearth_router::events::{DecodeOptions, Event, EventMessage, decode, replay_request};
+use hearth_router::events::{Event, EventMessage, decode, replay_request};
 use hearth_tests::blocks::{chain, put_all};
 use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, free_port, http_get, http_post};
 use serde_json::{Value, json};
@@ -73,7 +73,7 @@ impl FollowerState {
     fn apply_batch(&mut self, seq: u64, payload: &[u8]) {
         assert!(self.last.is_none_or(|last| seq == last + 1), "{seq} does not follow {:?}", self.last);
         self.last = Some(seq);
-        for event in decode(payload, DecodeOptions { keep_tokens: true }).expect("a batch").events {
+        for event in decode(payload).expect("a batch").events {
             match event {
                 Event::Stored(stored) => {
                     assert_eq!((stored.block_tokens as usize, stored.hashes.len()), (BLOCK_TOKENS, 1));
@@ -279,7 +279,7 @@ async fn misbehaving_subscribers_are_disconnected() {
                 .expect("the other subscriber is served")
                 .expect("a message")
                 .into_vec();
-            for event in decode(&parts[2], DecodeOptions::default()).expect("a batch").events {
+            for event in decode(&parts[2]).expect("a batch").events {
                 if let Event::Stored(event) = event {
                     stored.insert(event.hashes[0]);
                 }

@@ -16,7 +16,7 @@ use hearth_router::catalog::{
     Catalog, ChangeError, Pool, PoolKey, RegisterError, StateLoss, StoredBlocks, WorkerKey,
 };
 use hearth_router::events::{
-    Batch, ClearReason, DecodeError, DecodeOptions, Event, RemovedEvent, SpecKind, StoredEvent, decode,
+    Batch, ClearReason, DecodeError, Event, RemovedEvent, SpecKind, StoredEvent, decode,
 };
 use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
@@ -95,7 +95,7 @@ impl EngineFeed {
     /// [`DecodeError`]. Nothing was applied, so the state of the worker is unknown, and the caller must
     /// [`Self::clear`] it.
     async fn apply(&mut self, payload: &[u8], now_ms: u64) -> Result<(), DecodeError> {
-        self.apply_batch(&decode(payload, DecodeOptions { keep_tokens: true })?, now_ms).await;
+        self.apply_batch(&decode(payload)?, now_ms).await;
         Ok(())
     }
 
@@ -211,8 +211,7 @@ impl EngineFeed {
         let PoolMembership { pool, worker } =
             self.find_or_join_pool(rank, stored.lora_name.as_deref(), now_ms)?;
         // Tokens identify a block only if nothing else went into its hash. Otherwise, use the engine's hash.
-        let tokens =
-            stored.tokens.as_ref().filter(|tokens| !tokens.is_bigram).map_or(&[][..], |tokens| &tokens.ids);
+        let tokens = if stored.tokens.is_bigram { &[][..] } else { &stored.tokens.ids };
         let identified = match stored.first_with_other_keys {
             _ if tokens.is_empty() => 0,
             Some(first) => first.min(stored.hashes.len()),
@@ -344,16 +343,13 @@ mod tests {
             hashes: vec![10, 20],
             parent: None,
             block_tokens: 2,
-            token_count: 4,
-            tokens: Some(Tokens { ids: TOKENS.to_vec(), is_bigram: false }),
+            tokens: Tokens { ids: TOKENS.to_vec(), is_bigram: false },
             tier: Tier::Gpu,
             lora_name: None,
             salt: None,
             first_with_other_keys: None,
             group,
             spec_kind,
-            window_tokens: None,
-            session: None,
         })
     }
 

@@ -11,7 +11,6 @@ use crate::catalog::worker::{NameUpdate, PoolWorker, PoolWorkerState, Tiers, lev
 use crate::catalog::{AppliedBlocks, ChangeError, StateLoss, StoredBlocks, WorkerKey, hashes};
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::index::Member;
-use crate::sync::atomic::Ordering;
 
 /// Maximum capacity of the scratch memory that a worker keeps between reports.
 const SCRATCH_BLOCKS: usize = 4_096;
@@ -101,7 +100,6 @@ impl Pool {
             worker.mark_seen(now_ms);
             self.update_state(&mut state, |state| change(&worker, state))
         });
-        self.counters.count(&outcome);
         let allocated_bytes = self.update_usage();
         self.memory.evict_to_budget(allocated_bytes);
         outcome
@@ -236,7 +234,6 @@ impl Pool {
                 }
                 NameUpdate::Replaced { old_block } => {
                     outdated.push(old_block);
-                    self.counters.contradicted.fetch_add(1, Ordering::Relaxed);
                 }
             }
             applied.changed += usize::from(update != NameUpdate::Unchanged);
@@ -326,7 +323,6 @@ impl Pool {
         self.note_evictions(worker.number(), tier, &dropped, now_ms);
         self.remove_from_levels(state, tier, &dropped);
         let unknown = hashes.len() - dropped.len();
-        self.counters.unknown_removed.fetch_add(unknown as u64, Ordering::Relaxed);
         Ok(AppliedBlocks { changed: dropped.len(), unchanged: unknown })
     }
 

@@ -202,10 +202,9 @@ impl Pool {
     /// Removes a worker's names for blocks that are no longer in the index. If another worker has added a block
     /// again, the name stays until this worker removes the block.
     fn forget_names(&self, worker: &PoolWorker) {
-        let forgotten = self.update_state(&mut worker.lock(), |state| {
-            state.names.forget(|block| !self.index.may_contain(block)).len()
+        self.update_state(&mut worker.lock(), |state| {
+            state.names.forget(|block| !self.index.may_contain(block));
         });
-        self.counters.forgotten.fetch_add(forgotten as u64, Ordering::Relaxed);
     }
 }
 

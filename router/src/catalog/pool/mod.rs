@@ -16,11 +16,8 @@ use self::removed_workers::RemovedWorkers;
 use self::worker_registry::WorkerRegistry;
 pub(in crate::catalog) use self::worker_registry::{WorkerEntry, WorkerList, by_worker};
 use super::eviction_history::{EvictionHistory, WorkerNumber};
-use super::reports::ChangeCounters;
 use super::worker::{BlockNames, LevelMembers, PoolWorker, PoolWorkerState, Tiers};
-use super::{
-    CatalogSettings, ChangeCounts, ChangeError, POOL_WORKERS_MAX, PoolKey, StateLoss, WorkerKey, hashes,
-};
+use super::{CatalogSettings, ChangeError, POOL_WORKERS_MAX, PoolKey, StateLoss, WorkerKey, hashes};
 use crate::index::{IndexStats, Member, PrefixIndex};
 use crate::keyed_hash::keyed_hash;
 use crate::planted_bugs::PlantedBug;
@@ -49,7 +46,6 @@ pub struct Pool {
     block_seed: u64,
     pub(in crate::catalog) index: PrefixIndex,
     pub(in crate::catalog) registry: WorkerRegistry,
-    pub(in crate::catalog) counters: ChangeCounters,
     pub(in crate::catalog) memory: Arc<MemoryBudget>,
     pub(in crate::catalog) usage: PoolMemory,
     pub(in crate::catalog) eviction_history: Arc<EvictionHistory>,
@@ -73,8 +69,6 @@ pub struct PoolStats {
     pub index: IndexStats,
     /// Memory of the index and of the workers' names for blocks, in bytes.
     pub bytes: usize,
-    /// Results of reports.
-    pub changes: ChangeCounts,
 }
 
 impl Pool {
@@ -95,7 +89,6 @@ impl Pool {
             block_seed: hashes::block_seed(key.lora(), None),
             index: PrefixIndex::new(settings.seed),
             registry: WorkerRegistry::new(),
-            counters: ChangeCounters::default(),
             key,
             settings,
         }
@@ -153,7 +146,6 @@ impl Pool {
             copies: workers.entries().iter().map(|entry| entry.worker.lock().names.len()).sum(),
             index: self.index.stats(),
             bytes: self.bytes(),
-            changes: self.counters.read(),
         }
     }
 
@@ -268,6 +260,5 @@ impl Pool {
         });
         self.note_state_loss(state, StateLoss::TooManyBlocks, now_ms);
         self.remove_from_index(state, &forgotten);
-        self.counters.forgotten.fetch_add(forgotten.len() as u64, Ordering::Relaxed);
     }
 }

@@ -149,7 +149,6 @@ fn the_oldest_blocks_of_a_full_worker_are_forgotten() {
         assert_eq!(prefix_of(0, chain), [4; 3], "the newest blocks are held");
     }
     let stats = pool.stats();
-    assert_eq!(stats.copies as u64 + stats.changes.forgotten, 4_004);
     assert_eq!(prefix_of(0, 0), [0; 3], "blocks without a name are not found");
     assert_eq!(prefix_of(1, 0), [4; 3], "other workers keep their blocks");
     assert_eq!(stats.index.blocks, stats.copies);

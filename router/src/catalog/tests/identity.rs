@@ -38,7 +38,6 @@ fn each_worker_has_its_own_meaning_of_a_hash() {
     );
     pool.remove_blocks(&worker(1), Tier::Gpu, &[20], 0).unwrap();
     assert_eq!([prefix_of(0, &one_on), prefix_of(1, &other_on)], [4, 1]);
-    assert_eq!(pool.stats().changes.contradicted, 0);
 }
 
 #[test]
@@ -52,7 +51,6 @@ fn the_last_report_of_a_hash_replaces_earlier_ones() {
     // The same holds within one report.
     store(&pool, 0, None, &[10, 10], &tokens(&[3, 4])).unwrap();
     assert_eq!([prefix_of(&other), prefix_of(&tokens(&[3]))], [0, 0]);
-    assert_eq!(pool.stats().changes.contradicted, 3 - 1 + 1);
     pool.remove_blocks(&worker(0), Tier::Gpu, &[10], 0).unwrap();
     let stats = pool.stats();
     assert_eq!((stats.copies, stats.index.blocks), (0, 0));
@@ -71,16 +69,14 @@ fn blocks_with_unknown_parents_are_refused() {
     let named = [&sequence(&chain)[..], &[50, 60]].concat();
     assert_eq!(prefixes(&pool, Query::SequenceHashes(&named))[&worker(0)], [5; 3]);
     // A removed block cannot be a parent either.
-    pool.remove_blocks(&worker(0), Tier::Gpu, &[30, 31], 0).unwrap();
+    let removed = pool.remove_blocks(&worker(0), Tier::Gpu, &[30, 31], 0).unwrap();
+    assert_eq!((removed.changed, removed.unchanged), (1, 1));
     assert_eq!(store(&pool, 0, Some(30), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
     let unknown = WorkerKey::new("engine-0", 9).unwrap();
     let stored = StoredBlocks { hashes: &[1], ..StoredBlocks::default() };
     assert_eq!(pool.add_blocks(&unknown, Tier::Gpu, &stored, 0), Err(ChangeError::UnknownWorker));
     assert_eq!(pool.remove_blocks(&unknown, Tier::Gpu, &[1], 0), Err(ChangeError::UnknownWorker));
     assert_eq!(pool.mark_seen(&unknown, 0), Err(ChangeError::UnknownWorker));
-    let changes = pool.stats().changes;
-    let dropped = ChangeError::ALL.map(|reason| changes.dropped_count(reason));
-    assert_eq!((dropped, changes.applied, changes.unknown_removed), ([2, 2, 1, 0, 0], 4, 1));
 }
 
 #[test]

@@ -47,7 +47,7 @@ fn minus_one() -> Vec<u8> {
 fn a_clear_can_name_a_tier() {
     let media = [text("GPU"), text("CPU"), text("NVME"), text(""), nil()];
     let events = media.map(|medium| map(&[("type", text("AllBlocksCleared")), ("medium", medium)]));
-    let batch = decode(&batch_of(&events), DecodeOptions::default()).expect("the batch can be read");
+    let batch = decode(&batch_of(&events)).expect("the batch can be read");
     let tiers = [Some(Tier::Gpu), Some(Tier::Host), Some(Tier::Nvme), None, None];
     assert_eq!(batch.events, tiers.map(|tier| Event::Cleared { tier }));
 }
@@ -93,15 +93,11 @@ fn a_malformed_event_does_not_affect_the_others() {
         (with("parent_block_hash", text("10")), DropReason::Malformed),
         (with("group_idx", minus_one()), DropReason::Malformed),
         (with("kv_cache_spec_kind", uint(1)), DropReason::Malformed),
-        (with("session_id", vec![0xa1, 0xff]), DropReason::Malformed),
         (removed(&[("remaining_copy_counts", array(&[uint(1)]))]), DropReason::Malformed),
         (removed(&[("remaining_copy_counts", array(&[nil(), nil(), nil()]))]), DropReason::Malformed),
     ];
     for (bad, reason) in table {
-        let batch = decode(
-            &batch_of(&[map(&good()), bad, array(&[text("AllBlocksCleared")])]),
-            DecodeOptions::default(),
-        );
+        let batch = decode(&batch_of(&[map(&good()), bad, array(&[text("AllBlocksCleared")])]));
         let batch = batch.expect("the batch can be read");
         let others: Vec<&Event> =
             batch.events.iter().filter(|event| **event != Event::UnknownRemoval).collect();
@@ -124,14 +120,14 @@ fn malformed_removals_are_marked() {
         (cleared(text("MARS")), false),
         (with("block_hashes", array(&many)), false),
     ] {
-        let batch = decode(&batch_of(&[event]), DecodeOptions::default()).expect("the batch can be read");
+        let batch = decode(&batch_of(&[event])).expect("the batch can be read");
         let marks = if is_unclear { vec![Event::UnknownRemoval] } else { Vec::new() };
         assert_eq!((batch.events, batch.dropped.total()), (marks, 1));
     }
 }
 
 #[test]
-fn tokens_are_parsed_only_on_request() {
+fn events_with_malformed_tokens_are_omitted() {
     let bad = [
         array(&[uint(1), minus_one()]),
         array(&[uint(1), uint(1 << 32)]),
@@ -141,20 +137,15 @@ fn tokens_are_parsed_only_on_request() {
     ];
     for tokens in bad {
         let payload = batch_of(&[with("token_ids", tokens)]);
-        let kept = decode(&payload, DecodeOptions { keep_tokens: true }).expect("the batch can be read");
-        assert_eq!((kept.events.len(), kept.dropped.count(DropReason::Malformed)), (0, 1));
-        let skipped = decode(&payload, DecodeOptions::default()).expect("the batch can be read");
-        assert_eq!(skipped.dropped.total(), 0);
-        let Event::Stored(stored) = &skipped.events[0] else { panic!("{skipped:?}") };
-        assert_eq!(stored.tokens, None);
+        let batch = decode(&payload).expect("the batch can be read");
+        assert_eq!((batch.events.len(), batch.dropped.count(DropReason::Malformed)), (0, 1));
     }
 }
 
 #[test]
 fn optional_fields_accept_all_known_forms() {
     let tier_of = |medium: Vec<u8>| {
-        let batch = decode(&batch_of(&[with("medium", medium)]), DecodeOptions::default())
-            .expect("the batch can be read");
+        let batch = decode(&batch_of(&[with("medium", medium)])).expect("the batch can be read");
         match batch.events.as_slice() {
             [Event::Stored(stored)] => Some(stored.tier),
             _ => None,
@@ -188,8 +179,7 @@ fn optional_fields_accept_all_known_forms() {
         with("kv_cache_spec_kind", text("of_the_future")),
         map(&[good(), vec![("of_the_future", vec![0xd4, 1, 2])]].concat()),
     ];
-    let batch =
-        decode(&batch_of(&events), DecodeOptions { keep_tokens: true }).expect("the batch can be read");
+    let batch = decode(&batch_of(&events)).expect("the batch can be read");
     assert_eq!((batch.events.len(), batch.dropped.total()), (events.len(), 0));
 }
 
@@ -198,7 +188,7 @@ fn the_first_block_with_other_keys_than_the_adapter_is_reported() {
     let first = |extra_keys: Vec<u8>| {
         let members = [("lora_name", text("adapter")), ("extra_keys", extra_keys)];
         let event = map(&[good(), members.to_vec()].concat());
-        let batch = decode(&batch_of(&[event]), DecodeOptions::default()).expect("the batch can be read");
+        let batch = decode(&batch_of(&[event])).expect("the batch can be read");
         let Event::Stored(stored) = &batch.events[0] else { panic!("{batch:?}") };
         stored.first_with_other_keys
     };
@@ -218,7 +208,7 @@ fn the_first_block_with_other_keys_than_the_adapter_is_reported() {
 fn a_salt_is_read_from_every_field() {
     let read = |members: &[(&'static str, Vec<u8>)]| {
         let event = map(&[good(), members.to_vec()].concat());
-        let batch = decode(&batch_of(&[event]), DecodeOptions::default()).expect("the batch can be read");
+        let batch = decode(&batch_of(&[event])).expect("the batch can be read");
         let Event::Stored(stored) = &batch.events[0] else { panic!("{batch:?}") };
         (stored.salt.as_deref().map(str::to_owned), stored.first_with_other_keys)
     };
@@ -255,7 +245,7 @@ fn a_salt_is_read_from_every_field() {
 #[test]
 fn a_block_with_other_copies_is_not_removed() {
     let payload = batch_of(&[removed(&[("remaining_copy_counts", array(&[uint(0), uint(2), uint(0)]))])]);
-    let batch = decode(&payload, DecodeOptions::default()).expect("the batch can be read");
+    let batch = decode(&payload).expect("the batch can be read");
     let expected = RemovedEvent { hashes: vec![11, 13], tier: Tier::Gpu, group: None };
     assert_eq!(batch.events, [Event::Removed(expected)]);
 }
@@ -265,7 +255,7 @@ fn binary_hashes_are_truncated_to_their_last_bytes() {
     for len in [8, 16, 32, 64] {
         let hash: Vec<u8> = (0..len).collect();
         let payload = batch_of(&[with("block_hashes", array(&[binary(&hash)]))]);
-        let batch = decode(&payload, DecodeOptions::default()).expect("the batch can be read");
+        let batch = decode(&payload).expect("the batch can be read");
         let Event::Stored(stored) = &batch.events[0] else { panic!("{batch:?}") };
         let end: Vec<u8> = (len - 8..len).collect();
         assert_eq!(stored.hashes, [u64::from_be_bytes(end.try_into().unwrap())]);
@@ -285,7 +275,7 @@ fn every_kind_of_value_is_skipped() {
         forms.push(map(&vec![("key", uint(1)); len]));
         forms.push([encoded(|to| write_ext_meta(to, len as u32, 7)), vec![0xc1; len]].concat());
     }
-    let read = |payload: &[u8]| decode(payload, DecodeOptions::default()).expect("the batch can be read");
+    let read = |payload: &[u8]| decode(payload).expect("the batch can be read");
     let future = read(&batch_of(&[with("of_the_future", array(&forms))]));
     assert_eq!((future.events.len(), future.dropped.total()), (1, 0));
     for form in forms {
@@ -331,11 +321,11 @@ fn errors_name_the_position_of_the_malformed_byte() {
         (array(&[time(), array(&[vec![0xce, 0, 0]])]), DecodeError::Truncated { at: 11 }),
     ];
     for (payload, error) in table {
-        assert_eq!(decode(&payload, DecodeOptions::default()), Err(error), "{payload:02x?}");
+        assert_eq!(decode(&payload), Err(error), "{payload:02x?}");
     }
     let long = vec![0; EVENT_BATCH_BYTES_MAX + 1];
-    assert_eq!(decode(&long, DecodeOptions::default()), Err(DecodeError::TooLong { len: long.len() }));
+    assert_eq!(decode(&long), Err(DecodeError::TooLong { len: long.len() }));
     let many = batch_of(&vec![nil(); EVENT_BATCH_EVENTS_MAX + 1]);
     let error = DecodeError::TooManyEvents { count: EVENT_BATCH_EVENTS_MAX + 1 };
-    assert_eq!(decode(&many, DecodeOptions::default()), Err(error));
+    assert_eq!(decode(&many), Err(error));
 }

@@ -73,8 +73,9 @@ fn laid_out(members: Vec<Member>, is_map: bool, layout: Layout) -> Vec<u8> {
 }
 
 fn stored(stored: &StoredEvent, layout: Layout) -> Vec<Member> {
-    let ids = stored.tokens.as_ref().expect("the event has tokens");
-    let mut tokens = encoded(|to| write_array_len(to, stored.token_count));
+    let ids = &stored.tokens;
+    let count = ids.ids.len() - usize::from(ids.is_bigram);
+    let mut tokens = encoded(|to| write_array_len(to, count as u32));
     if ids.is_bigram {
         for pair in ids.ids.windows(2) {
             tokens.extend(encoded(|to| write_array_len(to, 2)));
@@ -101,10 +102,10 @@ fn stored(stored: &StoredEvent, layout: Layout) -> Vec<Member> {
         ("extra_keys", encoded(|to| write_array_len(to, 0))),
         ("group_idx", optional(stored.group)),
         ("kv_cache_spec_kind", kind.map_or(nil(), text)),
-        ("kv_cache_spec_sliding_window", optional(stored.window_tokens)),
+        ("kv_cache_spec_sliding_window", uint(128)),
         ("locality", text("LOCAL")),
         ("ownership", nil()),
-        ("session_id", stored.session.as_deref().map_or(nil(), text)),
+        ("session_id", text("a session")),
     ]
 }
 

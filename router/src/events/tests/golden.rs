@@ -79,7 +79,7 @@ fn bytes(hex: &str) -> Vec<u8> {
 }
 
 fn read(hex: &str) -> Batch {
-    decode(&bytes(hex), DecodeOptions { keep_tokens: true }).expect("an engine's batch can be decoded")
+    decode(&bytes(hex)).expect("an engine's batch can be decoded")
 }
 
 fn removed(hash: u64, tier: Tier, group: Option<u32>) -> Event {
@@ -95,30 +95,24 @@ fn all_vllm_layouts_decode_to_the_same_batch() {
         hashes: vec![HASHES[0], HASHES[1]],
         parent: None,
         block_tokens: 2,
-        token_count: 4,
-        tokens: Some(Tokens { ids: vec![1, 2, 300, 70_000], is_bigram: false }),
+        tokens: Tokens { ids: vec![1, 2, 300, 70_000], is_bigram: false },
         tier: Tier::Gpu,
         lora_name: None,
         salt: None,
         first_with_other_keys: None,
         group: None,
         spec_kind: None,
-        window_tokens: None,
-        session: None,
     };
     let full = StoredEvent {
         hashes: vec![HASHES[2]],
         parent: Some(HASHES[1]),
-        token_count: 2,
-        tokens: Some(Tokens { ids: vec![5, 6], is_bigram: false }),
+        tokens: Tokens { ids: vec![5, 6], is_bigram: false },
         tier: Tier::Host,
         lora_name: Some("adapter".into()),
         salt: None,
         first_with_other_keys: Some(0),
         group: Some(1),
         spec_kind: Some(SpecKind::Windowed),
-        window_tokens: Some(128),
-        session: Some("s1".into()),
         ..plain.clone()
     };
     let events = vec![
@@ -162,6 +156,6 @@ fn token_pairs_decode_to_one_more_token() {
     let batch = read(SGLANG_EAGLE);
     let Event::Stored(stored) = &batch.events[0] else { panic!("{batch:?}") };
     assert_eq!(stored.hashes, [0x6e34_0b9c_ffb3_7a98]);
-    assert_eq!(stored.tokens, Some(Tokens { ids: vec![1, 2, 3], is_bigram: true }));
-    assert_eq!((stored.token_count, stored.block_tokens, stored.tier), (2, 2, Tier::Host));
+    assert_eq!(stored.tokens, Tokens { ids: vec![1, 2, 3], is_bigram: true });
+    assert_eq!((stored.block_tokens, stored.tier), (2, Tier::Host));
 }

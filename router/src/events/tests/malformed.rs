@@ -14,9 +14,8 @@ const MEMORY_PER_BYTE_MAX: usize = 2 * size_of::<Event>() / 15 + 8 + 4;
 fn memory_bytes(batch: &Batch) -> usize {
     let of_event = |event: &Event| match event {
         Event::Stored(stored) => {
-            let tokens = stored.tokens.as_ref().map_or(0, |tokens| 4 * tokens.ids.capacity());
-            let texts = [&stored.lora_name, &stored.session].into_iter().flatten();
-            8 * stored.hashes.capacity() + tokens + texts.map(|text| text.len()).sum::<usize>()
+            let name = stored.lora_name.as_ref().map_or(0, |name| name.len());
+            8 * stored.hashes.capacity() + 4 * stored.tokens.ids.capacity() + name
         }
         Event::Removed(removed) => 8 * removed.hashes.capacity(),
         Event::Cleared { .. } | Event::UnknownRemoval => 0,
@@ -33,36 +32,31 @@ fn event() -> impl Strategy<Value = Event> {
         Just(SpecKind::Other)
     ];
     let hashes = prop::collection::vec(any::<u64>(), 0..20);
-    let words = (prop::option::of(".{0,9}"), prop::option::of("[a-z]{0,40}"));
-    let numbers = (any::<Option<u64>>(), any::<u32>(), any::<Option<u32>>(), any::<Option<u32>>());
+    let lora_name = prop::option::of(".{0,9}");
+    let numbers = (any::<Option<u64>>(), any::<u32>(), any::<Option<u32>>());
     let tokens = (prop::collection::vec(any::<u32>(), 0..40), any::<bool>());
-    let parts = (hashes, tier, words, numbers, tokens, prop::option::of(kind), 0..8_u8);
-    parts.prop_map(
-        |(hashes, tier, words, (parent, block_tokens, group, window_tokens), tokens, spec_kind, which)| {
-            let (ids, is_bigram) = tokens;
-            // A single token is not a pair.
-            let is_bigram = is_bigram && ids.len() > 1;
-            match which {
-                0 => Event::Cleared { tier: None },
-                1..=3 => Event::Removed(RemovedEvent { hashes, tier, group }),
-                _ => Event::Stored(StoredEvent {
-                    hashes,
-                    parent,
-                    block_tokens,
-                    token_count: (ids.len() - usize::from(is_bigram)) as u32,
-                    tokens: Some(Tokens { ids, is_bigram }),
-                    tier,
-                    lora_name: words.0.map(Into::into),
-                    salt: None,
-                    first_with_other_keys: None,
-                    group,
-                    spec_kind,
-                    window_tokens,
-                    session: words.1.map(Into::into),
-                }),
-            }
-        },
-    )
+    let parts = (hashes, tier, lora_name, numbers, tokens, prop::option::of(kind), 0..8_u8);
+    parts.prop_map(|(hashes, tier, lora_name, (parent, block_tokens, group), tokens, spec_kind, which)| {
+        let (ids, is_bigram) = tokens;
+        // A single token is not a pair.
+        let is_bigram = is_bigram && ids.len() > 1;
+        match which {
+            0 => Event::Cleared { tier: None },
+            1..=3 => Event::Removed(RemovedEvent { hashes, tier, group }),
+            _ => Event::Stored(StoredEvent {
+                hashes,
+                parent,
+                block_tokens,
+                tokens: Tokens { ids, is_bigram },
+                tier,
+                lora_name: lora_name.map(Into::into),
+                salt: None,
+                first_with_other_keys: None,
+                group,
+                spec_kind,
+            }),
+        }
+    })
 }
 
 fn batch() -> impl Strategy<Value = Batch> {
@@ -86,22 +80,14 @@ proptest! {
     #[test]
     fn encoded_batches_are_decoded(batch in batch(), layout in layout()) {
         let payload = encode::batch(&batch, layout);
-        prop_assert_eq!(decode(&payload, DecodeOptions { keep_tokens: true }), Ok(batch.clone()));
-        let skipped = decode(&payload, DecodeOptions::default()).expect("the batch was decoded before");
-        let mut expected = batch;
-        for event in &mut expected.events {
-            if let Event::Stored(stored) = event {
-                stored.tokens = None;
-            }
-        }
-        prop_assert_eq!(skipped, expected);
+        prop_assert_eq!(decode(&payload), Ok(batch));
     }
 
     #[test]
-    fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..400), keep_tokens: bool) {
+    fn any_bytes_are_read_or_refused(bytes in prop::collection::vec(any::<u8>(), 0..400)) {
         // Once as a batch, and once as an event of a batch.
         for payload in [bytes.clone(), batch_of(std::slice::from_ref(&bytes))] {
-            match decode(&payload, DecodeOptions { keep_tokens }) {
+            match decode(&payload) {
                 Ok(batch) => {
                     let bytes_max = MEMORY_PER_BYTE_MAX * payload.len() + 4 * size_of::<Event>();
                     prop_assert!(memory_bytes(&batch) <= bytes_max);
@@ -132,7 +118,7 @@ proptest! {
         if let Some(cut) = cut {
             payload.truncate(cut.index(payload.len()));
         }
-        if let Ok(batch) = decode(&payload, DecodeOptions { keep_tokens: true }) {
+        if let Ok(batch) = decode(&payload) {
             let bytes_max = MEMORY_PER_BYTE_MAX * payload.len() + 4 * size_of::<Event>();
             prop_assert!(memory_bytes(&batch) <= bytes_max);
         }
@@ -142,7 +128,7 @@ proptest! {
     fn truncated_batches_are_refused(batch in batch(), layout in layout(), cut in any::<prop::sample::Index>()) {
         let payload = encode::batch(&batch, layout);
         let cut = &payload[..cut.index(payload.len())];
-        let is_truncated = matches!(decode(cut, DecodeOptions::default()), Err(DecodeError::Truncated { .. }));
+        let is_truncated = matches!(decode(cut), Err(DecodeError::Truncated { .. }));
         prop_assert!(is_truncated);
     }
 }
@@ -153,7 +139,7 @@ fn nesting_does_not_use_the_stack() {
     for nest in [&[0x91_u8][..], &[0x81, 0xc0]] {
         let levels = if cfg!(miri) { 10_000 } else { 1 << 22 };
         let deep = [nest.repeat(levels), vec![0xc0]].concat();
-        let batch = decode(&batch_of(&[deep]), DecodeOptions::default()).expect("the batch is complete");
+        let batch = decode(&batch_of(&[deep])).expect("the batch is complete");
         assert_eq!((batch.events.len(), batch.dropped.count(DropReason::Malformed)), (0, 1));
     }
 }
@@ -163,6 +149,6 @@ fn lists_allocate_only_their_length() {
     let layout = Layout::ARRAYS;
     let stored = Event::Removed(RemovedEvent { hashes: vec![0; 100_000], tier: Tier::Gpu, group: None });
     let payload = batch_of(&[encode::event(&stored, layout), encode::event(&stored, Layout::MAPS)]);
-    let batch = decode(&payload, DecodeOptions::default()).expect("the batch is complete");
+    let batch = decode(&payload).expect("the batch is complete");
     assert!(memory_bytes(&batch) <= 8 * payload.len() + 4 * size_of::<Event>());
 }

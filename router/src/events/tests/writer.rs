@@ -7,8 +7,7 @@ use super::encode::{array, binary, text, uint};
 use super::*;
 
 fn read(writer: BatchWriter) -> Batch {
-    let batch =
-        decode(&writer.finish(1.5), DecodeOptions { keep_tokens: true }).expect("the batch can be read");
+    let batch = decode(&writer.finish(1.5)).expect("the batch can be read");
     assert!(batch.dropped.iter().next().is_none(), "{batch:?}");
     batch
 }
@@ -37,7 +36,7 @@ proptest! {
         };
         prop_assert_eq!((&stored.hashes[..], stored.parent, stored.tier), (&[hash][..], parent, tier));
         prop_assert_eq!(stored.block_tokens as usize, tokens.len());
-        prop_assert_eq!(&stored.tokens.as_ref().expect("tokens were requested").ids, &tokens);
+        prop_assert_eq!(&stored.tokens.ids, &tokens);
         prop_assert_eq!(stored.lora_name.as_deref(), lora.as_deref());
         prop_assert_eq!(stored.first_with_other_keys, None);
         prop_assert_eq!((&removed.hashes[..], removed.tier), (&[hash][..], tier));
