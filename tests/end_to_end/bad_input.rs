@@ -1,22 +1,17 @@
 //! Invalid input is refused with an error that names the object and the fix, and no data is lost.
 
 use std::path::Path;
-use std::process::{Command, Output};
+use std::process::Command;
 
 use hearth_client::{Chain, Client, ClientConfig, PutBlock, PutOptions, RequestError};
 use hearth_proto::AckLevel;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{
-    ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster, free_port, hearth_command,
-    hearthd_binary, http_get,
-};
+use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get};
+
+use crate::support::{hearth, start_nodes, start_nodes_with};
 
 const BLOCK: usize = 64 << 10;
-
-fn one_node() -> ClusterOptions {
-    ClusterOptions { nodes: 1, ..ClusterOptions::default() }
-}
 
 /// Runs hearthd with invalid arguments and returns the error. The test fails if hearthd starts.
 pub(crate) fn run_refused(data_dir: &Path, arguments: &[&str]) -> String {
@@ -35,12 +30,6 @@ pub(crate) fn run_refused(data_dir: &Path, arguments: &[&str]) -> String {
     let error = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(matches!(output.status.code(), Some(1 | 2)), "{arguments:?} was not refused: {error}");
     error
-}
-
-fn hearth(address: &str, arguments: &[&str]) -> (Output, String) {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    let error = String::from_utf8_lossy(&output.stderr).into_owned();
-    (output, error)
 }
 
 pub(crate) fn assert_contains_all(text: &str, parts: &[&str]) {
@@ -78,7 +67,7 @@ fn an_arena_larger_than_the_memory_is_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_oom_killer_chooses_a_node_before_an_engine() {
-    let cluster = TestCluster::start(one_node()).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let score = |process: &str| {
         std::fs::read_to_string(format!("/proc/{process}/oom_score_adj")).expect("the process exists")
     };
@@ -120,11 +109,11 @@ async fn a_node_without_a_cluster_names_what_it_waits_for() {
     let reason = waiting_reason(&["--join", "no-such-host.invalid:7400"], "no seed answers").await;
     assert_contains_all(&reason, &["no-such-host.invalid", "resolve"]);
 
-    let (output, error) = hearth(&unused_address, &["status"]);
-    assert_eq!(output.status.code(), Some(4), "{error}");
-    assert_contains_all(&error, &[&unused_address, "--listen"]);
-    let (output, error) = hearth("nowhere", &["nodes"]);
-    assert_eq!(output.status.code(), Some(2), "{error}");
+    let output = hearth(&unused_address, &["status"]);
+    assert_eq!(output.code, Some(4), "{}", output.error);
+    assert_contains_all(&output.error, &[&unused_address, "--listen"]);
+    let output = hearth("nowhere", &["nodes"]);
+    assert_eq!(output.code, Some(2), "{}", output.error);
 }
 
 #[test]
@@ -136,7 +125,7 @@ fn several_expected_nodes_need_seeds() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_wrong_cluster_is_refused_with_both_ids() {
-    let cluster = TestCluster::start(one_node()).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let own = cluster.client(0).await.expect("the node answers").nodes().await.expect("the node answers");
     let own = hearth_proto::hex::encode(&own.cluster_id);
     let other = "0123456789abcdef0123456789abcdef";
@@ -149,14 +138,14 @@ async fn the_wrong_cluster_is_refused_with_both_ids() {
     let client = Client::connect(config).await.expect("it is the right cluster");
     let workers = hearth_workload::worker_clients(&client).await.expect("the node answers");
     assert!(workers.len() == 1 && workers.iter().all(|worker| worker.config().cluster == wanted));
-    let (output, error) = hearth(&address, &["--cluster-id", other, "nodes"]);
-    assert_eq!(output.status.code(), Some(2), "{error}");
-    assert_contains_all(&error, &[&own, other]);
+    let output = hearth(&address, &["--cluster-id", other, "nodes"]);
+    assert_eq!(output.code, Some(2), "{}", output.error);
+    assert_contains_all(&output.error, &[&own, other]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_data_folder_is_refused_and_stays_intact() {
-    let mut cluster = TestCluster::start(one_node()).await.expect("a node starts");
+    let mut cluster = start_nodes(1).await;
     let blocks = chain(1, 20);
     let client = cluster.client(0).await.expect("the node answers");
     put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
@@ -182,7 +171,7 @@ async fn a_foreign_data_folder_is_refused_and_stays_intact() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_requests_are_refused_with_the_reason() {
-    let cluster = TestCluster::start(one_node()).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let client = cluster.client(0).await.expect("the node answers");
     assert_eq!(Chain::from_keys(Vec::new()), Err(RequestError::EmptyChain));
     let two = chain(2, 2);
@@ -195,13 +184,13 @@ async fn invalid_requests_are_refused_with_the_reason() {
     assert!(matches!(put(2, 1).await, Err(RequestError::OutsideChain { index: 2, count: 2 })));
     let address = cluster.nodes[0].control_address();
     for bad in ["xyz", "00", "0011223344556677889"] {
-        let (output, error) = hearth(&address, &["locate", bad]);
-        assert_eq!(output.status.code(), Some(2), "{error}");
-        assert_contains_all(&error, &[bad, "hexadecimal digits"]);
+        let output = hearth(&address, &["locate", bad]);
+        assert_eq!(output.code, Some(2), "{}", output.error);
+        assert_contains_all(&output.error, &[bad, "hexadecimal digits"]);
     }
-    let (output, error) = hearth(&address, &["put", "/nonexistent/file"]);
-    assert_eq!(output.status.code(), Some(1), "{error}");
-    assert_contains_all(&error, &["/nonexistent/file"]);
+    let output = hearth(&address, &["put", "/nonexistent/file"]);
+    assert_eq!(output.code, Some(1), "{}", output.error);
+    assert_contains_all(&output.error, &["/nonexistent/file"]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -211,8 +200,7 @@ async fn a_full_store_evicts_blocks_and_serves_the_rest() {
         nvme_capacity: "256MiB".into(),
         ..NodeOptions::default()
     };
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, node, ..one_node() }).await.expect("a node starts");
+    let cluster = start_nodes_with(1, node).await;
     let client = cluster.client(0).await.expect("the node answers");
     let len = 1 << 20;
     let chains: Vec<Chain> = (0..10).map(|seed| chain(100 + seed, 64)).collect();

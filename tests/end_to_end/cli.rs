@@ -2,42 +2,18 @@
 
 use std::process::Command;
 
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command, http_get};
+use hearth_tests::{NodeOptions, TIMEOUT, hearth_command, http_get};
 use serde_json::Value;
 
-struct CommandOutput {
-    code: Option<i32>,
-    out: Vec<u8>,
-    error: String,
-}
-
-impl CommandOutput {
-    fn json(&self) -> Value {
-        serde_json::from_slice(&self.out)
-            .unwrap_or_else(|e| panic!("not JSON ({e}): {}", String::from_utf8_lossy(&self.out)))
-    }
-
-    fn text(&self) -> String {
-        String::from_utf8_lossy(&self.out).into_owned()
-    }
-}
-
-fn hearth(address: &str, arguments: &[&str]) -> CommandOutput {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    CommandOutput {
-        code: output.status.code(),
-        out: output.stdout,
-        error: String::from_utf8_lossy(&output.stderr).into_owned(),
-    }
-}
+use crate::support::{hearth, start_nodes, start_nodes_with, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fabric_probe_measures_every_transport_and_leaves_no_blocks() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     let probe =
         hearth(&address, &["fabric", "probe", "--block-bytes", "256KiB", "--blocks", "8", "-o", "json"]);
-    assert_eq!(probe.code, Some(0), "{} {}", probe.error, probe.text());
+    assert_eq!(probe.code, Some(0), "{} {}", probe.error, probe.out);
     let document = probe.json();
     let transports = document["transports"].as_array().expect("a list");
     let count = |name| transports.iter().filter(|probe| probe["transport"] == name).count();
@@ -56,7 +32,7 @@ async fn fabric_probe_measures_every_transport_and_leaves_no_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_file_comes_back_unchanged() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let (here, there) = (cluster.nodes[0].control_address(), cluster.nodes[1].control_address());
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (source, copy) = (folder.path().join("kv.bin"), folder.path().join("copy.bin"));
@@ -74,13 +50,12 @@ async fn a_file_comes_back_unchanged() {
     let mut arguments = vec!["get", "--out", copy.to_str().expect("a printable path")];
     arguments.extend(&hashes);
     // The directory may not have the blocks on the other node yet.
-    TestCluster::wait_until("all blocks are found", TIMEOUT, async || {
+    wait_until("all blocks are found", async || {
         let got = hearth(&there, &arguments);
-        assert!(matches!(got.code, Some(0 | 3)), "{}{}", got.text(), got.error);
+        assert!(matches!(got.code, Some(0 | 3)), "{}{}", got.out, got.error);
         got.code == Some(0)
     })
-    .await
-    .expect("the directory is replicated");
+    .await;
     assert!(std::fs::read(&copy).expect("it was written") == content, "the copy differs");
 
     let report = hearth(&there, &["get", hashes[0], "-o", "json"]).json();
@@ -103,23 +78,21 @@ async fn a_file_comes_back_unchanged() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_blocks_have_their_own_exit_status() {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, ..Default::default() }).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let address = cluster.nodes[0].control_address();
     let absent = "00112233445566778899aabbccddeeff";
     for command in ["get", "locate"] {
         let run = hearth(&address, &[command, absent]);
-        assert_eq!(run.code, Some(3), "{command}: {}{}", run.text(), run.error);
+        assert_eq!(run.code, Some(3), "{command}: {}{}", run.out, run.error);
     }
-    assert!(hearth(&address, &["get", absent]).text().contains("not_stored"));
+    assert!(hearth(&address, &["get", absent]).out.contains("not_stored"));
     let report = hearth(&address, &["get", absent, "-o", "json"]).json();
     assert_eq!(report["blocks"][0], serde_json::json!({"hash": absent, "miss": "not_stored"}));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn get_does_not_write_a_file_with_missing_blocks() {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, ..Default::default() }).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let address = cluster.nodes[0].control_address();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = |name: &str| folder.path().join(name).to_str().expect("a printable path").to_owned();
@@ -155,8 +128,7 @@ async fn get_does_not_write_a_file_with_missing_blocks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_invalid_put_is_a_bad_request() {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, ..Default::default() }).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let address = cluster.nodes[0].control_address();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let path = folder.path().join("kv.bin");
@@ -183,8 +155,7 @@ async fn an_invalid_put_is_a_bad_request() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_durable_put_without_disks_suggests_host_memory() {
     let node = NodeOptions { nvme_capacity: "0".into(), ..NodeOptions::default() };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    let cluster = TestCluster::start(options).await.expect("a node starts");
+    let cluster = start_nodes_with(1, node).await;
     let address = cluster.nodes[0].control_address();
     let file = tempfile::NamedTempFile::new().expect("a temporary file");
     std::fs::write(&file, [7; 5_000]).expect("writable");
@@ -196,20 +167,19 @@ async fn a_durable_put_without_disks_suggests_host_memory() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_and_nodes_show_which_processes_run() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     // On a busy machine a node may be declared down for a short time.
-    TestCluster::wait_until("three voters are up", TIMEOUT, async || {
+    wait_until("three voters are up", async || {
         let nodes = hearth(&address, &["nodes", "-o", "json"]).json();
         let listed = nodes["nodes"].as_array().expect("a list");
         assert_eq!(listed.len(), 3);
         listed.iter().all(|node| node["state"] == "up" && node["voter"] == true)
     })
-    .await
-    .expect("every node is listed");
+    .await;
     let status = hearth(&address, &["status", "-o", "json"]);
     assert_eq!(status.code, Some(0), "{}", status.error);
-    let table = hearth(&address, &["status"]).text();
+    let table = hearth(&address, &["status"]).out;
     assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
     // `hearth status | head` closes the pipe early.
     let (read, write) = std::io::pipe().expect("a pipe");
@@ -221,7 +191,7 @@ async fn status_and_nodes_show_which_processes_run() {
     let status = hearth(&address, &["status", "-o", "json"]);
     assert_eq!(status.code, Some(1), "the exit status shows that a node does not answer");
     assert!(
-        hearth(&address, &["status"]).text().contains("no answer"),
+        hearth(&address, &["status"]).out.contains("no answer"),
         "the table names the node that does not answer"
     );
     let silent =
@@ -231,8 +201,7 @@ async fn status_and_nodes_show_which_processes_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_metrics_and_version_are_served() {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, ..Default::default() }).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let port = cluster.nodes[0].http_port;
     for path in ["/livez", "/readyz"] {
         assert_eq!(http_get(port, path, TIMEOUT).await.expect("the node answers").0, 200, "{path}");
@@ -252,7 +221,7 @@ async fn health_metrics_and_version_are_served() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_config_prints_settings_for_every_engine() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let address = cluster.nodes[1].control_address();
     let config = hearth(&address, &["engine-config", "vllm", "-o", "json"]).json();
     let transfer = &config["kv_transfer_config"];
@@ -275,7 +244,7 @@ async fn engine_config_prints_settings_for_every_engine() {
         "--kv-events-port",
         "5557",
     ];
-    let flags = hearth(&address, &tier).text();
+    let flags = hearth(&address, &tier).out;
     let shell =
         Command::new("sh").args(["-c", &format!("printf '%s\\n' {flags}")]).output().expect("a shell");
     let words = String::from_utf8(shell.stdout).expect("text");
@@ -306,7 +275,7 @@ async fn engine_config_prints_settings_for_every_engine() {
     );
     assert_eq!(transfer["kv_connector_extra_config"]["lmcache.mp.port"], 5555);
 
-    let flags = hearth(&address, &["engine-config", "sglang"]).text();
+    let flags = hearth(&address, &["engine-config", "sglang"]).out;
     let flag = |text: &str| flags.lines().any(|line| line.trim_end_matches(" \\") == text);
     assert!(flag("--page-size '64'") && flag("--enable-hierarchical-cache"), "{flags}");
     assert!(flag("--hicache-storage-backend 'dynamic'"), "{flags}");
@@ -348,7 +317,7 @@ async fn engine_config_prints_settings_for_every_engine() {
 #[test]
 fn every_command_has_an_example_and_every_shell_a_completion() {
     let help = hearth("127.0.0.1:1", &["--help"]);
-    assert!(help.text().contains("Exit status"), "{}", help.text());
+    assert!(help.out.contains("Exit status"), "{}", help.out);
     for command in [
         "status",
         "nodes",
@@ -374,10 +343,10 @@ fn every_command_has_an_example_and_every_shell_a_completion() {
     ] {
         let help = hearth("127.0.0.1:1", &[command, "--help"]);
         assert_eq!(help.code, Some(0), "{command}: {}", help.error);
-        assert!(help.text().contains("Example"), "the help of {command} has no example");
+        assert!(help.out.contains("Example"), "the help of {command} has no example");
     }
     for shell in ["bash", "zsh", "fish"] {
         let script = hearth("127.0.0.1:1", &["completion", shell]);
-        assert!(script.code == Some(0) && script.text().contains("locate"), "{shell}");
+        assert!(script.code == Some(0) && script.out.contains("locate"), "{shell}");
     }
 }

@@ -5,8 +5,10 @@ use std::path::Path;
 use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, sibling_binary};
+use hearth_tests::{TIMEOUT, sibling_binary};
 use rustix::process::{Pid, Signal, kill_process};
+
+use crate::support::{start_nodes, wait_until};
 
 /// Returns the command of a small demo with its data in `folder`.
 fn demo(folder: &Path, flags: &[&str]) -> Command {
@@ -82,11 +84,7 @@ async fn an_interrupted_demo_stops_its_nodes_and_removes_its_data() {
             .stderr(Stdio::null())
             .spawn()
             .expect("the demo starts");
-        TestCluster::wait_until("the demo has started its nodes", TIMEOUT, async || {
-            processes_of(folder.path()) >= nodes
-        })
-        .await
-        .expect("nodes start");
+        wait_until("the demo has started its nodes", async || processes_of(folder.path()) >= nodes).await;
         kill_process(Pid::from_raw(child.id() as i32).expect("a pid"), signal).expect("the demo is running");
         let status = wait_exit(&mut child).await;
         assert_eq!(status.code(), Some(1), "{signal:?}");
@@ -100,7 +98,7 @@ async fn an_interrupted_demo_stops_its_nodes_and_removes_its_data() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_replay_verifies_every_byte_and_writes_a_report() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     let folder = tempfile::tempdir().expect("a temporary folder");
     let [trace, broken, plot, json] =

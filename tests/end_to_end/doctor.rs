@@ -12,6 +12,8 @@ use hearth_tests::{
 };
 use serde_json::Value;
 
+use crate::support::{start_nodes_with, wait_until};
+
 const DAY: i64 = 86_400;
 
 struct Report {
@@ -115,8 +117,7 @@ async fn a_running_node_its_seeds_and_its_cluster_are_checked() {
     let sockets = tempfile::tempdir().expect("a temporary folder");
     let sockets = sockets.path().display().to_string();
     let node = NodeOptions { extra: vec!["--socket-dir".into(), sockets.clone()], ..NodeOptions::default() };
-    let mut cluster =
-        TestCluster::start(ClusterOptions { node, ..ClusterOptions::default() }).await.expect("started");
+    let mut cluster = start_nodes_with(3, node).await;
     let (own, seeds) = (&cluster.nodes[0], cluster.seeds(0));
     let pid = own.process_id().expect("the node runs");
     let dead = format!("127.0.0.1:{}", free_port());
@@ -195,14 +196,13 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
     let tls = Some(Tls::read(expiring.path()).expect("valid files"));
     let client =
         Client::new(ClientConfig { tls, ..ClientConfig::new([node.control_address()]) }).expect("valid");
-    TestCluster::wait_until("the node is up and leads its groups", TIMEOUT, async || {
+    wait_until("the node is up and leads its groups", async || {
         client.status(&node.control_address()).await.is_ok_and(|status| {
             status.node.is_some_and(|node| node.state() == NodeState::Up)
                 && status.groups.iter().all(|group| group.leader != 0)
         })
     })
-    .await
-    .expect("the node forms a cluster");
+    .await;
     let check = |dir: &Path| {
         doctor("", &format!("--only cluster --addr {} --tls-dir {}", node.control_address(), dir.display()))
     };

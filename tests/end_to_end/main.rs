@@ -12,5 +12,6 @@ mod examples;
 mod redis;
 mod router;
 mod storage;
+mod support;
 mod tenancy;
 mod tls;

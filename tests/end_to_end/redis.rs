@@ -9,12 +9,13 @@ use hearth_client::Tls;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, COPY_PAUSE_MS};
 use hearth_tests::resp::{Reply, RespClient};
 use hearth_tests::{
-    CertificateAuthority, ClusterOptions, NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster,
-    measure_overrun,
+    CertificateAuthority, NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun,
 };
 use tokio::io::{AsyncWriteExt, empty, join, sink};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
+
+use crate::support::{start_nodes_with, wait_until};
 
 /// Timeout of a command in tests with a node that does not respond.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
@@ -30,9 +31,7 @@ async fn start_with_timeout(nodes: usize, timeout: Duration, extra: &[&str]) -> 
     // Each value size needs an extent of the arena.
     let host_capacity = if nodes == 1 { "1GiB" } else { "256MiB" }.into();
     let node = NodeOptions { resp: true, extra, host_capacity, ..NodeOptions::default() };
-    TestCluster::start(ClusterOptions { nodes, node, ..ClusterOptions::default() })
-        .await
-        .expect("the nodes start")
+    start_nodes_with(nodes, node).await
 }
 
 async fn connect(node: &NodeProcess) -> RespClient {
@@ -355,9 +354,7 @@ async fn misbehaving_clients_neither_exhaust_memory_nor_block_others() {
         let Reply::Bulk(info) = info else { panic!("INFO returned {info:?}") };
         String::from_utf8(info).expect("a text").contains("connected_clients:2\r\n")
     };
-    TestCluster::wait_until("stalled clients are disconnected", TIMEOUT, are_disconnected)
-        .await
-        .expect("the condition is met within the timeout");
+    wait_until("stalled clients are disconnected", are_disconnected).await;
     assert!(latency_max < Duration::from_secs(5), "a GET waited for stalled clients, for {latency_max:?}");
     // A connection buffers 256 KiB of replies or of a command, and the allocator has some overhead.
     assert!(memory_growth_max < (bad.len() as u64) << 20, "it grew by {} MiB", memory_growth_max >> 20);
@@ -385,13 +382,12 @@ async fn replies_that_wait_for_a_slow_one_are_bounded() {
         readers.spawn(async move { read.peek(&mut [0]).await });
     }
     let mut memory_growth_max = 0;
-    TestCluster::wait_until("the first GET is answered", TIMEOUT, async || {
+    wait_until("the first GET is answered", async || {
         memory_growth_max =
             memory_growth_max.max(anonymous_memory_bytes(&cluster.nodes[0]).saturating_sub(before));
         readers.try_join_next().is_some()
     })
-    .await
-    .expect("a GET waits for the paused node until its deadline");
+    .await;
     // A connection buffers 256 KiB of replies and the one that exceeds them. All replies have 400 MiB.
     assert!(memory_growth_max < 100 << 20, "it grew by {} MiB", memory_growth_max >> 20);
     cluster.nodes[1].resume().expect("the process is running");
@@ -409,9 +405,7 @@ async fn with_tls_only_clients_with_a_certificate_are_served() {
     let options = NodeOptions { resp: true, extra, ..NodeOptions::default() };
     let node = NodeProcess::start(folder.path().to_owned(), None, options).expect("it starts");
     let port = node.resp_port;
-    TestCluster::wait_until("it listens", TIMEOUT, async || RespClient::connect(port).await.is_ok())
-        .await
-        .expect("the condition is met within the timeout");
+    wait_until("it listens", async || RespClient::connect(port).await.is_ok()).await;
     let mut plain = RespClient::connect(port).await.expect("the node listens");
     assert!(plain.call(&[b"PING"]).await.is_err(), "connections without TLS are refused");
     let tls = Tls::read(guest.path()).expect("the certificates are valid");
@@ -490,9 +484,7 @@ async fn redis_cli_and_redis_benchmark_work_unchanged() {
 #[tokio::test]
 async fn slow_values_neither_displace_other_values_nor_flush_the_memory() {
     let node = NodeOptions { resp: true, host_capacity: "512MiB".into(), ..NodeOptions::default() };
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() })
-        .await
-        .expect("the node starts");
+    let cluster = start_nodes_with(1, node).await;
     let mut client = connect(&cluster.nodes[0]).await;
     let bytes = value(1, 64 << 10);
     assert_eq!(client.call(&[b"SET", b"first", &bytes]).await.expect("a reply"), ok());

@@ -7,10 +7,10 @@ use hearth_proto::limits::{REPLICAS_MAX, SECTOR_BYTES};
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{AckLevel, Priority, Retention};
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{
-    ClusterOptions, NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, hearth_command, measure_overrun,
-};
+use hearth_tests::{NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use serde_json::Value;
+
+use crate::support::{hearth, hearth_ok, start_nodes, start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 /// Timeout of a read without a leader. A node waits for a leader during a part of it, and then returns its own state.
@@ -38,7 +38,7 @@ fn refusal_reason(error: CallError) -> RefusalReason {
 #[tokio::test(flavor = "multi_thread")]
 async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
     const WAITERS: usize = 24;
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let missing = chain(1, 4);
     let ttl = Duration::from_secs(10);
     let owner = cluster.client(0).await.expect("node 0 answers");
@@ -105,7 +105,7 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_block_lost_with_its_only_replica_can_be_claimed() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let lost = chain(2, 3);
     cluster.put_on(2, &lost, BLOCK, AckLevel::Host).await.expect("stored on node 2");
     let [first, second] = [0, 1].map(|home| cluster.client(home));
@@ -114,12 +114,11 @@ async fn a_block_lost_with_its_only_replica_can_be_claimed() {
     assert_eq!((present.present_blocks, present.status), (3, ClaimStatus::Present));
 
     cluster.nodes[2].kill().expect("node 2 was running");
-    TestCluster::wait_until("the death is known", TIMEOUT, async || {
+    wait_until("the death is known", async || {
         first.lookup(&lost, None).await.held_prefix() == 0
             && second.lookup(&lost, None).await.held_prefix() == 0
     })
-    .await
-    .expect("lookups omit a node that is down");
+    .await;
     let grant = claim_granted(&first, &lost, b"a", TIMEOUT).await;
     let other = second.claim(&lost, b"b", TIMEOUT, None).await.expect("the cluster has a leader");
     assert!(matches!(&other.status, ClaimStatus::Held { claimant, .. } if claimant == "a"), "{other:?}");
@@ -138,8 +137,7 @@ async fn pins_and_retentions_survive_crashes() {
         nvme_capacity: "256MiB".into(),
         ..NodeOptions::default()
     };
-    let options = ClusterOptions { node, ..ClusterOptions::default() };
-    let mut cluster = TestCluster::start(options).await.expect("three nodes start");
+    let mut cluster = start_nodes_with(3, node).await;
     let len = 1 << 20;
     let leader = cluster.wait_leader(0).await.expect("the control group has a leader");
     let (replica_node, other) = ((leader + 1) % 3, (leader + 2) % 3);
@@ -148,11 +146,8 @@ async fn pins_and_retentions_survive_crashes() {
         cluster.put_on(replica_node, chain, len, AckLevel::Durable).await.expect("stored");
     }
     let operator = cluster.client(other).await.expect("the node answers");
-    TestCluster::wait_until("the blocks are known", TIMEOUT, async || {
-        operator.lookup(&pinned, None).await.held_prefix() == 32
-    })
-    .await
-    .expect("the directory is replicated");
+    wait_until("the blocks are known", async || operator.lookup(&pinned, None).await.held_prefix() == 32)
+        .await;
     let ttl = Duration::from_secs(3_600);
     let answer = operator.pin([7; 16], &pinned, ttl, None).await.expect("within the quota");
     assert_eq!((answer.pinned_bytes, answer.absent_blocks), (32 << 20, 0));
@@ -185,12 +180,11 @@ async fn pins_and_retentions_survive_crashes() {
 
     assert_eq!(operator.unpin([7; 16], None).await, Ok(true));
     assert_eq!(operator.unpin([7; 16], None).await, Ok(false), "INV-IDEMPOTENT");
-    TestCluster::wait_until("unpinned blocks are evicted", TIMEOUT, async || {
+    wait_until("unpinned blocks are evicted", async || {
         fill_store(&writer, 200, len).await;
         count_hits(&writer, &pinned, len).await < 32
     })
-    .await
-    .expect("an unpinned block is evicted like any other");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,8 +194,7 @@ async fn blocks_that_are_put_after_their_pin_count_with_their_real_size() {
         nvme_capacity: "256MiB".into(),
         ..NodeOptions::default()
     };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    let cluster = TestCluster::start(options).await.expect("one node starts");
+    let cluster = start_nodes_with(1, node).await;
     let client = cluster.client(0).await.expect("the node answers");
     let (len, blocks) = (1 << 20, chain(30, 33));
     let mut spec =
@@ -227,8 +220,7 @@ async fn a_put_without_retention_uses_the_namespace_default() {
         nvme_capacity: "256MiB".into(),
         ..NodeOptions::default()
     };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    let cluster = TestCluster::start(options).await.expect("one node starts");
+    let cluster = start_nodes_with(1, node).await;
     let client = cluster.client(0).await.expect("the node answers");
     let len = 1 << 20;
     let (valued, plain) = (chain(20, 32), chain(21, 32));
@@ -275,8 +267,7 @@ async fn wait_pinned(cluster: &TestCluster, index: usize, bytes: usize) -> anyho
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_claims_pins_and_retentions_are_refused() {
-    let cluster =
-        TestCluster::start(ClusterOptions { nodes: 1, ..Default::default() }).await.expect("a node starts");
+    let cluster = start_nodes(1).await;
     let client = cluster.client(0).await.expect("the node answers");
     let some = chain(3, 2);
     for ttl in [Duration::ZERO, Duration::from_millis(99), Duration::from_secs(601), Duration::MAX] {
@@ -316,7 +307,7 @@ async fn invalid_claims_pins_and_retentions_are_refused() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn without_a_majority_calls_fail_in_time_and_engines_compute() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let client = cluster.client(0).await.expect("node 0 answers");
     for node in &mut cluster.nodes[1..] {
         node.kill().expect("the node was running");
@@ -333,31 +324,22 @@ async fn without_a_majority_calls_fail_in_time_and_engines_compute() {
     assert_eq!(decision, PrefillDecision::ComputeUnclaimed, "INV-HARMLESS");
     assert!(overrun <= OVERRUN_MAX, "INV-DEADLINE: {overrun:?}");
     // After the node knows that the group has no leader, the outcome is certain and the error contains the reason.
-    TestCluster::wait_until("the error reports the missing leader", TIMEOUT, async || {
+    wait_until("the error reports the missing leader", async || {
         let error = client.unpin([1; 16], Some(timeout)).await.expect_err("there is no majority");
         matches!(&error, CallError::Unavailable { .. }) && error.to_string().contains("no leader of group 0")
     })
-    .await
-    .expect("a typed error names the group");
+    .await;
     assert_eq!(client.pins(Some(READ_TIMEOUT)).await.expect("the node returns its own state").pins.len(), 0);
-}
-
-fn hearth(address: &str, arguments: &[&str]) -> (Option<i32>, String, String) {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-    (output.status.code(), text(&output.stdout), text(&output.stderr))
 }
 
 fn json(address: &str, arguments: &[&str]) -> Value {
     let arguments = [arguments, &["-o", "json"]].concat();
-    let (code, out, error) = hearth(address, &arguments);
-    assert_eq!(code, Some(0), "{arguments:?}: {error}");
-    serde_json::from_str(&out).unwrap_or_else(|e| panic!("not JSON ({e}): {out}"))
+    hearth_ok(address, &arguments).json()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_node_manages_namespaces_pins_and_the_policy() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let [here, there] = [0, 2].map(|index| cluster.nodes[index].control_address());
     let changed = |address: &str, arguments: &[&str]| json(address, arguments)["changed"] == true;
     let put = ["namespace", "put", "team-a", "--quota", "1GiB", "--pin-quota", "1MiB"];
@@ -369,26 +351,20 @@ async fn every_node_manages_namespaces_pins_and_the_policy() {
     assert_eq!(names, ["default", "team-a"]);
     let team = &listed["namespaces"][1];
     assert_eq!((&team["pin_quota_bytes"], &team["replicas"]), (&Value::from(1 << 20), &Value::from(2)));
-    assert!(hearth(&there, &["namespace", "list"]).1.contains("team-a"));
+    assert!(hearth(&there, &["namespace", "list"]).out.contains("team-a"));
     assert!(changed(&here, &["namespace", "delete", "team-a"]));
-    let (code, _, error) = hearth(&there, &["namespace", "delete", "team-a"]);
-    assert!(code == Some(2) && error.contains("no namespace \"team-a\""), "{code:?} {error}");
-    let (code, _, error) = hearth(&here, &["namespace", "delete", "default"]);
-    assert!(code == Some(2) && error.contains("cannot be deleted"), "{code:?} {error}");
-    let (code, _, error) = hearth(&here, &["namespace", "put", "no spaces please"]);
-    assert!(code == Some(2) && error.contains("letters, digits"), "{code:?} {error}");
+    hearth(&there, &["namespace", "delete", "team-a"]).assert_refused("no namespace \"team-a\"");
+    hearth(&here, &["namespace", "delete", "default"]).assert_refused("cannot be deleted");
+    hearth(&here, &["namespace", "put", "no spaces please"]).assert_refused("letters, digits");
 
     assert!(changed(&here, &["policy", "set", "--replicas", "2", "--ramp", "30"]));
     assert!(changed(&there, &["policy", "set", "--repair-rate", "1MiB"]));
     let policy = json(&here, &["policy", "show"]);
     assert_eq!(policy["replicas"], 2);
     assert_eq!((&policy["ramp_ms"], &policy["repair_bytes_per_second"]), (&30_000.into(), &(1 << 20).into()));
-    assert!(hearth(&here, &["policy", "show"]).1.contains("30 s"));
-    let (code, _, error) = hearth(&here, &["policy", "set", "--replicas", "99"]);
-    assert!(
-        code == Some(2) && error.contains(&format!("at most {REPLICAS_MAX} replicas")),
-        "{code:?} {error}"
-    );
+    assert!(hearth(&here, &["policy", "show"]).out.contains("30 s"));
+    hearth(&here, &["policy", "set", "--replicas", "99"])
+        .assert_refused(&format!("at most {REPLICAS_MAX} replicas"));
 
     let folder = tempfile::tempdir().expect("a temporary folder");
     let file = folder.path().join("kv.bin");
@@ -396,7 +372,7 @@ async fn every_node_manages_namespaces_pins_and_the_policy() {
     let hashes = ["aa".repeat(16), "bb".repeat(16), "cc".repeat(16)];
     let path = file.to_str().expect("a printable path");
     let put = ["put", path, "--block-bytes", "1500", "--hash", &hashes[0], "--hash", &hashes[1]];
-    assert_eq!(hearth(&here, &put).0, Some(0));
+    assert_eq!(hearth(&here, &put).code, Some(0));
     let pin = ["pin", &hashes[0], &hashes[1], &hashes[2], "--ttl", "600"];
     let pinned = json(&here, &pin);
     let id = pinned["pin_id"].as_str().expect("a name");
@@ -404,22 +380,23 @@ async fn every_node_manages_namespaces_pins_and_the_policy() {
     assert_eq!(json(&here, &pin)["pin_id"], id, "the same blocks renew the same pin");
     let pins = json(&here, &["pins"]);
     assert_eq!((&pins["pins"][0]["pin_id"], &pins["pins"][0]["blocks"]), (&id.into(), &3.into()));
-    let table = hearth(&here, &["pins"]).1;
+    let table = hearth(&here, &["pins"]).out;
     let words: Vec<&str> = table.split_whitespace().collect();
     let seconds = words.windows(2).find_map(|pair| pair[0].parse().ok().filter(|_: &u32| pair[1] == "s"));
     assert!(seconds.is_some_and(|seconds| (500..=600).contains(&seconds)), "{table}");
     assert!(changed(&here, &["retain", &hashes[0], "--priority", "90", "--ttl", "60"]));
-    let (code, out, _) = hearth(&here, &["retain", &hashes[0], &hashes[2], "--priority", "90"]);
-    assert!(code == Some(3) && out.contains("1 of 2 blocks are not stored"), "{code:?} {out}");
+    let retained = hearth(&here, &["retain", &hashes[0], &hashes[2], "--priority", "90"]);
+    assert!(
+        retained.code == Some(3) && retained.out.contains("1 of 2 blocks are not stored"),
+        "{}",
+        retained.all_text()
+    );
     let demoted = json(&here, &["demote", &hashes[0], &hashes[1], "--first-block", "1"]);
     assert_eq!(demoted, serde_json::json!({ "demoted": 1, "not_stored": 0, "unknown": 0 }));
-    assert_eq!(hearth(&here, &["demote", &hashes[2]]).0, Some(3), "it is not stored");
+    assert_eq!(hearth(&here, &["demote", &hashes[2]]).code, Some(3), "it is not stored");
     assert!(changed(&there, &["unpin", id]) && !changed(&there, &["unpin", id]));
-    let (code, _, error) = hearth(&here, &["pin", &hashes[0], "--ttl", "0"]);
-    assert!(code == Some(2) && error.contains("a pin lasts"), "{code:?} {error}");
-    let (code, _, error) = hearth(&here, &["unpin", "xyz"]);
-    assert!(code == Some(2) && error.contains("32 hexadecimal digits"), "{code:?} {error}");
-    assert!(hearth(&here, &["namespace", "put", "default", "--pin-quota", "1000"]).0 == Some(0));
-    let (code, _, error) = hearth(&here, &pin);
-    assert!(code == Some(2) && error.contains("may pin 1000 bytes"), "{code:?} {error}");
+    hearth(&here, &["pin", &hashes[0], "--ttl", "0"]).assert_refused("a pin lasts");
+    hearth(&here, &["unpin", "xyz"]).assert_refused("32 hexadecimal digits");
+    assert!(hearth(&here, &["namespace", "put", "default", "--pin-quota", "1000"]).code == Some(0));
+    hearth(&here, &pin).assert_refused("may pin 1000 bytes");
 }

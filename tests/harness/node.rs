@@ -302,9 +302,14 @@ impl NodeProcess {
         }
     }
 
+    /// Returns the log of the node; empty if it has none yet.
+    pub fn read_log(&self) -> String {
+        std::fs::read_to_string(self.log_path()).unwrap_or_default()
+    }
+
     /// Returns the last 30 lines of the node's log.
     pub fn log_tail(&self) -> String {
-        let log = std::fs::read_to_string(self.log_path()).unwrap_or_default();
+        let log = self.read_log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(30)..].join("\n")
     }

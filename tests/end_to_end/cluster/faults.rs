@@ -6,26 +6,22 @@ use hearth_client::{Client, ClientConfig};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
+use hearth_tests::{OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
+
+use crate::support::{is_visible, start_nodes, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 /// Timeout of a client's connection attempt to a node that does not respond.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
-async fn is_visible(client: &Client, chain: &hearth_client::Chain) -> bool {
-    client.lookup(chain, None).await.held_prefix() == chain.len()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn gets_from_a_killed_node_are_misses_within_the_deadline() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let lost = chain(1, 64);
     let kept = chain(2, 64);
     cluster.put_on(2, &lost, BLOCK, AckLevel::Durable).await.expect("stored on node 2");
     let reader = cluster.put_on(0, &kept, BLOCK, AckLevel::Host).await.expect("stored on node 0");
-    TestCluster::wait_until("node 0 knows the blocks", TIMEOUT, async || is_visible(&reader, &lost).await)
-        .await
-        .expect("the directory is replicated");
+    wait_visible(&reader, &lost).await;
 
     cluster.nodes[2].kill().expect("node 2 was running");
     for _ in 0..5 {
@@ -36,30 +32,25 @@ async fn gets_from_a_killed_node_are_misses_within_the_deadline() {
         let got = get_all(&reader, &kept, BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), kept.len(), "blocks on other nodes remain available");
     }
-    TestCluster::wait_until("the locations of the dead node are removed", TIMEOUT, async || {
+    wait_until("the locations of the dead node are removed", async || {
         reader.lookup(&lost, None).await.held_prefix() == 0
     })
-    .await
-    .expect("lookups omit a node that is down");
+    .await;
 
     cluster.nodes[2].launch().expect("node 2 restarts");
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("node 2 is ready again");
-    TestCluster::wait_until("the blocks are back", TIMEOUT, async || is_visible(&reader, &lost).await)
-        .await
-        .expect("a restarted node reports its blocks on NVMe");
+    wait_until("the blocks are back", async || is_visible(&reader, &lost).await).await;
     let got = get_all(&reader, &lost, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), lost.len(), "{:?}", got.misses);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gets_from_a_paused_node_miss_in_time_until_it_resumes() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let blocks = chain(3, 32);
     cluster.put_on(1, &blocks, BLOCK, AckLevel::Host).await.expect("stored on node 1");
     let reader = cluster.client(0).await.expect("node 0 answers");
-    TestCluster::wait_until("node 0 knows the blocks", TIMEOUT, async || is_visible(&reader, &blocks).await)
-        .await
-        .expect("the directory is replicated");
+    wait_visible(&reader, &blocks).await;
     // Open the connection before the node is paused, so that connecting cannot fail first.
     get_all(&reader, &blocks, BLOCK, TIMEOUT).await.expect("all bytes are correct");
 
@@ -78,18 +69,17 @@ async fn gets_from_a_paused_node_miss_in_time_until_it_resumes() {
     let least = timeout + CONNECT_TIMEOUT * (waits - 1) + pauses;
     assert!(began.elapsed() >= least, "{waits} of 8 gets waited, within {:?}", began.elapsed());
     cluster.nodes[1].resume().expect("node 1 is still there");
-    TestCluster::wait_until("the blocks are served again", TIMEOUT, async || {
+    wait_until("the blocks are served again", async || {
         let got =
             get_all(&reader, &blocks, BLOCK, Duration::from_secs(10)).await.expect("all bytes are correct");
         got.hits.len() == blocks.len()
     })
-    .await
-    .expect("a resumed node is used again");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn acknowledged_metadata_survives_a_crash_of_the_leader() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let leader = cluster.wait_leader(1).await.expect("the directory has a leader");
     let (replica_node, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = chain(4, 128);
@@ -97,18 +87,14 @@ async fn acknowledged_metadata_survives_a_crash_of_the_leader() {
     put_all(&writer, &before, BLOCK, AckLevel::Durable).await.expect("stored");
     let reader = cluster.client(other).await.expect("the node answers");
     let committed = async |blocks| cluster.committed_blocks(other).await.is_ok_and(|count| count >= blocks);
-    TestCluster::wait_until("the report is committed", TIMEOUT, async || committed(128).await)
-        .await
-        .expect("the directory is replicated");
+    wait_until("the report is committed", async || committed(128).await).await;
 
     cluster.nodes[leader].kill().expect("the leader was running");
     assert!(is_visible(&reader, &before).await, "INV-ACK: committed locations need no leader to be read");
     let after = chain(5, 128);
     put_all(&writer, &after, BLOCK, AckLevel::Durable).await.expect("puts go on without the leader");
     let committed = async |blocks| cluster.committed_blocks(other).await.is_ok_and(|count| count >= blocks);
-    TestCluster::wait_until("new reports are committed", TIMEOUT, async || committed(256).await)
-        .await
-        .expect("another leader takes over");
+    wait_until("new reports are committed", async || committed(256).await).await;
     let new_leader = cluster.wait_leader(1).await.expect("the directory has a leader again");
     assert_ne!(new_leader, leader);
     for chain in [&before, &after] {
@@ -119,7 +105,7 @@ async fn acknowledged_metadata_survives_a_crash_of_the_leader() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_cluster_is_a_miss_to_an_engine() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let blocks = chain(6, 16);
     let client = cluster.client(0).await.expect("node 0 answers");
     put_all(&client, &blocks, BLOCK, AckLevel::Host).await.expect("stored");
@@ -146,7 +132,7 @@ async fn a_dead_cluster_is_a_miss_to_an_engine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_node_has_a_new_incarnation() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let incarnation = async |cluster: &TestCluster| {
         let client = cluster.client(0).await.expect("node 0 answers");
         let nodes = client.nodes().await.expect("node 0 answers").nodes;
@@ -158,10 +144,9 @@ async fn a_restarted_node_has_a_new_incarnation() {
     cluster.nodes[2].kill().expect("node 2 was running");
     cluster.nodes[2].launch().expect("node 2 restarts");
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("node 2 is ready again");
-    TestCluster::wait_until("the new registration is known", TIMEOUT, async || {
+    wait_until("INV-FENCE: each registration has a new incarnation", async || {
         let (now, state) = incarnation(&cluster).await;
         now > before && state == v1::NodeState::Up
     })
-    .await
-    .expect("INV-FENCE: each registration has a new incarnation");
+    .await;
 }

@@ -10,8 +10,9 @@ use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
 use hearth_tests::{
     ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster, can_replace_hosts,
-    hearth_command,
 };
+
+use crate::support::{hearth_ok, start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 
@@ -21,20 +22,12 @@ async fn nodes(cluster: &TestCluster, index: usize) -> v1::NodesResponse {
 
 /// Waits until node `index` lists exactly these nodes as up.
 async fn wait_up(cluster: &TestCluster, index: usize, expected: &[u64]) {
-    TestCluster::wait_until(&format!("nodes {expected:?}"), TIMEOUT, async || {
+    wait_until(&format!("nodes {expected:?}"), async || {
         let known = nodes(cluster, index).await.nodes;
         let up = known.iter().filter(|node| node.state() == NodeState::Up).map(|node| node.node_id);
         up.eq(expected.iter().copied())
     })
-    .await
-    .expect("the nodes of the cluster");
-}
-
-fn hearth(address: &str, arguments: &[&str]) -> String {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "hearth {arguments:?}: {text}");
-    text
+    .await;
 }
 
 fn copy_folder(from: &Path, to: &Path) {
@@ -55,7 +48,7 @@ async fn nodes_with_identical_flags_form_one_cluster_and_survive_lost_disks() {
     let blocks = chain(1, 10);
     let client = cluster.client(0).await.expect("the cluster answers");
     put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
-    hearth(&cluster.nodes[0].control_address(), &["namespace", "put", "kept"]);
+    hearth_ok(&cluster.nodes[0].control_address(), &["namespace", "put", "kept"]);
 
     // Each node loses its disk, as soon as the previous one is ready again.
     for index in 0..3 {
@@ -65,7 +58,7 @@ async fn nodes_with_identical_flags_form_one_cluster_and_survive_lost_disks() {
     }
     for index in 0..3 {
         wait_up(&cluster, index, &[4, 5, 6]).await;
-        let known = hearth(&cluster.nodes[index].control_address(), &["namespace", "list"]);
+        let known = hearth_ok(&cluster.nodes[index].control_address(), &["namespace", "list"]).all_text();
         assert!(known.contains("kept"), "INV-ACK: {known}");
     }
 }
@@ -80,22 +73,21 @@ async fn a_restored_folder_is_not_trusted() {
     copy_folder(&folder, &copy);
     cluster.launch_all().await.expect("the node returns");
     for name in ["a", "b", "c"] {
-        hearth(&address, &["namespace", "put", name]);
+        hearth_ok(&address, &["namespace", "put", name]);
     }
     cluster.nodes[2].kill().expect("the node runs");
     std::fs::remove_dir_all(&folder).expect("the folder can be replaced");
     copy_folder(&copy, &folder);
     cluster.launch_all().await.expect("the node joins as a new one");
-    TestCluster::wait_until("the old record is replaced", TIMEOUT, async || {
+    wait_until("the old record is replaced", async || {
         let known = nodes(&cluster, 2).await.nodes;
         let up = Vec::from_iter(known.iter().filter(|node| node.state() == NodeState::Up));
         up.len() == 3 && up[2].node_id == 4
     })
-    .await
-    .expect("the node has a new identity");
-    let known = hearth(&cluster.nodes[2].control_address(), &["namespace", "list"]);
+    .await;
+    let known = hearth_ok(&cluster.nodes[2].control_address(), &["namespace", "list"]).all_text();
     assert!(["a", "b", "c"].iter().all(|name| known.contains(name)), "{known}");
-    let log = std::fs::read_to_string(cluster.nodes[2].log_path()).expect("the log exists");
+    let log = cluster.nodes[2].read_log();
     assert!(log.contains("older than its last registration"), "{log}");
 }
 
@@ -132,7 +124,7 @@ async fn nodes_find_each_other_after_all_addresses_have_changed() {
         let got = get_all(&client, &blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES");
         got.hits.len() == 10
     };
-    TestCluster::wait_until("all blocks", TIMEOUT, has_all).await.expect("the blocks are available again");
+    wait_until("the blocks are available again", has_all).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +167,7 @@ async fn names_are_resolved_again_after_all_addresses_have_changed() {
         for process in &mut nodes {
             process.wait_ready(TIMEOUT).await.expect("the nodes find each other by their names");
         }
-        let known = hearth(&nodes[0].control_address(), &["nodes"]);
+        let known = hearth_ok(&nodes[0].control_address(), &["nodes"]).all_text();
         assert!(!known.contains("down") && known.matches("node-").count() >= 3, "{known}");
         nodes.iter_mut().for_each(|process| process.kill().expect("the node runs"));
     }
@@ -203,7 +195,7 @@ async fn a_clock_that_is_an_hour_off_ends_no_pin() {
         }
         // The command has a new time, by which everything that has ended is removed.
         let name = format!("after-{restarts}");
-        hearth(&cluster.nodes[0].control_address(), &["namespace", "put", &name]);
+        hearth_ok(&cluster.nodes[0].control_address(), &["namespace", "put", &name]);
         let pins = client.pins(Some(TIMEOUT)).await.expect("the node answers");
         assert_eq!(pins.pins.len(), 1, "INV-PIN: restarts: {restarts}, {pins:?}");
     }
@@ -212,9 +204,7 @@ async fn a_clock_that_is_an_hour_off_ends_no_pin() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_on_all_addresses_advertises_a_reachable_one() {
     let node = NodeOptions { on_all_addresses: true, ..NodeOptions::default() };
-    let cluster = TestCluster::start(ClusterOptions { nodes: 1, node, ..ClusterOptions::default() })
-        .await
-        .expect("a node starts");
+    let cluster = start_nodes_with(1, node).await;
     let known = nodes(&cluster, 0).await.nodes;
     assert!(!known[0].control_address.contains("0.0.0.0"), "{known:?}");
 }

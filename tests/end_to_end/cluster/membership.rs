@@ -5,16 +5,11 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command};
+use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+
+use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 
 const BLOCK: usize = 64 << 10;
-
-/// Runs `hearth`, and returns the exit status and all output.
-fn hearth(address: &str, arguments: &[&str]) -> (Option<i32>, String) {
-    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
-    let text = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&text).into_owned())
-}
 
 /// Returns the voters of each group according to node `index`, or an empty list if it does not answer.
 async fn voters(cluster: &TestCluster, index: usize) -> Vec<Vec<u64>> {
@@ -33,36 +28,31 @@ async fn wait_voters(cluster: &TestCluster, index: usize, expected: &[u64]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drained_and_removed_node_stops_with_the_reason() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     let blocks = chain(1, 20);
     cluster.put_on(2, &blocks, BLOCK, AckLevel::Durable).await.expect("stored on node 3");
 
-    let (code, text) = hearth(&address, &["node", "remove", "3"]);
-    assert_eq!(code, Some(2), "{text}");
-    assert!(text.contains("not drained"), "{text}");
-    let (code, text) = hearth(&address, &["node", "drain", "unknown"]);
-    assert!(code == Some(2) && text.contains("no node is called"), "{text}");
-    let (code, text) = hearth(&address, &["node", "drain", "3"]);
-    assert!(code == Some(0) && text.contains("node 3 is being drained"), "{text}");
+    hearth(&address, &["node", "remove", "3"]).assert_printed(2, "not drained");
+    hearth(&address, &["node", "drain", "unknown"]).assert_printed(2, "no node is called");
+    hearth(&address, &["node", "drain", "3"]).assert_printed(0, "node 3 is being drained");
     // The removal is refused until other nodes have all blocks.
-    let (code, text) = hearth(&address, &["node", "remove", "3"]);
+    let removal = hearth(&address, &["node", "remove", "3"]);
+    let (code, text) = (removal.code, removal.all_text());
     let is_early = code == Some(2) && text.contains("replicas are all on draining nodes");
     if !is_early {
         assert!(code == Some(0) && text.contains("node 3 is removed"), "the drain had ended already: {text}");
     } else {
-        let (code, text) = hearth(&address, &["node", "drain", "3", "--wait"]);
-        assert!(code == Some(0) && text.contains("was being drained already"), "{text}");
-        assert!(text.contains("node 3 is drained; other nodes have all of its blocks"), "{text}");
-        let (code, text) = hearth(&address, &["node", "progress"]);
-        assert!(code == Some(0) && text.contains("other nodes have all of its blocks"), "{text}");
-        let (code, text) = hearth(&address, &["node", "remove", "3"]);
-        assert!(code == Some(0) && text.contains("node 3 is removed"), "{text}");
+        let drain = hearth(&address, &["node", "drain", "3", "--wait"]);
+        drain.assert_printed(0, "was being drained already");
+        drain.assert_printed(0, "node 3 is drained; other nodes have all of its blocks");
+        hearth(&address, &["node", "progress"]).assert_printed(0, "other nodes have all of its blocks");
+        hearth(&address, &["node", "remove", "3"]).assert_printed(0, "node 3 is removed");
     }
 
     let status = cluster.nodes[2].wait_exit(TIMEOUT).await.expect("the process stops by itself");
     assert!(!status.success(), "the exit status shows that this is not a normal stop");
-    let log = std::fs::read_to_string(cluster.nodes[2].log_path()).expect("the log exists");
+    let log = cluster.nodes[2].read_log();
     assert!(log.contains("node 3 was removed from the cluster"), "{log}");
     cluster.nodes[2].launch().expect("the node restarts");
     cluster.nodes[2].wait_exit(TIMEOUT).await.expect("the node stops again");
@@ -75,14 +65,13 @@ async fn a_drained_and_removed_node_stops_with_the_reason() {
     assert_eq!(got.hits.len(), 20, "other nodes have the blocks: {got:?}");
     let more = chain(2, 20);
     put_all(&client, &more, BLOCK, AckLevel::Durable).await.expect("the remaining nodes accept blocks");
-    let (code, text) = hearth(&address, &["upgrade", "finalize"]);
-    assert!(code == Some(0) && text.contains("was already at version"), "{text}");
+    hearth(&address, &["upgrade", "finalize"]).assert_printed(0, "was already at version");
 }
 
 /// A client without current data about a drain continues to put blocks on that node until it is removed.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocks_put_during_a_drain_and_a_removal_are_kept() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
     let writer = cluster.client(2).await.expect("node 3 answers");
     let (is_stopped, count) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
@@ -106,21 +95,20 @@ async fn blocks_put_during_a_drain_and_a_removal_are_kept() {
     });
     let wait_stored = async |least: usize| {
         let is_stored = async || count.load(Ordering::Relaxed) >= least;
-        TestCluster::wait_until("chains are stored", TIMEOUT, is_stored).await.expect("the writer goes on");
+        wait_until("chains are stored", is_stored).await;
     };
     wait_stored(1).await;
-    let (code, text) = hearth(&address, &["node", "drain", "3"]);
-    assert_eq!(code, Some(0), "{text}");
+    hearth_ok(&address, &["node", "drain", "3"]);
     wait_stored(count.load(Ordering::Relaxed) + 2).await;
-    TestCluster::wait_until("the node can be removed", TIMEOUT, async || {
-        let (code, text) = hearth(&address, &["node", "remove", "3"]);
+    wait_until("the node can be removed", async || {
+        let removal = hearth(&address, &["node", "remove", "3"]);
+        let (code, text) = (removal.code, removal.all_text());
         let is_early = text.contains("replicas are all on draining nodes")
             || text.contains("cannot determine which blocks");
         assert!(code == Some(0) || is_early, "{text}");
         code == Some(0)
     })
-    .await
-    .expect("the node is removed");
+    .await;
     is_stopped.store(true, Ordering::Relaxed);
     let stored = writes.await.expect("the writer does not panic");
     let reader = cluster.client(0).await.expect("node 1 answers");
@@ -132,23 +120,18 @@ async fn blocks_put_during_a_drain_and_a_removal_are_kept() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_drain_waits_until_another_node_can_take_the_blocks() {
-    let options = ClusterOptions { nodes: 2, ..Default::default() };
-    let cluster = TestCluster::start(options).await.expect("two nodes start");
+    let cluster = start_nodes(2).await;
     let address = cluster.nodes[0].control_address();
     cluster.put_on(1, &chain(1, 5), BLOCK, AckLevel::Durable).await.expect("stored on node 2");
     for node in ["1", "2"] {
-        let (code, text) = hearth(&address, &["node", "drain", node]);
-        assert!(code == Some(0) && text.contains("is being drained"), "{text}");
+        hearth(&address, &["node", "drain", node]).assert_printed(0, "is being drained");
     }
-    let (code, text) = hearth(&address, &["node", "remove", "2"]);
-    assert!(code == Some(2) && text.contains("5 blocks whose replicas are all on draining nodes"), "{text}");
-    let (code, text) = hearth(&address, &["node", "progress"]);
-    assert!(code == Some(0) && text.contains("5 blocks, 320.0 KiB to move"), "{text}");
+    hearth(&address, &["node", "remove", "2"])
+        .assert_printed(2, "5 blocks whose replicas are all on draining nodes");
+    hearth(&address, &["node", "progress"]).assert_printed(0, "5 blocks, 320.0 KiB to move");
     // The drain ends after another node accepts blocks again.
-    let (code, text) = hearth(&address, &["node", "undrain", "1"]);
-    assert_eq!(code, Some(0), "{text}");
-    let (code, text) = hearth(&address, &["node", "drain", "2", "--wait"]);
-    assert!(code == Some(0) && text.contains("node 2 is drained"), "{text}");
+    hearth_ok(&address, &["node", "undrain", "1"]);
+    hearth(&address, &["node", "drain", "2", "--wait"]).assert_printed(0, "node 2 is drained");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,20 +153,18 @@ async fn after_a_lost_voter_is_replaced_another_may_fail() {
     let blocks = chain(3, 20);
     put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     let address = cluster.nodes[2].control_address();
-    TestCluster::wait_until("a linearizable answer", TIMEOUT, async || {
+    wait_until("a linearizable answer", async || {
         let mut arguments = vec!["--deadline-ms".to_owned(), "5000".into(), "locate".into()];
         arguments.extend(["--linearizable".into(), "00112233445566778899aabbccddeeff".into()]);
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
         // Exit status 3: the lookup succeeded, and the block is not stored.
-        hearth(&address, &arguments).0 == Some(3)
+        hearth(&address, &arguments).code == Some(3)
     })
-    .await
-    .expect("the new voters are a quorum");
-    TestCluster::wait_until("the blocks are in the directory", TIMEOUT, async || {
+    .await;
+    wait_until("the blocks are in the directory", async || {
         cluster.committed_blocks(2).await.is_ok_and(|held| held == blocks.len() as u64)
     })
-    .await
-    .expect("reports are committed");
+    .await;
     let nodes = client.nodes().await.expect("node 4 answers").nodes;
     let down = nodes.iter().filter(|node| node.state() == v1::NodeState::Down);
     assert!(down.count() >= 1, "the killed nodes are listed as down");

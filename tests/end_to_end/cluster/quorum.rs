@@ -5,13 +5,15 @@ use std::time::Duration;
 use hearth_client::{Client, ClientConfig};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
+use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
+
+use crate::support::{start_nodes, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_quorum_serves_its_own_blocks() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let blocks = chain(1, 40);
     let client = cluster.client(0).await.expect("node 0 answers");
     put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored on the first node");
@@ -22,22 +24,20 @@ async fn a_node_without_a_quorum_serves_its_own_blocks() {
     let founder = &mut cluster.nodes[0];
     founder.launch().expect("the first node starts alone");
     let (http, log) = (founder.http_port, founder.log_path());
-    TestCluster::wait_until("the first node logs that it waits", TIMEOUT, async || {
+    wait_until("the first node logs that it waits", async || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.contains("waiting for a majority"))
     })
-    .await
-    .expect("a node waits for a majority");
+    .await;
     assert!(cluster.nodes[0].is_running());
     let (code, reason) = http_get(http, "/readyz", TIMEOUT).await.expect("the node answers");
     assert_eq!(code, 503, "{reason}");
     let alone = Client::new(ClientConfig::new([cluster.nodes[0].control_address()])).expect("an address");
-    TestCluster::wait_until("the first node serves its blocks", TIMEOUT, async || {
+    wait_until("INV-HARMLESS: local blocks need no majority", async || {
         let got =
             get_all(&alone, &blocks, BLOCK, Duration::from_secs(10)).await.expect("all bytes are correct");
         got.hits.len() == blocks.len()
     })
-    .await
-    .expect("INV-HARMLESS: local blocks need no majority");
+    .await;
 
     for node in &mut cluster.nodes[1..] {
         node.launch().expect("the node restarts");
@@ -46,24 +46,19 @@ async fn a_node_without_a_quorum_serves_its_own_blocks() {
         node.wait_ready(TIMEOUT).await.expect("the cluster is whole again");
     }
     let client = cluster.client(2).await.expect("node 2 answers");
-    TestCluster::wait_until("the blocks are found through another node", TIMEOUT, async || {
-        client.lookup(&blocks, None).await.held_prefix() == blocks.len()
-    })
-    .await
-    .expect("the inventory is reported again");
+    wait_visible(&client, &blocks).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_voter_does_not_flood_the_logs_of_the_others() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     cluster.nodes[2].kill().expect("node 2 was running");
     let client = cluster.client(0).await.expect("node 0 answers");
-    TestCluster::wait_until("the death is known", TIMEOUT, async || {
+    wait_until("the death is known", async || {
         let nodes = client.nodes().await.expect("node 0 answers").nodes;
         nodes.iter().any(|node| node.state() == hearth_proto::v1::NodeState::Down)
     })
-    .await
-    .expect("a dead node is declared down");
+    .await;
     let logged = |cluster: &TestCluster| -> u64 {
         let len =
             |node: &hearth_tests::NodeProcess| std::fs::metadata(node.log_path()).map_or(0, |m| m.len());
@@ -84,11 +79,10 @@ async fn a_node_that_waits_to_join_is_live_but_not_ready() {
     let mut node = NodeProcess::start(folder.path().join("node"), Some(seed), NodeOptions::default())
         .expect("the process starts");
     let port = node.http_port;
-    TestCluster::wait_until("health is answered", TIMEOUT, async || {
+    wait_until("health is answered", async || {
         matches!(http_get(port, "/livez", TIMEOUT).await, Ok((200, _)))
     })
-    .await
-    .expect("a node that waits is alive");
+    .await;
     let (code, reason) = http_get(port, "/readyz", TIMEOUT).await.expect("the node answers");
     assert!(code == 503 && reason.contains("opening"), "{code} {reason}");
     node.stop(TIMEOUT).await.expect("SIGTERM stops the node");

@@ -11,6 +11,8 @@ use hearth_tests::{
     ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post, sibling_binary,
 };
 
+use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
+
 const BLOCK: usize = 64 << 10;
 const PIN_TTL: Duration = Duration::from_secs(3_600);
 
@@ -42,15 +44,15 @@ async fn one_node_continues_after_the_majority_is_lost() {
     }
     let operator = cluster.client(first).await.expect("the cluster answers");
     for name in ["default", "kept"] {
-        let put = ["namespace", "put", name, "--pin-quota", "1GiB"];
-        let status = hearth_command(&cluster.nodes[first].control_address()).args(put).status();
-        assert!(status.expect("hearth runs").success(), "{put:?}");
+        hearth_ok(
+            &cluster.nodes[first].control_address(),
+            &["namespace", "put", name, "--pin-quota", "1GiB"],
+        );
     }
-    TestCluster::wait_until("the directory has the blocks", TIMEOUT, async || {
+    wait_until("the directory has the blocks", async || {
         operator.lookup(&chains[0], None).await.held_prefix() == 10
     })
-    .await
-    .expect("the blocks are reported");
+    .await;
     operator.pin([7; 16], &chains[0], PIN_TTL, None).await.expect("within the quota");
 
     // A cluster with a majority is not recovered, whether the node runs or not.
@@ -88,24 +90,21 @@ async fn one_node_continues_after_the_majority_is_lost() {
     // The remaining node joins by itself, and empty nodes replace the lost ones.
     cluster.launch_all().await.expect("every node is ready again");
 
-    TestCluster::wait_until("four nodes", TIMEOUT, async || {
+    wait_until("all nodes are members", async || {
         let known = operator.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
         known.iter().filter(|node| node.state() == NodeState::Up).count() == 4
     })
-    .await
-    .expect("all nodes are members");
+    .await;
     let client = cluster.client(second).await.expect("the cluster answers");
     for blocks in &chains {
-        TestCluster::wait_until("all blocks", TIMEOUT, async || {
+        wait_until("the remaining nodes keep their blocks", async || {
             get_all(&client, blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len() == 10
         })
-        .await
-        .expect("the remaining nodes keep their blocks");
+        .await;
     }
     let pins = client.pins(Some(TIMEOUT)).await.expect("the node answers").pins;
     assert_eq!(pins.len(), 1, "INV-PIN: {pins:?}");
-    let list = hearth_command(&cluster.nodes[second].control_address()).args(["namespace", "list"]).output();
-    let listed = String::from_utf8_lossy(&list.expect("hearth runs").stdout).into_owned();
+    let listed = hearth(&cluster.nodes[second].control_address(), &["namespace", "list"]).out;
     assert!(listed.contains("kept"), "INV-ACK: {listed}");
 
     // The node that was left behind has a new folder, and no node can be recovered again.
@@ -173,17 +172,12 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
         let client = cluster.client(0).await.expect("the cluster answers");
         assert_eq!(client.nodes().await.expect("listed").cluster_id, cluster_id);
         assert_eq!(metadata(&client).await, before);
-        TestCluster::wait_until(
-            "the engine is registered and the lost blocks are unlisted",
-            TIMEOUT,
-            async || {
-                let workers = http_get(cluster.nodes[0].http_port, "/workers", TIMEOUT).await;
-                workers.is_ok_and(|(_, body)| body.contains("\"e1\""))
-                    && client.lookup(&blocks, None).await.held_prefix() == 0
-            },
-        )
-        .await
-        .expect("the routers and the directory follow the restored metadata");
+        wait_until("the engine is registered and the lost blocks are unlisted", async || {
+            let workers = http_get(cluster.nodes[0].http_port, "/workers", TIMEOUT).await;
+            workers.is_ok_and(|(_, body)| body.contains("\"e1\""))
+                && client.lookup(&blocks, None).await.held_prefix() == 0
+        })
+        .await;
         cluster
             .put_on(source, &blocks, BLOCK, AckLevel::Durable)
             .await
@@ -193,8 +187,7 @@ async fn the_documented_backup_restores_the_metadata_after_the_loss_of_all_nodes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_folder_is_not_recovered() {
-    let options = ClusterOptions { nodes: 1, ..ClusterOptions::default() };
-    let mut cluster = TestCluster::start(options).await.expect("a node starts");
+    let mut cluster = start_nodes(1).await;
     cluster.nodes[0].stop(TIMEOUT).await.expect("a clean stop");
     let (done, text) = recover(&cluster, 0, &["--yes"]);
     assert!(!done && text.contains("1 of its 1 voters can run"), "{text}");

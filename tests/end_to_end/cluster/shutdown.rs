@@ -11,11 +11,13 @@ use hearth_client::{Client, ClientConfig, PutOptions};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{blocks, chain, get_all, put_all};
 use hearth_tests::{
-    ClusterOptions, NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearthd_binary,
-    http_get, measure_overrun, sibling_binary,
+    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get,
+    measure_overrun, sibling_binary,
 };
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::task::JoinSet;
+
+use crate::support::{start_nodes, wait_until};
 
 const BLOCK: usize = 64 << 10;
 /// Deadline of each request of the load.
@@ -50,11 +52,7 @@ impl Load {
     /// Waits until every client has completed requests.
     async fn wait_busy(&self) {
         let enough = self.rounds.load(Ordering::Relaxed) + 3 * self.clients.len() as u64;
-        TestCluster::wait_until("the load runs", TIMEOUT, async || {
-            self.rounds.load(Ordering::Relaxed) >= enough
-        })
-        .await
-        .expect("requests complete");
+        wait_until("the load runs", async || self.rounds.load(Ordering::Relaxed) >= enough).await;
     }
 
     async fn end(mut self) {
@@ -79,8 +77,7 @@ async fn put_and_get(client: &Client, seed: u64) {
 
 /// Stops and restarts the nodes under load, `rounds` times.
 async fn stop_repeatedly(nodes: usize, rounds: usize) {
-    let options = ClusterOptions { nodes, ..ClusterOptions::default() };
-    let mut cluster = TestCluster::start(options).await.expect("the nodes start");
+    let mut cluster = start_nodes(nodes).await;
     for round in 0..rounds {
         let load = Load::start(&cluster).await;
         load.wait_busy().await;
@@ -113,11 +110,7 @@ async fn a_node_that_waits_to_join_stops_when_asked() {
     let unused_address = Some(format!("127.0.0.1:{}", free_port()));
     let mut node = NodeProcess::start(folder.path().join("node"), unused_address, NodeOptions::default())
         .expect("it starts");
-    TestCluster::wait_until("the node has opened its store", TIMEOUT, async || {
-        node.log_tail().contains("block store open")
-    })
-    .await
-    .expect("a start opens the store first");
+    wait_until("the node has opened its store", async || node.log_tail().contains("block store open")).await;
     let status = node.stop(TIMEOUT).await.expect("a stop is bounded");
     assert!(status.success(), "{status}:\n{}", node.log_tail());
 }
@@ -151,12 +144,11 @@ impl LimitedNode {
 
     /// Waits until /readyz returns `expected`.
     async fn wait_readyz(&self, expected: &str) {
-        TestCluster::wait_until(expected, TIMEOUT, async || {
+        wait_until(expected, async || {
             let answer = http_get(self.http_port, "/readyz", TIMEOUT).await;
             answer.is_ok_and(|(code, body)| body.contains(expected) && (code == 200) == (expected == "ready"))
         })
-        .await
-        .expect("/readyz reports the state of the node");
+        .await;
     }
 
     fn pid(&self) -> Pid {

@@ -1,12 +1,12 @@
 //! Tests of the router commands of `hearth`.
 
 use hearth_router::catalog::hashes::local_hashes;
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, hearth_command, http_post};
-use serde_json::{Value, json};
+use hearth_tests::TestCluster;
+use serde_json::json;
 
 use super::engine::Engine;
-
-const BLOCK: u32 = 16;
+use super::{BLOCK, post};
+use crate::support::{CommandOutput, hearth, start_nodes, wait_until};
 
 /// A node that follows two engines: "e" has three blocks, "f" none.
 struct RouterFixture {
@@ -17,8 +17,7 @@ struct RouterFixture {
 
 impl RouterFixture {
     async fn start() -> Self {
-        let options = ClusterOptions { nodes: 1, ..ClusterOptions::default() };
-        let cluster = TestCluster::start(options).await.expect("one node starts");
+        let cluster = start_nodes(1).await;
         let (mut first_engine, second_engine) = (Engine::start().await, Engine::start().await);
         first_engine.stored(&[1, 2, 3], None, &(0..3 * BLOCK).collect::<Vec<_>>(), "GPU").await;
         let fixture = Self { cluster, first_engine, second_engine };
@@ -27,10 +26,7 @@ impl RouterFixture {
                 "type": "vLLM", "model_name": "m", "instance_id": instance, "block_size": BLOCK,
                 "endpoint": engine.endpoint, "replay_endpoint": engine.replay_endpoint,
             });
-            let port = fixture.cluster.nodes[0].http_port;
-            let body = request.to_string();
-            let (code, answer) =
-                http_post(port, "/register", body.as_bytes(), TIMEOUT).await.expect("the node answers");
+            let (code, answer) = post(fixture.cluster.nodes[0].http_port, "/register", &request).await;
             assert_eq!(code, 201, "{answer}");
         }
         fixture.wait_held(3).await;
@@ -38,41 +34,21 @@ impl RouterFixture {
     }
 
     async fn wait_held(&self, blocks: u32) {
-        TestCluster::wait_until("the events are taken in", TIMEOUT, async || {
+        wait_until("the events are taken in", async || {
             let found = self.ask("lookup", &tokens(3), &["-o", "json"]);
             found.code == Some(if blocks == 3 { 0 } else { 3 })
                 && found.json()["workers"][0]["gpu_blocks"] == blocks
         })
-        .await
-        .expect("the condition is met within the timeout");
+        .await;
     }
 
-    fn run(&self, arguments: &[&str]) -> CliOutput {
-        let address = self.cluster.nodes[0].control_address();
-        let output = hearth_command(&address).args(arguments).output().expect("hearth runs");
-        CliOutput {
-            code: output.status.code(),
-            out: String::from_utf8_lossy(&output.stdout).into_owned(),
-            error: String::from_utf8_lossy(&output.stderr).into_owned(),
-        }
+    fn run(&self, arguments: &[&str]) -> CommandOutput {
+        hearth(&self.cluster.nodes[0].control_address(), arguments)
     }
 
     /// Runs a router command for a prompt of the model.
-    fn ask(&self, command: &str, tokens: &str, flags: &[&str]) -> CliOutput {
+    fn ask(&self, command: &str, tokens: &str, flags: &[&str]) -> CommandOutput {
         self.run(&[&[command, "--model", "m", "--tokens", tokens], flags].concat())
-    }
-}
-
-struct CliOutput {
-    code: Option<i32>,
-    out: String,
-    error: String,
-}
-
-impl CliOutput {
-    fn json(&self) -> Value {
-        serde_json::from_str(&self.out)
-            .unwrap_or_else(|e| panic!("not JSON ({e}): {}{}", self.out, self.error))
     }
 }
 
@@ -107,14 +83,13 @@ async fn lookup_shows_the_blocks_of_engines_and_nodes() {
     assert_eq!(put.code, Some(0), "{}", put.error);
     let ask = ["lookup", "--model", "m", "--block-size", "16", "0xaa", "0xbb", "0xcc", "--layout", "raw"];
     // A busy node reports blocks some time after it has acknowledged them.
-    TestCluster::wait_until("the node's blocks are counted", TIMEOUT, async || {
+    wait_until("the node's blocks are counted", async || {
         let found = fixture.run(&[&ask[..], &["-o", "json"]].concat());
         assert_eq!(found.code, Some(3), "{}{}", found.out, found.error);
         let found = found.json();
         (&found["nodes"][0]["host_blocks"], &found["cluster"]["disk_blocks"]) == (&json!(2), &json!(2))
     })
-    .await
-    .expect("both blocks are in memory and on disk");
+    .await;
     let table = fixture.run(&ask);
     assert!(table.out.contains("together") && table.out.contains("ms old"), "{}", table.out);
 }

@@ -8,12 +8,15 @@ use hearth_client::{Chain, Client};
 use hearth_proto::{AckLevel, Tier, v1};
 use hearth_router::events::{Event, EventMessage, decode, replay_request};
 use hearth_tests::blocks::{chain, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, free_port, http_get, http_post};
-use serde_json::{Value, json};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, free_port, http_get};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use zeromq::{DealerSocket, Socket, SocketRecv, SocketSend, SubSocket, ZmqMessage};
+
+use super::post;
+use crate::support::{start_nodes, start_nodes_with, wait_until};
 
 const BLOCK: usize = 1 << 20;
 const BLOCK_TOKENS: usize = 16;
@@ -27,8 +30,7 @@ async fn publisher(nvme_capacity: &str) -> (TestCluster, u16) {
         extra: vec!["--kv-events-listen".into(), format!("127.0.0.1:{port}")],
         ..NodeOptions::default()
     };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    (TestCluster::start(options).await.expect("one node starts"), port)
+    (start_nodes_with(1, node).await, port)
 }
 
 /// Returns the engine's hash of a block.
@@ -161,12 +163,6 @@ async fn stored_and_evicted_blocks_are_published_and_replayed() {
     assert!(timeout(Duration::from_millis(50), other.recv()).await.is_err(), "other topics receive nothing");
 }
 
-async fn post(port: u16, path: &str, request: &Value) -> Value {
-    let (_, body) =
-        http_post(port, path, request.to_string().as_bytes(), TIMEOUT).await.expect("the node answers");
-    serde_json::from_str(&body).unwrap_or(Value::String(body))
-}
-
 /// Checks that the router at a port follows a node through a restart, after which the blocks are named again.
 async fn follow_through_a_restart(router: u16) {
     let (mut stored, events) = publisher("1GiB").await;
@@ -178,12 +174,12 @@ async fn follow_through_a_restart(router: u16) {
         "instance_id": 7, "model_name": "m", "block_size": BLOCK_TOKENS, "dp_rank": 0,
         "endpoint": endpoint, "replay_endpoint": endpoint,
     });
-    let answer = post(router, "/register", &request).await;
+    let (_, answer) = post(router, "/register", &request).await;
     assert!(answer.get("error").is_none(), "{answer}");
     let ask = json!({ "model_name": "m", "token_ids": tokens(&chain) });
     let wait = async |tier: &str, blocks: usize| {
         let is_known = async || {
-            let answer = post(router, "/query", &ask).await;
+            let (_, answer) = post(router, "/query", &ask).await;
             let held = &answer["instances"]["7"][tier];
             held.as_u64().unwrap_or(0) == (blocks * BLOCK_TOKENS) as u64
         };
@@ -204,8 +200,7 @@ async fn follow_through_a_restart(router: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hearths_router_follows_a_node_through_a_restart() {
-    let options = ClusterOptions { nodes: 1, ..ClusterOptions::default() };
-    let router = TestCluster::start(options).await.expect("one node starts");
+    let router = start_nodes(1).await;
     follow_through_a_restart(router.nodes[0].http_port).await;
 }
 
@@ -220,7 +215,7 @@ async fn dynamos_indexer_follows_a_node_through_a_restart() {
         .spawn()
         .expect("it starts");
     let is_ready = async || matches!(http_get(port, "/health", TIMEOUT).await, Ok((200, _)));
-    TestCluster::wait_until("the indexer answers", TIMEOUT, is_ready).await.expect("it starts");
+    wait_until("the indexer answers", is_ready).await;
     follow_through_a_restart(port).await;
     indexer.kill().await.expect("the process is running");
 }
@@ -257,9 +252,7 @@ async fn misbehaving_subscribers_are_disconnected() {
         let lines = metrics.lines().filter(|line| line.starts_with(&name));
         lines.map(|line| line.rsplit(' ').next().and_then(|count| count.parse().ok()).unwrap_or(0)).sum()
     };
-    TestCluster::wait_until("four are counted", TIMEOUT, async || count_ended("").await == 4)
-        .await
-        .expect("the condition is met within the timeout");
+    wait_until("four are counted", async || count_ended("").await == 4).await;
     let slow = count_ended("slow").await;
     // This client subscribes to all topics and reads nothing.
     let mut silent = TcpStream::connect(("127.0.0.1", port)).await.expect("the node listens");
@@ -268,7 +261,7 @@ async fn misbehaving_subscribers_are_disconnected() {
     let chain = chain(1, 4_096);
     put_all(&client, &chain, 4_096, AckLevel::Host).await.expect("every block is stored");
     let mut engine = 0;
-    TestCluster::wait_until("the slow subscriber is disconnected", TIMEOUT, async || {
+    wait_until("the slow subscriber is disconnected", async || {
         // Each call publishes the removal of all blocks under the old names and their storage under new ones.
         engine += 1;
         name_with_hashes_of(&client, &chain, engine).await;
@@ -287,6 +280,5 @@ async fn misbehaving_subscribers_are_disconnected() {
         }
         count_ended("slow").await > slow
     })
-    .await
-    .expect("the condition is met within the timeout");
+    .await;
 }

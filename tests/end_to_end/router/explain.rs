@@ -3,10 +3,11 @@
 use hearth_client::{Chain, PutOptions};
 use hearth_proto::{AckLevel, Priority, Retention, hex};
 use hearth_tests::blocks::{blocks, chain};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, http_post};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 use serde_json::{Value, json};
 
 use super::engine::Engine;
+use crate::support::{start_nodes_with, wait_until};
 
 /// Tokens of a block.
 const BLOCK_TOKENS: u32 = 16;
@@ -18,17 +19,13 @@ const BLOCKS_PER_ARENA: usize = 8;
 async fn nodes(count: usize) -> TestCluster {
     let node =
         NodeOptions { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
-    TestCluster::start(ClusterOptions { nodes: count, node, ..ClusterOptions::default() })
-        .await
-        .expect("the nodes start")
+    start_nodes_with(count, node).await
 }
 
 async fn post(cluster: &TestCluster, path: &str, request: &Value) -> Value {
-    let port = cluster.nodes[0].http_port;
-    let (code, body) =
-        http_post(port, path, request.to_string().as_bytes(), TIMEOUT).await.expect("the node answers");
-    assert!(code == 200 || code == 201, "{path}: {code} {body}");
-    serde_json::from_str(&body).expect("JSON")
+    let (code, answer) = super::post(cluster.nodes[0].http_port, path, request).await;
+    assert!(code == 200 || code == 201, "{path}: {code} {answer}");
+    answer
 }
 
 async fn register(cluster: &TestCluster, engine: &Engine, instance: &str, tenant: &str, block_size: u32) {
@@ -151,7 +148,7 @@ async fn a_missing_block_of_a_store_has_a_reason() {
     assert!(expired["lookup"]["miss"]["detail"].as_str().is_some_and(|rule| rule.contains("retention")));
 
     put_blocks(&cluster, &chain(4, 3), &[0, 2], Retention::default()).await;
-    TestCluster::wait_until("the missing block is reported", TIMEOUT, async || {
+    wait_until("the missing block is reported", async || {
         let answer = explain(&cluster, &request_by_hashes(4, 3)).await;
         let ends = answer["prefix_ends"].as_array().expect("a list");
         let is_hole = |end: &Value| {
@@ -159,8 +156,7 @@ async fn a_missing_block_of_a_store_has_a_reason() {
         };
         answer["lookup"]["miss"]["block"] == 1 && ends.iter().any(is_hole)
     })
-    .await
-    .expect("the later block is reported with `parent_missing`");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,21 +171,19 @@ async fn explain_asks_other_nodes_and_names_those_that_are_down() {
     assert_eq!(find_end(&evicted, &third, 0)["reason"], "never_stored");
 
     cluster.put_on(2, &chain(3, 1), BLOCK_BYTES, AckLevel::Host).await.expect("the arena has free space");
-    TestCluster::wait_until("the block is known", TIMEOUT, async || {
+    wait_until("the block is known", async || {
         let found = post(&cluster, "/v1/lookup", &request_by_hashes(3, 1)).await;
         found["cluster"]["host_blocks"] == 1
     })
-    .await
-    .expect("the directory is replicated");
+    .await;
     // A node that is paused for too long is declared down and receives no requests.
-    TestCluster::wait_until("only the paused node does not answer", TIMEOUT, async || {
+    wait_until("only the paused node does not answer", async || {
         cluster.nodes[2].pause().expect("the process is running");
         let answer = explain(&cluster, &request_by_hashes(1, 1)).await;
         cluster.nodes[2].resume().expect("the process is running");
         answer["unresponsive_nodes"] == json!([third])
     })
-    .await
-    .expect("a node that does not answer is named");
+    .await;
     cluster.nodes[2].kill().expect("the process is running");
     let down = wait_reason(&cluster, &request_by_hashes(3, 1), "node_down").await;
     assert_eq!(down["lookup"]["miss"]["holder"], json!(third), "{down:#}");
@@ -224,11 +218,10 @@ async fn explain_covers_evictions_by_engines_and_other_pools() {
     assert_eq!(&looked_up["miss"], miss);
     // After a batch that cannot be decoded, the router drops the state of the engine.
     engine.publish(vec![0xc1; 100]).await;
-    TestCluster::wait_until("the dropped state is reported", TIMEOUT, async || {
+    wait_until("the dropped state is reported", async || {
         let answer = explain(&cluster, &request_by_tokens(4)).await;
         let ends = answer["prefix_ends"].as_array().expect("a list");
         ends.iter().any(|end| end["holder"] == "e" && end["block"] == 0 && end["reason"] == "state_lost")
     })
-    .await
-    .expect("the reason is `state_lost`");
+    .await;
 }

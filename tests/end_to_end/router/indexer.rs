@@ -7,43 +7,18 @@ use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 
 use super::engine::{Engine, batch, stored};
-
-const BLOCK: u32 = 16;
-
-async fn one_node() -> TestCluster {
-    TestCluster::start(ClusterOptions { nodes: 1, ..ClusterOptions::default() })
-        .await
-        .expect("one node starts")
-}
+use super::{BLOCK, post, register, tokens};
+use crate::support::{start_nodes, wait_until};
 
 /// Starts a node that follows the engine "e", which has one block.
 async fn one_engine() -> (TestCluster, Engine) {
-    let cluster = one_node().await;
+    let cluster = start_nodes(1).await;
     let port = cluster.nodes[0].http_port;
     let mut engine = Engine::start().await;
     register(port, &engine, "e").await;
     engine.stored(&[1], None, &tokens(0..1), "GPU").await;
     wait_held(port, "e", [1, 1, 1]).await;
     (cluster, engine)
-}
-
-async fn post(port: u16, path: &str, request: &Value) -> (u16, Value) {
-    let (code, body) =
-        http_post(port, path, request.to_string().as_bytes(), TIMEOUT).await.expect("the node answers");
-    (code, serde_json::from_str(&body).unwrap_or(Value::String(body)))
-}
-
-async fn register(port: u16, engine: &Engine, instance: &str) {
-    let request = json!({
-        "type": "vLLM", "modelname": "m", "instance_id": instance, "block_size": BLOCK, "dp_rank": 0,
-        "endpoint": engine.endpoint, "replay_endpoint": engine.replay_endpoint,
-    });
-    let (code, answer) = post(port, "/register", &request).await;
-    assert_eq!((code, &answer["instance_id"]), (201, &json!(instance)), "{answer}");
-}
-
-fn tokens(blocks: std::ops::Range<u32>) -> Vec<u32> {
-    (blocks.start * BLOCK..blocks.end * BLOCK).collect()
 }
 
 /// Returns how much of the first `blocks` blocks each instance has, in Mooncake's format.
@@ -66,7 +41,7 @@ async fn wait_held(port: u16, instance: &str, expected: [u32; 3]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn published_blocks_are_found_by_tokens_and_by_hashes() {
-    let cluster = one_node().await;
+    let cluster = start_nodes(1).await;
     let port = cluster.nodes[0].http_port;
     let (mut first, mut second) = (Engine::start().await, Engine::start().await);
     // The router requests the events published before its subscription.
@@ -159,7 +134,7 @@ async fn lost_batches_are_replayed_and_dead_engines_forgotten() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stalled_engine_gets_no_requests() {
-    let cluster = one_node().await;
+    let cluster = start_nodes(1).await;
     let port = cluster.nodes[0].http_port;
     let mut engine = Engine::start().await;
     let proxy = engine.insert_proxy().await;
@@ -182,9 +157,7 @@ async fn a_stalled_engine_gets_no_requests() {
     // The second new connection shows that an attempt has failed and was repeated.
     let connections = proxy.connections() + 2;
     let tries_again = async || proxy.connections() >= connections;
-    TestCluster::wait_until("the router tries again", TIMEOUT, tries_again)
-        .await
-        .expect("the condition is met within the timeout");
+    wait_until("the router tries again", tries_again).await;
     assert_eq!(query_held(port, 1).await["e"]["GPU"], json!(BLOCK), "the index still has its blocks");
 }
 
@@ -224,7 +197,7 @@ async fn invalid_requests_are_refused_with_the_reason() {
         "model_name": "m", "instance_id": "http", "block_size": BLOCK, "endpoint": format!("tcp://127.0.0.1:{port}"),
     });
     assert_eq!(post(port, "/register", &elsewhere).await.0, 201);
-    TestCluster::wait_until("the error is shown", TIMEOUT, async || {
+    wait_until("the error is shown", async || {
         let (_, workers) = http_get(port, "/workers", TIMEOUT).await.expect("the node answers");
         let workers: Value = serde_json::from_str(&workers).expect("JSON");
         let shown = workers.as_array().into_iter().flatten().find(|worker| worker["instance_id"] == "http");
@@ -232,8 +205,7 @@ async fn invalid_requests_are_refused_with_the_reason() {
             worker["status"] == "pending" && worker["listeners"]["0"]["last_error"].is_string()
         })
     })
-    .await
-    .expect("the worker's status has the error");
+    .await;
     let nothing = json!({ "model": "m", "seq_hashes": [] });
     let (code, answer) = post(port, "/query_by_hash", &nothing).await;
     assert_eq!((code, &answer["default"]["e"]["longest_matched"]), (200, &json!(0)));
@@ -262,6 +234,6 @@ async fn registrations_survive_a_restart_of_all_nodes() {
             let (_, workers) = http_get(node.http_port, "/workers", TIMEOUT).await.expect("the node answers");
             !workers.contains("\"e\"")
         };
-        TestCluster::wait_until("no router follows the engine", TIMEOUT, is_gone).await.expect("removed");
+        wait_until("no router follows the engine", is_gone).await;
     }
 }

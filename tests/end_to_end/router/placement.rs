@@ -8,42 +8,18 @@ use hearth_proto::router::{
     ReportRequest, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
-use hearth_tests::{ClusterOptions, TIMEOUT, TestCluster, http_get, http_post};
+use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 use tonic::Code;
 use tonic::transport::Channel;
 
 use super::engine::{Engine, batch, stored};
-
-const BLOCK: u32 = 16;
-
-async fn nodes(count: usize) -> TestCluster {
-    TestCluster::start(ClusterOptions { nodes: count, ..ClusterOptions::default() })
-        .await
-        .expect("nodes start")
-}
+use super::{BLOCK, post, register, tokens};
+use crate::support::{start_nodes, wait_until};
 
 async fn router(cluster: &TestCluster, node: usize) -> RouterClient<Channel> {
     let address = format!("http://{}", cluster.nodes[node].control_address());
     RouterClient::connect(address).await.expect("the node answers")
-}
-
-async fn post(port: u16, path: &str, request: &Value) -> (u16, Value) {
-    let (code, body) =
-        http_post(port, path, request.to_string().as_bytes(), TIMEOUT).await.expect("the node answers");
-    (code, serde_json::from_str(&body).unwrap_or(Value::String(body)))
-}
-
-async fn register(port: u16, engine: &Engine, instance: &str) {
-    let request = json!({
-        "modelname": "m", "instance_id": instance, "block_size": BLOCK,
-        "endpoint": engine.endpoint, "replay_endpoint": engine.replay_endpoint,
-    });
-    assert_eq!(post(port, "/register", &request).await.0, 201);
-}
-
-fn tokens(blocks: std::ops::Range<u32>) -> Vec<u32> {
-    (blocks.start * BLOCK..blocks.end * BLOCK).collect()
 }
 
 fn chain(blocks: u32) -> Chain {
@@ -64,14 +40,13 @@ async fn lookup(router: &mut RouterClient<Channel>, blocks: u32) -> Vec<WorkerMa
 }
 
 async fn wait_gpu(router: &RouterClient<Channel>, expected: &[(&str, u32)]) {
-    TestCluster::wait_until("the events are taken in", TIMEOUT, async || {
+    wait_until("the events are taken in", async || {
         let found = lookup(&mut router.clone(), 50).await;
         let found: Vec<_> =
             found.iter().map(|worker| (worker.instance.as_str(), worker.gpu_blocks)).collect();
         found == expected
     })
-    .await
-    .expect("the router applies all events");
+    .await;
 }
 
 async fn explain(router: &mut RouterClient<Channel>, blocks: u32) -> PlaceResponse {
@@ -87,7 +62,7 @@ fn queue_s(answer: &PlaceResponse, instance: &str) -> f64 {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let (port, mut router) = (cluster.nodes[0].http_port, router(&cluster, 0).await);
     let (mut first, second) = (Engine::start().await, Engine::start().await);
     register(port, &first, "first").await;
@@ -140,7 +115,7 @@ async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let (port, mut router) = (cluster.nodes[0].http_port, router(&cluster, 0).await);
     let mut engine = Engine::start().await;
     register(port, &engine, "e").await;
@@ -171,7 +146,7 @@ async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn routers_of_a_cluster_share_workers_and_reservations() {
-    let cluster = nodes(2).await;
+    let cluster = start_nodes(2).await;
     let (mut here, mut there) = (router(&cluster, 0).await, router(&cluster, 1).await);
     let ports = [cluster.nodes[0].http_port, cluster.nodes[1].http_port];
     let mut engine = Engine::start().await;
@@ -180,7 +155,7 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
     // The other router follows the engine too.
     wait_gpu(&here, &[("e", 2)]).await;
     wait_gpu(&there, &[("e", 2)]).await;
-    TestCluster::wait_until("each router lists the other", TIMEOUT, async || {
+    wait_until("each router lists the other", async || {
         let mut are_shown = true;
         for (port, other) in [(ports[0], 1), (ports[1], 0)] {
             let (_, peers) = http_get(port, "/peers", TIMEOUT).await.expect("the node answers");
@@ -188,16 +163,14 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
         }
         are_shown
     })
-    .await
-    .expect("the condition is met within the timeout");
+    .await;
 
     let placed = here.place(place(9)).await.expect("a worker is chosen").into_inner();
     let wait_queue = async |there: &RouterClient<Channel>, is_busy: bool| {
-        TestCluster::wait_until("the other router knows the reservation", TIMEOUT, async || {
+        wait_until("the other router knows the reservation", async || {
             (queue_s(&explain(&mut there.clone(), 9).await, "e") > 0.0) == is_busy
         })
-        .await
-        .expect("the condition is met");
+        .await;
     };
     wait_queue(&there, true).await;
     // Any router accepts the completion of a request.
@@ -215,7 +188,7 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restarted_router_catches_up_with_the_others() {
-    let mut cluster = nodes(3).await;
+    let mut cluster = start_nodes(3).await;
     let mut engine = Engine::start().await;
     register(cluster.nodes[0].http_port, &engine, "e").await;
     engine.stored(&[1, 2, 3], None, &tokens(0..3), "GPU").await;
@@ -231,11 +204,10 @@ async fn a_restarted_router_catches_up_with_the_others() {
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("the node is ready");
     let back = router(&cluster, 2).await;
     wait_gpu(&back, &[("e", 3)]).await;
-    TestCluster::wait_until("the restarted router knows the reservation", TIMEOUT, async || {
+    wait_until("the restarted router knows the reservation", async || {
         queue_s(&explain(&mut back.clone(), 9).await, "e") > 0.0
     })
-    .await
-    .expect("the condition is met");
+    .await;
     let again = PlaceRequest { dry_run: true, ..of_session };
     let terms = back.clone().place(again).await.expect("a worker is chosen").into_inner().terms;
     assert!(
@@ -246,7 +218,7 @@ async fn a_restarted_router_catches_up_with_the_others() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_streaming_engine_is_known_while_its_stream_is_open() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let mut router = router(&cluster, 0).await;
     let (sender, receiver) = tokio::sync::mpsc::channel(8);
     let worker = EngineWorker {
@@ -329,7 +301,7 @@ async fn start_streaming_engine(mut router: RouterClient<Channel>) -> tokio::tas
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_that_streams_to_one_router_is_known_to_all() {
-    let mut cluster = nodes(2).await;
+    let mut cluster = start_nodes(2).await;
     let engine = start_streaming_engine(router(&cluster, 0).await).await;
     let other = router(&cluster, 1).await;
     wait_gpu(&other, &[("caller", 2)]).await;
@@ -350,7 +322,7 @@ async fn an_engine_that_streams_to_one_router_is_known_to_all() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_placement_plan_loads_blocks_from_nodes() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let (port, mut router) = (cluster.nodes[0].http_port, router(&cluster, 0).await);
     let engine = Engine::start().await;
     register(port, &engine, "e").await;
@@ -371,12 +343,11 @@ async fn a_placement_plan_loads_blocks_from_nodes() {
         ..Chain::default()
     };
     let request = LookupRequest { chain: Some(chain.clone()) };
-    TestCluster::wait_until("the directory knows them", TIMEOUT, async || {
+    wait_until("the directory knows them", async || {
         let found = router.clone().lookup(request.clone()).await.expect("the node answers").into_inner();
         found.cluster.is_some_and(|cluster| cluster.host_blocks == 30)
     })
-    .await
-    .expect("the condition is met");
+    .await;
     let found = router.lookup(request).await.expect("the node answers").into_inner();
     assert_eq!((found.nodes.len(), found.nodes[0].host_blocks, found.workers[0].disk_blocks), (1, 30, 0));
     let place = PlaceRequest {
@@ -394,7 +365,7 @@ async fn a_placement_plan_loads_blocks_from_nodes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_placements_are_refused_with_the_reason() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let (port, mut router) = (cluster.nodes[0].http_port, router(&cluster, 0).await);
     let engine = Engine::start().await;
     register(port, &engine, "e").await;
@@ -452,7 +423,7 @@ async fn invalid_placements_are_refused_with_the_reason() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_openapi_description_matches_every_path_and_response() {
-    let cluster = nodes(1).await;
+    let cluster = start_nodes(1).await;
     let port = cluster.nodes[0].http_port;
     let engine = Engine::start().await;
     register(port, &engine, "e").await;

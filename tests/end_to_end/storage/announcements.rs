@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
+
+use crate::support::{start_nodes_with, wait_until};
 
 const BLOCK: usize = 32 << 10;
 
@@ -12,7 +14,7 @@ const BLOCK: usize = 32 << 10;
 async fn start(announce_wait: Duration) -> TestCluster {
     let extra = vec!["--announce-timeout-ms".into(), announce_wait.as_millis().to_string()];
     let node = NodeOptions { extra, ..NodeOptions::default() };
-    TestCluster::start(ClusterOptions { node, ..ClusterOptions::default() }).await.expect("three nodes start")
+    start_nodes_with(3, node).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,12 +47,11 @@ async fn a_silent_node_delays_one_put_and_not_the_next() {
     };
     // A put can be slow for another reason, which costs one round. If every put waited for the paused node, no round
     // would succeed.
-    TestCluster::wait_until("one put is delayed and the next is not", TIMEOUT, async || {
+    wait_until("one put is delayed and the next is not", async || {
         cluster.nodes[2].pause().expect("node 2 runs");
         let delayed = [is_delayed().await, is_delayed().await];
         cluster.nodes[2].resume().expect("node 2 runs");
         delayed == [true, false]
     })
-    .await
-    .expect("puts skip a node that did not respond");
+    .await;
 }

@@ -3,29 +3,21 @@
 use hearth_client::{GetOptions, GetResult, PrefetchResult, PrefetchTarget, RequestError};
 use hearth_proto::{AckLevel, NodeId, Tier};
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+use hearth_tests::{NodeOptions, TIMEOUT};
 use hearth_workload::content;
+
+use crate::support::{start_nodes, start_nodes_with, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 
-/// Waits until node `through` knows the locations of all blocks of a chain.
-async fn wait_visible(cluster: &TestCluster, through: usize, chain: &hearth_client::Chain) {
-    let client = cluster.client(through).await.expect("the node answers");
-    TestCluster::wait_until("every block is known to the other node", TIMEOUT, async || {
-        client.lookup(chain, None).await.held_prefix() == chain.len()
-    })
-    .await
-    .expect("the directory is replicated");
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_block_put_on_one_node_is_readable_through_every_node() {
-    let cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let cluster = start_nodes(3).await;
     let chain = self::chain(1, 200);
     let writer = cluster.client(0).await.expect("node 0 answers");
     put_all(&writer, &chain, BLOCK, AckLevel::Host).await.expect("every block is stored");
     for through in 0..3 {
-        wait_visible(&cluster, through, &chain).await;
+        wait_visible(&cluster.client(through).await.expect("the node answers"), &chain).await;
         let reader = cluster.client(through).await.expect("the node answers");
         let got = get_all(&reader, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "through node {through}: {:?}", got.misses);
@@ -43,7 +35,7 @@ async fn a_block_put_on_one_node_is_readable_through_every_node() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nvme_blocks_survive_a_restart_of_the_whole_cluster() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     for home in 0..3 {
         let client = cluster.client(home).await.expect("the node answers");
         put_all(&client, &chain(home as u64, 100), BLOCK, AckLevel::Durable).await.expect("stored durably");
@@ -60,7 +52,7 @@ async fn nvme_blocks_survive_a_restart_of_the_whole_cluster() {
     }
     for home in 0..3u64 {
         let through = (home as usize + 1) % 3;
-        wait_visible(&cluster, through, &chain(home, 100)).await;
+        wait_visible(&cluster.client(through).await.expect("the node answers"), &chain(home, 100)).await;
         let client = cluster.client(through).await.expect("the node answers");
         let got = get_all(&client, &chain(home, 100), BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), 100, "{:?}", got.misses);
@@ -73,7 +65,7 @@ async fn nvme_blocks_survive_a_restart_of_the_whole_cluster() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn durable_blocks_survive_kill_9_of_every_node_at_once() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let chain = chain(9, 150);
     let client = cluster.client(1).await.expect("node 1 answers");
     put_all(&client, &chain, BLOCK, AckLevel::Durable).await.expect("stored durably");
@@ -86,7 +78,7 @@ async fn durable_blocks_survive_kill_9_of_every_node_at_once() {
     for node in &mut cluster.nodes {
         node.wait_ready(TIMEOUT).await.expect("the node is ready again");
     }
-    wait_visible(&cluster, 0, &chain).await;
+    wait_visible(&cluster.client(0).await.expect("the node answers"), &chain).await;
     let client = cluster.client(0).await.expect("node 0 answers");
     let got = get_all(&client, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), chain.len(), "INV-ACK: {:?}", got.misses);
@@ -94,14 +86,14 @@ async fn durable_blocks_survive_kill_9_of_every_node_at_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await.expect("three nodes start");
+    let mut cluster = start_nodes(3).await;
     let chain = chain(11, 60);
     let writer = cluster.client(0).await.expect("node 0 answers");
     put_all(&writer, &chain, BLOCK, AckLevel::Durable).await.expect("stored durably");
     cluster.nodes[0].stop(TIMEOUT).await.expect("a stop is clean and bounded");
     cluster.nodes[0].launch().expect("the node restarts");
     cluster.nodes[0].wait_ready(TIMEOUT).await.expect("the node is ready again");
-    wait_visible(&cluster, 1, &chain).await;
+    wait_visible(&cluster.client(1).await.expect("the node answers"), &chain).await;
 
     let client = cluster.client(1).await.expect("node 1 answers");
     let ready = vec![PrefetchResult::Ready; chain.len()];
@@ -115,11 +107,10 @@ async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
     let target = PrefetchTarget { node: Some(NodeId(other)), tier: Tier::Host };
     assert_eq!(client.prefetch(&chain, target, Some(TIMEOUT)).await.as_ref(), Ok(&ready));
     cluster.nodes[0].kill().expect("the node was running");
-    TestCluster::wait_until("the copies are found", TIMEOUT, async || {
+    wait_until("the copies are found", async || {
         get_all(&client, &chain, BLOCK, TIMEOUT).await.is_ok_and(|got| got.hits.len() == chain.len())
     })
-    .await
-    .expect("the blocks are on node 2");
+    .await;
 
     let unknown = PrefetchTarget { node: Some(NodeId(99)), tier: Tier::Host };
     let refused = client.prefetch(&chain, unknown, Some(TIMEOUT)).await;
@@ -130,12 +121,11 @@ async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
 async fn a_prefetch_fills_at_most_half_of_the_memory() {
     const LARGE: usize = 8 << 20;
     let node = NodeOptions { host_capacity: "256MiB".into(), ..NodeOptions::default() };
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    let cluster = TestCluster::start(options).await.expect("the node starts");
+    let cluster = start_nodes_with(1, node).await;
     let chain = chain(12, 24);
     let client = cluster.client(0).await.expect("the node answers");
     put_all(&client, &chain, LARGE, AckLevel::Durable).await.expect("stored durably");
-    wait_visible(&cluster, 0, &chain).await;
+    wait_visible(&cluster.client(0).await.expect("the node answers"), &chain).await;
     let results =
         client.prefetch(&chain, PrefetchTarget::default(), Some(TIMEOUT)).await.expect("the target is valid");
     let moved = results.iter().take_while(|result| **result == PrefetchResult::Ready).count();

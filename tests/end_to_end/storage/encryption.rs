@@ -6,9 +6,10 @@ use std::path::{Path, PathBuf};
 use hearth_client::{PutBlock, PutOptions, PutResult};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, hearth_command};
 
 use crate::bad_input::{assert_contains_all, run_refused};
+use crate::support::{hearth_ok, start_nodes_with};
 
 const BLOCK: usize = 64 << 10;
 const NAMESPACE: &str = "secret-project";
@@ -24,8 +25,7 @@ async fn start(keys: Option<&str>) -> (TestCluster, tempfile::NamedTempFile) {
         let path = file.path().to_str().expect("a printable path");
         node.extra = vec!["--encryption-key-file".into(), path.into()];
     }
-    let options = ClusterOptions { nodes: 1, node, ..ClusterOptions::default() };
-    (TestCluster::start(options).await.expect("a node starts"), file)
+    (start_nodes_with(1, node).await, file)
 }
 
 /// All files in a folder, with their contents.
@@ -54,9 +54,7 @@ async fn an_encrypted_data_folder_reveals_nothing() {
     for keys in [None, Some(FIRST)] {
         let (mut cluster, _file) = start(keys).await;
         let address = cluster.nodes[0].control_address();
-        let created = hearth_command(&address).args(["namespace", "put", NAMESPACE]).output();
-        let created = created.expect("hearth runs");
-        assert!(created.status.success(), "{}", String::from_utf8_lossy(&created.stderr));
+        hearth_ok(&address, &["namespace", "put", NAMESPACE]);
         let client = cluster.client(0).await.expect("the node answers");
         let (one, payload) = (chain(1, 1), b"the prompt of a user. ".repeat(1_000));
         let options = PutOptions { ack: AckLevel::Durable, timeout: Some(TIMEOUT) };

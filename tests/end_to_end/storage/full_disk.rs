@@ -18,8 +18,10 @@ use anyhow::{Context, bail, ensure};
 use hearth_client::{Chain, Client, ClientConfig, PutOptions, PutResult};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
-use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, http_get, measure_overrun};
+use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
 use tempfile::TempDir;
+
+use crate::support::wait_visible;
 
 const BLOCK: usize = 1 << 20;
 const SMALL_BLOCK: usize = 64 << 10;
@@ -197,17 +199,6 @@ fn client(node: &NodeProcess) -> anyhow::Result<Client> {
     Ok(Client::new(ClientConfig::new(vec![node.control_address()]))?)
 }
 
-async fn wait_visible(client: &Client, chain: &Chain) -> anyhow::Result<()> {
-    TestCluster::wait_until("the blocks are in the directory", TIMEOUT, async || {
-        client.lookup(chain, None).await.held_prefix() == chain.len()
-    })
-    .await
-}
-
-fn read_log(node: &NodeProcess) -> String {
-    std::fs::read_to_string(node.log_path()).unwrap_or_default()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn a_store_on_a_small_disk_leaves_space_for_metadata() {
     let Some(disk) = SmallDisk::mount(700).expect("a folder and a file can be made") else { return };
@@ -233,13 +224,13 @@ async fn put_more_than_fits(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow:
     ensure!(hits >= 3 * 100, "only {hits} of 768 blocks are stored");
     let last = &chains[chains.len() - 2..];
     for chain in last {
-        wait_visible(&client, chain).await?;
+        wait_visible(&client, chain).await;
         let got = get_all(&client, chain, BLOCK, TIMEOUT).await?;
         ensure!(got.hits.len() == chain.len(), "the last blocks are missing: {:?}", got.misses);
     }
     let free_mib = disk.free_bytes()? / MIB;
     ensure!(free_mib >= 64, "the slab left only {free_mib} MiB for metadata");
-    let log = read_log(node);
+    let log = node.read_log();
     let report_count = log.matches("the slab cannot grow").count();
     ensure!(report_count == 1, "the log has this warning {report_count} times, not once");
     ensure!(!log.contains("refuses changes"), "metadata writes were refused");
@@ -250,7 +241,7 @@ async fn put_more_than_fits(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow:
     node.launch()?;
     node.wait_ready(TIMEOUT).await?;
     for chain in last {
-        wait_visible(&client, chain).await?;
+        wait_visible(&client, chain).await;
         let got = get_all(&client, chain, BLOCK, TIMEOUT).await?;
         ensure!(got.hits.len() == chain.len(), "INV-ACK: {:?}", got.misses);
     }
@@ -275,7 +266,7 @@ async fn fill_disk_and_free_it(disk: &SmallDisk, node: &mut NodeProcess) -> anyh
     let before: Vec<Chain> = (1..=5).map(|seed| chain(seed, 32)).collect();
     for chain in &before {
         put_all(&client, chain, BLOCK, AckLevel::Durable).await?;
-        wait_visible(&client, chain).await?;
+        wait_visible(&client, chain).await;
     }
 
     node.pause()?;
@@ -307,14 +298,14 @@ async fn fill_disk_and_free_it(disk: &SmallDisk, node: &mut NodeProcess) -> anyh
             .map(|chain| (chain, BLOCK))
             .chain(acknowledged.iter().map(|chain| (chain, SMALL_BLOCK)));
         for (chain, len) in chains {
-            wait_visible(&client, chain).await?;
+            wait_visible(&client, chain).await;
             let got = get_all(&client, chain, len, TIMEOUT).await?;
             ensure!(got.hits.len() == chain.len(), "INV-ACK: {:?}", got.misses);
         }
     }
     start_on_full_disk(disk, node).await?;
     for chain in &before {
-        wait_visible(&client, chain).await?;
+        wait_visible(&client, chain).await;
         let got = get_all(&client, chain, BLOCK, TIMEOUT).await?;
         ensure!(got.hits.len() == chain.len(), "INV-ACK: {:?}", got.misses);
     }
@@ -324,11 +315,11 @@ async fn fill_disk_and_free_it(disk: &SmallDisk, node: &mut NodeProcess) -> anyh
 /// Starts a node on a full disk. It must serve requests, or stop with the reason. With free space it must start.
 async fn start_on_full_disk(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow::Result<()> {
     node.kill()?;
-    let log_before = read_log(node).len();
+    let log_before = node.read_log().len();
     let filler_file = disk.fill()?;
     node.launch()?;
     let started = node.wait_ready(TIMEOUT).await;
-    let log = read_log(node).split_off(log_before);
+    let log = node.read_log().split_off(log_before);
     let last = log.lines().last().unwrap_or_default();
     println!("after a start on a full disk, ready is {}; last log line: {last}", started.is_ok());
     ensure!(
@@ -387,7 +378,7 @@ async fn put_on_full_disk(
         acknowledged.len()
     );
     ensure!(hits > 0, "a full disk can still be read (INV-HARMLESS)");
-    let log = read_log(node);
+    let log = node.read_log();
     let is_reported = log.contains("No space left on device");
     ensure!(is_reported, "metadata could not be written, and the log does not contain the reason");
     let lines = log.lines().filter(|line| line.contains("No space left on device")).count();
@@ -409,7 +400,7 @@ async fn check_recovered(node: &mut NodeProcess, client: &Client, seed: u64) -> 
         let chain = chain(attempt, 4);
         let put = put_in_time(client, &chain, SMALL_BLOCK, AckLevel::Durable).await?;
         if put.refused == 0 {
-            wait_visible(client, &chain).await?;
+            wait_visible(client, &chain).await;
             let (status, body) = http_get(node.http_port, "/readyz", TIMEOUT).await?;
             ensure!(status == 200, "/readyz returned {}", body.trim());
             return Ok(());

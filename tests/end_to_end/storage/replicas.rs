@@ -6,15 +6,16 @@ use std::time::Duration;
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
 use hearth_tests::blocks::{blocks, chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, http_get};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, http_get};
+
+use crate::support::{start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 
 async fn start(nodes: usize, grace_ms: u64) -> TestCluster {
     let extra = vec!["--repair-grace-ms".into(), grace_ms.to_string()];
     let node = NodeOptions { extra, ..NodeOptions::default() };
-    let options = ClusterOptions { nodes, node, ..ClusterOptions::default() };
-    TestCluster::start(options).await.expect("the nodes start")
+    start_nodes_with(nodes, node).await
 }
 
 fn two_replicas() -> v1::ClusterPolicy {
@@ -67,14 +68,13 @@ async fn sum_metric(cluster: &mut TestCluster, name: &str) -> u64 {
 
 /// Waits until other nodes have all blocks of the drained node, according to its progress report.
 async fn wait_drained(cluster: &TestCluster) {
-    TestCluster::wait_until("nothing remains", TIMEOUT, async || {
+    wait_until("the drain comes to its end", async || {
         let progress = cluster.progress(1).await.expect("node 1 answers");
         progress.drains.len() == 1
             && progress.drains[0].remaining_blocks == 0
             && !progress.drains[0].unconfirmed
     })
-    .await
-    .expect("the drain comes to its end");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +104,7 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
     }
     let copied = sum_metric(&mut cluster, "hearth_replicated_blocks_total").await;
     assert!(copied >= 280, "{copied}");
-    TestCluster::wait_until("copies are not in memory", TIMEOUT, async || {
+    wait_until("copies are not in memory", async || {
         for chain in &chains {
             let lookup = reader.lookup(chain, None).await;
             let in_memory = |replicas: &Vec<hearth_client::Replica>| {
@@ -116,8 +116,7 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
         }
         true
     })
-    .await
-    .expect("a block is in memory only on the node of its writer");
+    .await;
 
     let removed_node = cluster.node_id(2).await.expect("the node has an id");
     cluster.nodes[2].kill().expect("node 2 was running");
@@ -126,11 +125,10 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
         assert_eq!(got.hits.len(), chain.len(), "every block was on two nodes: {:?}", got.misses);
     }
     wait_replicas(&reader, &chains, 2, Some(removed_node)).await;
-    TestCluster::wait_until("nothing is missing", TIMEOUT, async || {
+    wait_until("nothing is missing", async || {
         cluster.progress(1).await.expect("node 1 answers").missing_blocks == 0
     })
-    .await
-    .expect("the progress report has no missing blocks");
+    .await;
     for chain in &chains {
         let got = get_all(&reader, chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
@@ -140,15 +138,14 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
     cluster.nodes[2].launch().expect("node 2 restarts");
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("node 2 is ready again");
     let all_three = |nodes: &BTreeSet<u64>| nodes.len() == 3;
-    TestCluster::wait_until("its blocks are known again", TIMEOUT, async || {
+    wait_until("its blocks are known again", async || {
         let mut surplus = 0;
         for chain in &chains {
             surplus += replica_nodes(&reader, chain).await.iter().filter(|nodes| all_three(nodes)).count();
         }
         surplus >= 100
     })
-    .await
-    .expect("surplus copies stay");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -171,11 +168,10 @@ async fn a_restart_within_the_grace_period_copies_nothing() {
     }
     let removed_node = cluster.node_id(2).await.expect("the node has an id");
     cluster.nodes[2].kill().expect("node 2 was running");
-    TestCluster::wait_until("the death is known", TIMEOUT, async || {
+    wait_until("the death is known", async || {
         replica_nodes(&reader, &chains[0]).await.iter().all(|nodes| !nodes.contains(&removed_node))
     })
-    .await
-    .expect("a dead node is declared down");
+    .await;
     let before = sum_metric(&mut cluster, "hearth_replicated_blocks_total").await;
     cluster.nodes[2].launch().expect("node 2 restarts");
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("node 2 is ready again");
@@ -201,30 +197,27 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
     let is_there = |result: &PutResult| matches!(result, PutResult::Stored { node, .. } if node.0 == drained);
     assert!(results.iter().all(is_there), "{results:?}");
     let reader = cluster.client(0).await.expect("node 0 answers");
-    TestCluster::wait_until("node 0 knows the blocks", TIMEOUT, async || {
+    wait_until("node 0 knows the blocks", async || {
         let known = async |chain| reader.lookup(chain, None).await.held_prefix() == chain.len();
         known(&durable).await && known(&volatile).await
     })
-    .await
-    .expect("the directory is replicated");
+    .await;
     // Limit the rate so that the drain cannot complete before it is cancelled.
     let slow = v1::ClusterPolicy { repair_bytes_per_second: 1, ..Default::default() };
     cluster.set_policy(slow).await.expect("the policy is committed");
     cluster.set_draining(2, true).await.expect("the drain begins");
-    TestCluster::wait_until("the drain is reported", TIMEOUT, async || {
+    wait_until("the drain is reported", async || {
         let progress = cluster.progress(0).await.expect("node 0 answers");
         let of_drained =
             progress.drains.iter().find(|d| d.node.as_ref().is_some_and(|n| n.node_id == drained));
         of_drained.is_some_and(|drain| drain.remaining_blocks > 0 && drain.remaining_bytes > 0)
     })
-    .await
-    .expect("the progress report lists the drain");
+    .await;
     cluster.set_draining(2, false).await.expect("the drain ends");
-    TestCluster::wait_until("the drain is not reported any more", TIMEOUT, async || {
+    wait_until("the drain is not reported any more", async || {
         cluster.progress(0).await.expect("node 0 answers").drains.is_empty()
     })
-    .await
-    .expect("the drain is cancelled");
+    .await;
 
     cluster.set_policy(v1::ClusterPolicy::default()).await.expect("the policy is committed");
     cluster.set_draining(2, true).await.expect("the drain begins");

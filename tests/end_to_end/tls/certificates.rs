@@ -5,6 +5,7 @@ use std::process::Command;
 use hearth_client::CertificateRefusal;
 
 use super::*;
+use crate::support::wait_until;
 
 const UNKNOWN_AUTHORITY: &str = "is not signed by an authority in ca.crt";
 
@@ -65,7 +66,7 @@ async fn both_ends_explain_a_refused_certificate() {
         breaker.report_failure();
         let has_reason =
             async || matches!(breaker.outage(), Some(Outage::Refused(text)) if is_explained(&text));
-        TestCluster::wait_until("the outage is explained", TIMEOUT, has_reason).await.expect("a reason");
+        wait_until("the outage is explained", has_reason).await;
         let error = connect_for_blocks(&node, &tls).await.err().expect("the node refuses it");
         let refusal = CertificateRefusal::find(&error);
         assert!(refusal.is_some_and(|refusal| is_explained(&refusal.to_string())), "{error:?}");
@@ -128,12 +129,11 @@ async fn a_client_leaves_a_node_of_a_removed_authority() {
     let other = CertificateAuthority::new().expect("keys");
     std::fs::write(of_client.path().join("ca.crt"), other.pem()).expect("the folder is writable");
     let expected = format!("the certificate of the node {UNKNOWN_AUTHORITY}");
-    TestCluster::wait_until("both connections end", TIMEOUT, async || {
+    wait_until("both connections end", async || {
         !is_answered(&blocks).await
             && client.nodes().await.is_err_and(|error| error.to_string().contains(&expected))
     })
-    .await
-    .expect("the client closes them");
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

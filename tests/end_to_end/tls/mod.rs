@@ -24,6 +24,8 @@ use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use tokio_rustls::rustls::{self, RootCertStore};
 
+use crate::support::wait_until;
+
 const BLOCK: usize = 300_000;
 
 fn start(folder: &Path, certificates: &Path, join: Option<&NodeProcess>) -> NodeProcess {
@@ -41,13 +43,12 @@ fn config(node: &NodeProcess, certificates: Option<&Path>) -> ClientConfig {
 }
 
 async fn wait_nodes(client: &Client, count: usize) {
-    TestCluster::wait_until("all nodes are up", TIMEOUT, async || {
+    wait_until("all nodes are up", async || {
         client.nodes().await.is_ok_and(|answer| {
             answer.nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count() == count
         })
     })
-    .await
-    .expect("the nodes find each other");
+    .await;
 }
 
 /// Starts a single node, and waits until it serves.
@@ -146,9 +147,7 @@ impl OpenConnections {
     }
 
     async fn wait_until_closed(mut self) {
-        TestCluster::wait_until("all connections end", TIMEOUT, async || self.answered().await == [false; 3])
-            .await
-            .expect("the node closes them");
+        wait_until("all connections end", async || self.answered().await == [false; 3]).await;
     }
 }
 
@@ -239,13 +238,11 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     assert!(matches!(unknown.error(), Some(LookupError::Refused { detail, .. }) if refused.contains(detail)));
     let breaker = StoreBreaker::new(alice.clone());
     breaker.report_failure();
-    TestCluster::wait_until(
+    wait_until(
         "the client logs why all gets are misses",
-        TIMEOUT,
         async || matches!(breaker.outage(), Some(Outage::Refused(detail)) if refused.contains(&detail)),
     )
-    .await
-    .expect("the node reports the reason");
+    .await;
     for name in ["alice", "bob"] {
         let default_priority = Priority::DEFAULT.value().into();
         let spec =
@@ -274,12 +271,11 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     );
 
     // Nodes create the copies, which must stay in the namespace of the block.
-    TestCluster::wait_until("every block has a copy", TIMEOUT, async || {
+    wait_until("every block has a copy", async || {
         let is_on_both = |replicas: &Vec<Replica>| replicas.iter().any(|at| at.node != replicas[0].node);
         alice.lookup(&chain, None).await.replicas().iter().all(is_on_both)
     })
-    .await
-    .expect("copies are made");
+    .await;
     let alice = tenant(&second, "alice");
     first.kill().expect("the process is running");
     let got = get_all(&alice, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
@@ -310,11 +306,7 @@ async fn roles_are_finalized_once_every_running_node_has_a_new_certificate() {
                 .expect("the folder is writable");
         }
     }
-    TestCluster::wait_until("the version is finalized", TIMEOUT, async || {
-        operators[1].finalize_version(0).await.is_ok()
-    })
-    .await
-    .expect("the nodes report their new certificates");
+    wait_until("the version is finalized", async || operators[1].finalize_version(0).await.is_ok()).await;
     // The connections between the nodes were opened with the old certificates.
     for (operator, name) in operators.iter().zip(["a", "b"]) {
         let spec = v1::NamespaceSpec { name: name.into(), ..Default::default() };

@@ -11,6 +11,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Code;
 
 use super::*;
+use crate::support::wait_until;
 
 /// Calls a gRPC method with an empty message. Returns the status in the headers of the answer.
 async fn grpc_status(stream: TlsStream<TcpStream>, path: &str) -> Code {
@@ -143,20 +144,14 @@ async fn certificates_without_a_uri_lose_their_access_when_the_upgrade_is_finali
     let connections = OpenConnections::open(&second, of_engine.path()).await;
 
     renew(of_first.path(), new.path());
-    TestCluster::wait_until("it is finalized", TIMEOUT, async || operator.finalize_version(0).await.is_ok())
-        .await
-        .expect("all nodes have a role");
+    wait_until("it is finalized", async || operator.finalize_version(0).await.is_ok()).await;
     connections.wait_until_closed().await;
     wait_for_log(&second, "has no URI with a role, which this cluster now requires; issue one").await;
     let refused = Client::connect(config(&second, Some(of_engine.path()))).await.err();
     assert!(refused.is_some_and(|error| error.to_string().contains("has no URI with a role")));
     // The nodes have replaced their own connections with the old certificate.
     let spec = v1::NamespaceSpec { name: "team-a".into(), ..Default::default() };
-    TestCluster::wait_until("a command is committed", TIMEOUT, async || {
-        operator.put_namespace(spec.clone()).await.is_ok()
-    })
-    .await
-    .expect("the cluster has a leader");
+    wait_until("a command is committed", async || operator.put_namespace(spec.clone()).await.is_ok()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,83 @@
+//! Helpers that the end-to-end tests share. Unlike the harness they panic on failure.
+
+use hearth_client::{Chain, Client};
+use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command};
+use serde_json::Value;
+
+/// Starts a cluster of `count` nodes with the default options.
+pub(crate) async fn start_nodes(count: usize) -> TestCluster {
+    start_nodes_with(count, NodeOptions::default()).await
+}
+
+/// Starts a cluster of `count` nodes that all have the options `node`.
+pub(crate) async fn start_nodes_with(count: usize, node: NodeOptions) -> TestCluster {
+    let options = ClusterOptions { nodes: count, node, ..ClusterOptions::default() };
+    TestCluster::start(options).await.expect("the nodes start")
+}
+
+/// Polls `condition` until it is true. After [`TIMEOUT`] the test fails with the message `what`.
+pub(crate) async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
+    TestCluster::wait_until(what, TIMEOUT, condition).await.expect("the condition becomes true");
+}
+
+/// Returns whether a lookup finds all blocks of a chain.
+pub(crate) async fn is_visible(client: &Client, chain: &Chain) -> bool {
+    client.lookup(chain, None).await.held_prefix() == chain.len()
+}
+
+/// Waits until a lookup finds all blocks of a chain.
+pub(crate) async fn wait_visible(client: &Client, chain: &Chain) {
+    wait_until("a lookup finds all blocks", async || is_visible(client, chain).await).await;
+}
+
+/// The result of a run of the program `hearth`.
+pub(crate) struct CommandOutput {
+    /// The exit status; `None` if a signal ended the program.
+    pub(crate) code: Option<i32>,
+    /// The standard output, with invalid UTF-8 replaced.
+    pub(crate) out: String,
+    /// The standard error.
+    pub(crate) error: String,
+}
+
+impl CommandOutput {
+    /// Parses the standard output.
+    pub(crate) fn json(&self) -> Value {
+        serde_json::from_str(&self.out).unwrap_or_else(|e| panic!("not JSON ({e}): {}", self.all_text()))
+    }
+
+    /// Returns the standard output, followed by the standard error.
+    pub(crate) fn all_text(&self) -> String {
+        format!("{}{}", self.out, self.error)
+    }
+
+    /// Asserts the exit status, and that the program has printed `text`.
+    #[track_caller]
+    pub(crate) fn assert_printed(&self, code: i32, text: &str) {
+        let printed = self.all_text();
+        assert_eq!(self.code, Some(code), "{printed}");
+        assert!(printed.contains(text), "{text:?} is not in: {printed}");
+    }
+
+    /// Asserts that the program has refused the request (exit status 2), with `reason` in its standard error.
+    #[track_caller]
+    pub(crate) fn assert_refused(&self, reason: &str) {
+        assert_eq!(self.code, Some(2), "{}", self.all_text());
+        assert!(self.error.contains(reason), "{reason:?} is not in: {}", self.error);
+    }
+}
+
+/// Runs the program `hearth` with the node at `address`.
+pub(crate) fn hearth(address: &str, arguments: &[&str]) -> CommandOutput {
+    let output = hearth_command(address).args(arguments).output().expect("hearth runs");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    CommandOutput { code: output.status.code(), out: text(&output.stdout), error: text(&output.stderr) }
+}
+
+/// Runs the program `hearth` like [`hearth`], and asserts that it succeeds.
+#[track_caller]
+pub(crate) fn hearth_ok(address: &str, arguments: &[&str]) -> CommandOutput {
+    let output = hearth(address, arguments);
+    assert_eq!(output.code, Some(0), "hearth {arguments:?}: {}", output.all_text());
+    output
+}
