@@ -5,10 +5,14 @@ mod commands;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use clap::{Parser, Subcommand};
 use hearth_chaos::{ChaosOptions, run};
 
 use commands::{cluster, hostile, lifecycle, linear, store};
+
+/// Number of tasks that put and get.
+const TASKS: usize = 6;
 
 /// Kills and pauses one, two or all nodes of a cluster under load, and checks every byte, deadline and acknowledgement.
 #[derive(Debug, Parser)]
@@ -28,9 +32,6 @@ struct Arguments {
     /// Number of nodes.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
-    /// Number of tasks that put and get.
-    #[arg(long, default_value_t = 6)]
-    tasks: usize,
 }
 
 #[derive(Debug, Subcommand)]
@@ -43,53 +44,34 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let arguments = Arguments::parse();
-    let ended = match &arguments.command {
-        Some(Command::Store(arguments)) => Some(store::main(arguments)),
-        Some(Command::Cluster(arguments)) => Some(cluster::main(arguments)),
-        Some(Command::Hostile(_) | Command::Linear(_) | Command::Lifecycle(_)) | None => None,
-    };
-    if let Some(ended) = ended {
-        return ended.unwrap_or_else(|error| {
-            eprintln!("{error:#}");
-            ExitCode::FAILURE
-        });
-    }
-    match tokio::runtime::Runtime::new() {
-        Ok(runtime) => match &arguments.command {
-            Some(Command::Hostile(arguments)) => runtime.block_on(hostile::main(arguments)),
-            Some(Command::Lifecycle(arguments)) => runtime.block_on(lifecycle::main(arguments)),
-            Some(Command::Linear(arguments)) => runtime.block_on(linear::main(arguments)),
-            _ => runtime.block_on(run_cluster(&arguments)),
-        },
-        Err(error) => {
-            eprintln!("cannot start the runtime: {error}");
-            ExitCode::FAILURE
-        }
+    run_command(&Arguments::parse()).unwrap_or_else(|error| {
+        eprintln!("{error:#}");
+        ExitCode::FAILURE
+    })
+}
+
+fn run_command(arguments: &Arguments) -> anyhow::Result<ExitCode> {
+    let runtime = || tokio::runtime::Runtime::new().context("cannot start the runtime");
+    match &arguments.command {
+        Some(Command::Store(arguments)) => store::main(arguments),
+        Some(Command::Cluster(arguments)) => cluster::main(arguments),
+        Some(Command::Hostile(arguments)) => runtime()?.block_on(hostile::main(arguments)),
+        Some(Command::Lifecycle(arguments)) => runtime()?.block_on(lifecycle::main(arguments)),
+        Some(Command::Linear(arguments)) => runtime()?.block_on(linear::main(arguments)),
+        None => runtime()?.block_on(run_cluster(arguments)),
     }
 }
 
-async fn run_cluster(arguments: &Arguments) -> ExitCode {
+async fn run_cluster(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     for seed in arguments.seed..arguments.seed + arguments.runs {
-        let options = ChaosOptions {
-            seed,
-            faults_duration: Duration::from_secs(arguments.seconds),
-            nodes: arguments.nodes,
-            tasks: arguments.tasks,
-        };
-        match run(options).await {
-            Ok(outcome) => {
-                eprintln!("seed {seed}: {outcome:#?}");
-                if let Some(failure) = outcome.failure() {
-                    eprintln!("seed {seed} fails: {failure}");
-                    return ExitCode::from(5);
-                }
-            }
-            Err(error) => {
-                eprintln!("seed {seed}: {error:#}");
-                return ExitCode::FAILURE;
-            }
+        let faults_duration = Duration::from_secs(arguments.seconds);
+        let options = ChaosOptions { seed, faults_duration, nodes: arguments.nodes, tasks: TASKS };
+        let outcome = run(options).await.with_context(|| format!("seed {seed}"))?;
+        eprintln!("seed {seed}: {outcome:#?}");
+        if let Some(failure) = outcome.failure() {
+            eprintln!("seed {seed} fails: {failure}");
+            return Ok(ExitCode::from(5));
         }
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }

@@ -8,6 +8,8 @@ use anyhow::Context;
 use hearth_chaos::simulation_runner::{SeedResult, run_seeds, sum_figure};
 use hearth_tests::sibling_binary;
 
+use super::{command_line, write_json};
+
 /// Figures that are added over all histories, as JSON pointers.
 const FIGURES: [&str; 17] = [
     "/virtual_ms",
@@ -63,9 +65,7 @@ pub(crate) fn main(arguments: &ClusterArguments) -> anyhow::Result<ExitCode> {
     let report = report(arguments, &histories, started.elapsed().as_secs_f64());
     eprintln!("{}", serde_json::to_string_pretty(&report)?);
     if let Some(path) = &arguments.json {
-        let mut text = serde_json::to_vec_pretty(&report)?;
-        text.push(b'\n');
-        std::fs::write(path, text).with_context(|| format!("write the report to {}", path.display()))?;
+        write_json(path, &report)?;
     }
     let Some(failed) = histories.iter().find(|history| history.violation.is_some()) else {
         return Ok(ExitCode::SUCCESS);
@@ -82,7 +82,7 @@ fn report(arguments: &ClusterArguments, histories: &[SeedResult], seconds: f64) 
         .collect();
     let violation = histories.iter().find_map(|history| history.violation.clone());
     serde_json::json!({
-        "command": std::iter::once("hearth-chaos".into()).chain(std::env::args().skip(1)).collect::<Vec<_>>().join(" "),
+        "command": command_line(),
         "seeds": { "first": arguments.first_seed, "count": histories.len(), "seconds": seconds },
         "histories": figures,
         "violation": violation,

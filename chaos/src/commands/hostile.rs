@@ -21,19 +21,16 @@ pub(crate) struct HostileArguments {
     check: bool,
 }
 
-pub(crate) async fn main(arguments: &HostileArguments) -> ExitCode {
+pub(crate) async fn main(arguments: &HostileArguments) -> anyhow::Result<ExitCode> {
     let options = HostileOptions {
         duration: Duration::from_secs(arguments.seconds),
         only: arguments.only.clone(),
         restarts: true,
     };
     let mut goals = MissedGoals(0);
-    if let Err(error) = print_tables(&options, &mut goals).await {
-        eprintln!("{error:#}");
-        return ExitCode::FAILURE;
-    }
+    print_tables(&options, &mut goals).await?;
     eprintln!("{} goals were missed", goals.0);
-    if arguments.check && goals.0 > 0 { ExitCode::from(5) } else { ExitCode::SUCCESS }
+    Ok(if arguments.check && goals.0 > 0 { ExitCode::from(5) } else { ExitCode::SUCCESS })
 }
 
 #[allow(clippy::print_stdout)]

@@ -3,7 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use anyhow::Context;
 use hearth_chaos::lifecycle::{LifecycleOptions, LifecycleOutcome, run};
+
+/// Number of tasks that put and get.
+const TASKS: usize = 4;
 
 /// Loses disks, restores old folders, changes addresses and clocks, exhausts resources, and adds and removes nodes under
 /// load. After each event every node must become ready again by itself, and nothing acknowledged may be lost beyond what
@@ -19,29 +23,20 @@ pub(crate) struct LifecycleArguments {
     /// Seconds of events in each run.
     #[arg(long, default_value_t = 300)]
     seconds: u64,
-    /// Number of tasks that put and get.
-    #[arg(long, default_value_t = 4)]
-    tasks: usize,
 }
 
-pub(crate) async fn main(arguments: &LifecycleArguments) -> ExitCode {
+pub(crate) async fn main(arguments: &LifecycleArguments) -> anyhow::Result<ExitCode> {
     for seed in arguments.seed..arguments.seed + arguments.runs {
         let duration = Duration::from_secs(arguments.seconds);
-        match run(LifecycleOptions { seed, duration, tasks: arguments.tasks }).await {
-            Ok(outcome) => {
-                print(seed, &outcome);
-                if outcome.findings.violation_count > 0 {
-                    eprintln!("seed {seed} fails: {:#?}", outcome.findings.violations);
-                    return ExitCode::from(5);
-                }
-            }
-            Err(error) => {
-                eprintln!("seed {seed}: {error:#}");
-                return ExitCode::FAILURE;
-            }
+        let options = LifecycleOptions { seed, duration, tasks: TASKS };
+        let outcome = run(options).await.with_context(|| format!("seed {seed}"))?;
+        print(seed, &outcome);
+        if outcome.findings.violation_count > 0 {
+            eprintln!("seed {seed} fails: {:#?}", outcome.findings.violations);
+            return Ok(ExitCode::from(5));
         }
     }
-    ExitCode::SUCCESS
+    Ok(ExitCode::SUCCESS)
 }
 
 fn print(seed: u64, outcome: &LifecycleOutcome) {

@@ -11,8 +11,16 @@ use hearth_chaos::linearizability::{
 };
 use hearth_tests::FakeClock;
 
+use super::{command_line, write_json};
+
+/// Number of clients in a history.
+const CLIENTS: u32 = 8;
+/// Number of objects that the clients share. With so few, their operations often conflict.
+const KEYS: u64 = 9;
+
 /// Checks claims, pins and reads of a real cluster for linearizability while its nodes are killed, paused and
 /// partitioned and their clocks jump. In every other history no clock jumps, so that expiry times are checked exactly.
+/// Histories are stored in ~/.cache/hearth/histories.
 #[derive(Debug, clap::Args)]
 pub(crate) struct LinearArguments {
     /// First seed. Each history uses the next one.
@@ -24,21 +32,6 @@ pub(crate) struct LinearArguments {
     /// Seconds of faults in each history.
     #[arg(long, default_value_t = 7)]
     seconds: u64,
-    /// Number of clients.
-    #[arg(long, default_value_t = 8)]
-    clients: u32,
-    /// Number of objects that the clients share.
-    #[arg(long, default_value_t = 9)]
-    keys: u64,
-    /// Disables partitions. They need root and the commands `ip` and `bridge`; `nft` adds one-way partitions.
-    #[arg(long)]
-    no_partitions: bool,
-    /// Disables clock jumps, which need libfaketime.
-    #[arg(long)]
-    no_clock_jumps: bool,
-    /// Folder for the histories. The default is ~/.cache/hearth/histories.
-    #[arg(long)]
-    folder: Option<PathBuf>,
     /// Writes a summary of all histories to a file.
     #[arg(long)]
     json: Option<PathBuf>,
@@ -47,29 +40,18 @@ pub(crate) struct LinearArguments {
     check: Option<PathBuf>,
 }
 
-pub(crate) async fn main(arguments: &LinearArguments) -> ExitCode {
-    let ended = match &arguments.check {
-        Some(file) => check_stored(file),
-        None => run_all(arguments).await,
-    };
-    ended.unwrap_or_else(|error| {
-        eprintln!("{error:#}");
-        ExitCode::FAILURE
-    })
-}
-
 fn check_stored(file: &std::path::Path) -> anyhow::Result<ExitCode> {
     let CheckResult { verdict, states } = check(&History::read(file)?);
     eprintln!("{verdict:#?}\n{states} states were searched");
     Ok(if verdict.is_pass() { ExitCode::SUCCESS } else { ExitCode::from(5) })
 }
 
-async fn run_all(arguments: &LinearArguments) -> anyhow::Result<ExitCode> {
-    let folder = match &arguments.folder {
-        Some(folder) => folder.clone(),
-        None => cache_folder().context("no folder for the histories: set --folder or HOME")?,
-    };
-    let (partitions, clock_jumps) = available_faults(arguments);
+pub(crate) async fn main(arguments: &LinearArguments) -> anyhow::Result<ExitCode> {
+    if let Some(file) = &arguments.check {
+        return check_stored(file);
+    }
+    let folder = cache_folder().context("no folder for the histories: set XDG_CACHE_HOME or HOME")?;
+    let (partitions, clock_jumps) = available_faults();
     let (started, git_version, mut summary) = (Instant::now(), git_version(), Summary::default());
     let mut seed = arguments.seed;
     // Repeat inconclusive histories, but not forever.
@@ -77,8 +59,8 @@ async fn run_all(arguments: &LinearArguments) -> anyhow::Result<ExitCode> {
         let options = LinearOptions {
             seed,
             faults_duration: Duration::from_secs(arguments.seconds),
-            clients: arguments.clients,
-            keys: arguments.keys,
+            clients: CLIENTS,
+            keys: KEYS,
             folder: Some(folder.clone()),
             partitions,
             clock_jumps: clock_jumps && seed.is_multiple_of(2),
@@ -105,9 +87,8 @@ async fn run_all(arguments: &LinearArguments) -> anyhow::Result<ExitCode> {
 }
 
 /// Returns the options that this machine supports, and prints those that it does not.
-fn available_faults(arguments: &LinearArguments) -> (bool, bool) {
-    let partition_support =
-        if arguments.no_partitions { PartitionSupport::None } else { detect_partition_support() };
+fn available_faults() -> (bool, bool) {
+    let partition_support = detect_partition_support();
     match partition_support {
         PartitionSupport::None => {
             eprintln!("NOT TESTED: partitions, which need root and the commands `ip` and `bridge`");
@@ -117,7 +98,7 @@ fn available_faults(arguments: &LinearArguments) -> (bool, bool) {
         }
         PartitionSupport::Directions => {}
     }
-    let clock_jumps = !arguments.no_clock_jumps && FakeClock::find().is_some();
+    let clock_jumps = FakeClock::find().is_some();
     if !clock_jumps {
         eprintln!("NOT TESTED: clock jumps, which need libfaketime (package faketime)");
     }
@@ -149,18 +130,14 @@ fn write_report(
     took: Duration,
 ) -> anyhow::Result<()> {
     let Some(path) = &arguments.json else { return Ok(()) };
-    let command: Vec<String> =
-        std::iter::once("hearth-chaos".into()).chain(std::env::args().skip(1)).collect();
     let report = serde_json::json!({
-        "command": command.join(" "),
+        "command": command_line(),
         "commit": git_version,
         "first_seed": arguments.seed,
         "seconds": took.as_secs(),
         "summary": summary,
     });
-    let mut text = serde_json::to_vec_pretty(&report)?;
-    text.push(b'\n');
-    std::fs::write(path, text).with_context(|| format!("write the report to {}", path.display()))
+    write_json(path, &report)
 }
 
 /// Returns the git version if the program runs in a working copy.

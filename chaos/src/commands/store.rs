@@ -6,11 +6,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use anyhow::Context;
 use hearth_store::sim::{
     BitFlips, CrashCoverage, SimulationCounters, SimulationOptions, Violation, explore_crashes, flip_bits,
     run,
 };
+
+use super::{command_line, write_json};
 
 /// Number of bit flips per simulated store.
 const FLIPS_PER_BATCH: u64 = 4_000;
@@ -101,8 +102,7 @@ pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
         report(arguments, &totals, seeds_s, flips_s, result.as_ref().err().map(|violation| &**violation));
     eprintln!("{}", serde_json::to_string_pretty(&report)?);
     if let Some(path) = &arguments.json {
-        std::fs::write(path, serde_json::to_vec_pretty(&report)?)
-            .with_context(|| format!("write the report to {}", path.display()))?;
+        write_json(path, &report)?;
     }
     let Err(violation) = result else { return Ok(ExitCode::SUCCESS) };
     eprintln!("{violation}");
@@ -156,7 +156,7 @@ fn report(
 ) -> serde_json::Value {
     let Totals { histories, coverage, flips } = totals;
     serde_json::json!({
-        "command": std::iter::once("hearth-chaos".into()).chain(std::env::args().skip(1)).collect::<Vec<_>>().join(" "),
+        "command": command_line(),
         "seeds": { "first": arguments.first_seed, "count": arguments.seeds, "seconds": seeds_s },
         "histories": {
             "steps": histories.steps, "events": histories.events, "opens": histories.opens,
