@@ -187,19 +187,6 @@ impl BlockBuf {
         }
     }
 
-    /// Returns the bytes of the block. They are copied only if they are in a node's memory.
-    pub fn into_vec(mut self) -> Vec<u8> {
-        self.revoke_remote_writes();
-        if let Some(leased) = self.leased {
-            return leased.bytes().to_vec();
-        }
-        if self.engine.is_some() {
-            return Vec::new();
-        }
-        self.memory.truncate(self.len);
-        self.memory
-    }
-
     /// Passes a range of the memory to `write`, in one or more pieces, to be overwritten. `None` if the memory is an
     /// engine's and this buffer may no longer write there.
     pub(crate) fn write<R>(

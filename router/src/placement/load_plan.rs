@@ -65,11 +65,6 @@ impl LoadPlan {
         Self::at(prompt, prefix, LoadCut::fastest(prompt, prefix, curve))
     }
 
-    /// Returns the work to compute.
-    pub fn work(&self) -> PrefillWork {
-        PrefillWork::from_tokens(self.new_tokens, self.cached_tokens)
-    }
-
     /// Returns the number of loaded blocks from all sources.
     pub fn loaded_blocks(&self) -> u32 {
         self.compute_from_block - self.resident_blocks

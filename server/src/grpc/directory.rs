@@ -3,11 +3,11 @@
 use std::time::Instant;
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
-use hearth_proto::limits::{CHAIN_BLOCKS_MAX, DIRECTORY_GROUPS_MAX};
+use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, DirectoryGroups, GroupId, LogIndex, NamespaceId, v1};
-use hearth_server_common::grpc::request::deadline_of;
+use hearth_server_common::grpc::request::{deadline_of, keys_of};
 use hearth_server_common::peers::is_serving;
 use hearth_store::Store;
 use rustc_hash::{FxHashMap, FxHashSet};
@@ -37,7 +37,7 @@ impl Directory for DirectoryService {
         let started_at = Instant::now();
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let request = request.into_inner();
-        let keys = keys_of(&request)?;
+        let keys = keys_of(&request.keys, 1)?;
         let freshness = freshness_of(request.freshness)?;
         let answer = self.cluster.lookup_fresh(namespace, &keys, &freshness, deadline).await;
         let answer = answer.map_err(|error| status_of(&error))?;
@@ -147,21 +147,6 @@ impl DirectoryService {
     fn control_applied_index(&self) -> u64 {
         self.cluster.groups().iter().find(|g| g.group_id == 0).map_or(0, |g| g.applied_index)
     }
-}
-
-/// Parses the keys of a request and checks their number.
-fn keys_of(request: &v1::LookupRequest) -> Result<Vec<BlockKey>, Status> {
-    let count = request.keys.len();
-    if !(1..=CHAIN_BLOCKS_MAX).contains(&count) {
-        return Err(Status::invalid_argument(format!(
-            "a lookup can name 1 to {CHAIN_BLOCKS_MAX} blocks, not {count}; split the chain"
-        )));
-    }
-    request
-        .keys
-        .iter()
-        .map(|key| BlockKey::try_from(&key[..]).map_err(|e| Status::invalid_argument(e.to_string())))
-        .collect()
 }
 
 /// Parses the freshness that a request requires of its answer.
