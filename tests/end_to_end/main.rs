@@ -7,7 +7,6 @@ mod bad_input;
 mod cli;
 mod cluster;
 mod demo;
-mod doctor;
 mod examples;
 mod redis;
 mod router;

@@ -1,5 +1,7 @@
 //! Tests of the program `hearth` with a real cluster: text output, JSON output and exit statuses.
 
+mod doctor;
+
 use std::process::Command;
 
 use hearth_tests::{NodeOptions, TIMEOUT, hearth_command, http_get};
