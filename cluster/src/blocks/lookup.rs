@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{
-    BlockKey, DirectoryGroups, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId, Tier, v1,
+    BlockId, BlockKey, DirectoryGroups, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId,
+    Tier, v1,
 };
 use smallvec::SmallVec;
 use v1::NodeState;
@@ -146,8 +147,8 @@ fn lookup(
         staleness: Some(Duration::ZERO),
     };
     let State::Control(control) = &control.state else { return result };
-    let mut fingerprints = Vec::with_capacity(keys.len());
-    Fingerprint::extend_from_keys(namespace, keys, &mut fingerprints);
+    let fingerprints: Vec<Fingerprint> =
+        keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect();
     if let [group] = split.directories {
         result.replicas = lookup_in_group(&mut result, control, group, &fingerprints);
         return result;
@@ -270,7 +271,7 @@ pub(crate) fn dead_nodes(control: &Control, directory: &Directory, now_ms: u64) 
 #[cfg(test)]
 mod tests {
     use hearth_proto::v1::command::Body;
-    use hearth_proto::{BlockDelta, BlockId, GroupId, v1};
+    use hearth_proto::{BlockDelta, GroupId, v1};
 
     use super::super::offline::find_offline_replicas;
     use super::*;

@@ -1,10 +1,5 @@
 //! Fingerprints: the short names under which the directory knows blocks.
 
-#[cfg(target_arch = "x86_64")]
-mod avx2;
-#[cfg(target_arch = "x86_64")]
-mod avx512;
-
 use std::hash::Hasher;
 
 use siphasher::sip128::{Hasher128, SipHasher13};
@@ -35,17 +30,6 @@ impl Fingerprint {
     #[inline]
     pub fn of(id: &BlockId) -> Self {
         Self { namespace: id.namespace, words: hash_key(&id.key) }
-    }
-
-    /// Appends the fingerprints of blocks of one namespace, in the order of `keys`. It is faster than hashing them
-    /// one by one.
-    #[inline]
-    pub fn extend_from_keys(namespace: NamespaceId, keys: &[BlockKey], out: &mut Vec<Self>) {
-        let (eights, rest) = keys.as_chunks::<8>();
-        for eight in eights {
-            out.extend(hash_eight_keys(eight).map(|words| Self { namespace, words }));
-        }
-        out.extend(rest.iter().map(|key| Self { namespace, words: hash_key(key) }));
     }
 
     /// Returns the two words in little-endian order.
@@ -83,16 +67,6 @@ pub(crate) fn hash_key(key: &BlockKey) -> [u64; 2] {
     [hashed.h1, hashed.h2]
 }
 
-/// Hashes eight keys, with SIMD instructions where the processor has them.
-#[inline]
-fn hash_eight_keys(keys: &[BlockKey; 8]) -> [[u64; 2]; 8] {
-    #[cfg(target_arch = "x86_64")]
-    if let Some(words) = avx512::hash_eight_keys(keys).or_else(|| avx2::hash_eight_keys(keys)) {
-        return words;
-    }
-    std::array::from_fn(|key| hash_key(&keys[key]))
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::HashSet;
@@ -113,30 +87,6 @@ mod tests {
         let golden =
             [0x56, 0x7a, 0xe7, 0xe4, 0xb2, 0x10, 0x56, 0x7b, 0x04, 0x0c, 0x6f, 0xa1, 0x8a, 0x18, 0x37, 0x7e];
         assert_eq!(found.to_bytes(), golden);
-    }
-
-    #[test]
-    fn batch_and_single_fingerprints_are_equal() {
-        // Each byte depends only on its position.
-        let byte = |at: usize| (at as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes()[6];
-        let keys: Vec<BlockKey> =
-            (0..203).map(|key| BlockKey(std::array::from_fn(|at| byte(key * 32 + at)))).collect();
-        for count in [0, 1, 7, 8, 9, 16, 203] {
-            let each = keys[..count].iter().map(|key| Fingerprint::of(&id(key.0)));
-            let mut found = Vec::new();
-            Fingerprint::extend_from_keys(NamespaceId(7), &keys[..count], &mut found);
-            assert!(found.into_iter().eq(each), "{count} keys");
-        }
-    }
-
-    #[test]
-    #[cfg(target_arch = "x86_64")]
-    fn simd_and_scalar_fingerprints_are_equal() {
-        let keys: [BlockKey; 8] = std::array::from_fn(|key| BlockKey([key as u8 * 29 + 3; 32]));
-        let each = std::array::from_fn(|key| hash_key(&keys[key]));
-        for found in [avx2::hash_eight_keys(&keys), avx512::hash_eight_keys(&keys)] {
-            assert_eq!(found.unwrap_or(each), each);
-        }
     }
 
     #[test]
