@@ -41,9 +41,6 @@ pub(crate) struct NamespacePutArgs {
     /// Seconds after which that priority falls back to 35; 0 is never.
     #[arg(long, value_name = "SECONDS")]
     pub(crate) ttl: Option<u64>,
-    /// Namespaces in the same group may read each other's blocks; empty is no group. Not enforced yet.
-    #[arg(long, value_name = "NAME")]
-    pub(crate) sharing_group: Option<String>,
     /// Number of replicas of each block; 0 uses the cluster policy.
     #[arg(long)]
     pub(crate) replicas: Option<u32>,

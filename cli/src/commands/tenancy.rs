@@ -56,7 +56,6 @@ fn changed_namespace(known: Option<v1::NamespaceSpec>, args: NamespacePutArgs) -
     spec.default_priority = args.priority.map_or(spec.default_priority, u32::from);
     spec.default_duration_ms =
         args.ttl.map_or(spec.default_duration_ms, |seconds| seconds.saturating_mul(1_000));
-    spec.sharing_group = args.sharing_group.unwrap_or(spec.sharing_group);
     spec.replicas = args.replicas.unwrap_or(spec.replicas);
     spec
 }
@@ -70,15 +69,13 @@ fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> any
                     "namespace_id": spec.namespace_id, "name": spec.name, "quota_bytes": spec.quota_bytes,
                     "floor_bytes": spec.floor_bytes, "pin_quota_bytes": spec.pin_quota_bytes,
                     "pinned_bytes": pinned_bytes, "default_priority": spec.default_priority,
-                    "default_duration_ms": spec.default_duration_ms, "sharing_group": spec.sharing_group,
-                    "replicas": spec.replicas,
+                    "default_duration_ms": spec.default_duration_ms, "replicas": spec.replicas,
                 })
             })
             .collect();
         output::print_json(&json!({ "namespaces": rows }))?;
     } else {
-        let header =
-            ["ID", "NAME", "QUOTA", "FLOOR", "PINNED", "PIN QUOTA", "PRIORITY", "SHARING GROUP", "REPLICAS"];
+        let header = ["ID", "NAME", "QUOTA", "FLOOR", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS"];
         output::print_table(
             &header,
             rows.map(|(spec, pinned_bytes)| {
@@ -94,7 +91,6 @@ fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> any
                     output::format_bytes(pinned_bytes),
                     output::format_bytes(spec.pin_quota_bytes),
                     spec.default_priority.to_string(),
-                    spec.sharing_group.clone(),
                     if spec.replicas == 0 { "policy".into() } else { spec.replicas.to_string() },
                 ]
             }),

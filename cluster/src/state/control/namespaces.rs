@@ -12,7 +12,7 @@ use crate::state::record::{RecordError, RecordKey};
 
 /// Largest number of namespaces in a cluster.
 pub(in crate::state) const NAMESPACES_MAX: usize = 1_024;
-/// Longest name of a namespace or of a sharing group.
+/// Longest name of a namespace.
 pub(in crate::state) const NAMESPACE_NAME_BYTES_MAX: usize = 64;
 
 /// Every namespace, by id.
@@ -133,14 +133,9 @@ impl Namespaces {
 
 fn check(spec: &v1::NamespaceSpec) -> Result<(), String> {
     let limit = NAMESPACE_NAME_BYTES_MAX;
-    let is_name = |text: &str| {
-        text.len() <= limit && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte))
-    };
-    if spec.name.is_empty() || !is_name(&spec.name) {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    if !(1..=limit).contains(&spec.name.len()) || !spec.name.bytes().all(is_allowed) {
         return Err(format!("the name of a namespace is 1 to {limit} letters, digits, '-', '_' or '.'"));
-    }
-    if !is_name(&spec.sharing_group) {
-        return Err(format!("the name of a sharing group is up to {limit} letters, digits, '-', '_' or '.'"));
     }
     if spec.name == NamespaceId::DEFAULT_NAME && spec.namespace_id != NamespaceId::DEFAULT.0 {
         return Err("\"default\" is the name of namespace 0".into());

@@ -187,8 +187,7 @@ fn invalid_namespaces_are_refused() {
     for (bad, named) in [
         (v1::NamespaceSpec { name: String::new(), ..spec.clone() }, "letters"),
         (v1::NamespaceSpec { name: "a b".into(), ..spec.clone() }, "letters"),
-        (v1::NamespaceSpec { name: long.clone(), ..spec.clone() }, "1 to 64"),
-        (v1::NamespaceSpec { sharing_group: long, ..spec.clone() }, "sharing group"),
+        (v1::NamespaceSpec { name: long, ..spec.clone() }, "1 to 64"),
         (v1::NamespaceSpec { default_priority: 101, ..spec.clone() }, "0 to 100"),
         (v1::NamespaceSpec { replicas: limits::REPLICAS_MAX + 1, ..spec.clone() }, "copies"),
         (v1::NamespaceSpec { quota_bytes: 5, pin_quota_bytes: 6, ..spec.clone() }, "pin quota"),
