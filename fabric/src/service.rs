@@ -87,7 +87,7 @@ impl Caller {
     pub const fn may_copy(&self) -> bool {
         match self {
             Self::Remote(_) | Self::SameHost => true,
-            Self::Certified(role) => matches!(role, CertificateRole::Node | CertificateRole::Unspecified),
+            Self::Certified(role) => matches!(role, CertificateRole::Node),
         }
     }
 }

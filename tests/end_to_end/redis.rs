@@ -398,8 +398,8 @@ async fn with_tls_only_clients_with_a_certificate_are_served() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
     let (own, guest) = (
-        authority.issue("hearth").expect("a certificate is issued"),
-        authority.issue("engine-7").expect("a certificate is issued"),
+        authority.issue_role("hearth", "hearth://node").expect("a certificate is issued"),
+        authority.issue_role("engine-7", "hearth://namespace/default").expect("a certificate is issued"),
     );
     let extra = vec!["--tls-dir".into(), own.path().to_str().expect("a printable path").to_owned()];
     let options = NodeOptions { resp: true, extra, ..NodeOptions::default() };

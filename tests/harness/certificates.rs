@@ -28,11 +28,11 @@ impl CertificateAuthority {
         self.0.pem()
     }
 
-    /// Issues a certificate for the DNS name `name`, and returns a folder for `--tls-dir`.
+    /// Issues a certificate for the DNS name `name` without a role, which every process refuses.
     ///
     /// # Errors
     /// The folder cannot be created.
-    pub fn issue(&self, name: &str) -> anyhow::Result<TempDir> {
+    pub fn issue_without_role(&self, name: &str) -> anyhow::Result<TempDir> {
         self.sign(CertificateParams::new([name.to_owned()])?)
     }
 

@@ -27,7 +27,6 @@ use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
 use crate::node::{Freshness, LocalNode};
 use crate::raft::StopReason;
-use crate::state::command;
 
 /// A running member of the cluster. Clones are handles to the same member.
 #[derive(Clone, Debug)]
@@ -537,11 +536,6 @@ impl Cluster {
     /// The newest command version that the logs may contain, according to this node's copy of the control state.
     pub fn finalized_version(&self) -> u32 {
         self.0.finalized_version()
-    }
-
-    /// Whether certificates need a URI with a role. Until then, those without any URI have all permissions.
-    pub fn requires_roles(&self) -> bool {
-        self.0.finalized_version() >= command::ROLES_SINCE
     }
 
     /// Allows commands up to `version` in the logs. Zero stands for the newest version that this node knows. Returns

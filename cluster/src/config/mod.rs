@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
-use hearth_tls::{CertificateRole, Tls};
+use hearth_tls::Tls;
 
 pub use self::data_dir::{DATA_FORMAT, DataDir, FolderPath, IdentityError, Member, NodeIdentity};
 use crate::state::command;
@@ -141,13 +141,5 @@ impl Default for Tuning {
             resync_ranges: RESYNC_RANGES,
             command_version: command::VERSION,
         }
-    }
-}
-
-/// Returns the newest version in which a node with these certificates can take part.
-pub(crate) fn supported_version(tls: Option<&Tls>) -> u32 {
-    match tls.map(Tls::role) {
-        Some(CertificateRole::Unspecified) => command::ROLES_SINCE - 1,
-        _ => command::VERSION,
     }
 }

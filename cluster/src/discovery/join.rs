@@ -10,9 +10,10 @@ use tonic::{Code, Request};
 use v1::RefusalReason;
 use v1::join_response::Result as JoinReply;
 
-use crate::config::{NodeAddresses, PROPOSE_RETRY_MS, supported_version};
+use crate::config::{NodeAddresses, PROPOSE_RETRY_MS};
 use crate::error::JoinError;
 use crate::raft::{connect, endpoint};
+use crate::state::command;
 
 /// Pause after a refusal that may end by itself. Each one is an entry in the log.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
@@ -45,8 +46,6 @@ pub struct JoinGrant {
     pub node_id: NodeId,
     /// The groups that share the directory of that cluster.
     pub directory_groups: DirectoryGroups,
-    /// Whether that cluster refuses certificates without a role.
-    pub requires_roles: bool,
 }
 
 /// Requests an identity from a member of a cluster, over TLS if certificates are given. Any member can answer, and the
@@ -69,7 +68,7 @@ pub async fn request_join(
         control_address: request.addresses.control,
         data_address: request.addresses.data,
         expected_cluster_id: expected.map(|id| id.0.to_vec()).unwrap_or_default().into(),
-        command_version: supported_version(tls),
+        command_version: command::VERSION,
         expected_directory_groups: request.expected_directory_groups.map_or(0, DirectoryGroups::count),
         zone: request.zone,
     };
@@ -141,8 +140,7 @@ fn parse_response(
             let directory_groups = groups.map_err(|error| refused(error.to_string()))?;
             // Members of earlier versions send no epoch.
             let epoch = ClusterEpoch::try_from(&response.epoch[..]).unwrap_or(ClusterEpoch(found.0));
-            let requires_roles = response.requires_roles;
-            Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id), directory_groups, requires_roles })
+            Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id), directory_groups })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {
             // Another node is about to bootstrap the cluster, or will soon be declared down.

@@ -143,7 +143,6 @@ impl LocalNode {
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            // The version in it changes with the certificate.
             let heartbeat = self.heartbeat_request(incarnation);
             match self.send_heartbeat(&heartbeat, &mut member_position).await {
                 Some(HeartbeatReply::Superseded(by)) => {

@@ -66,14 +66,7 @@ impl ClusterRpc for ClusterService {
             let cluster_id = own.0.to_vec().into();
             let directory_groups = self.node.directory_groups().count();
             let epoch = self.node.epoch().0.to_vec().into();
-            let requires_roles = self.node.finalized_version() >= command::ROLES_SINCE;
-            Ok(Response::new(v1::JoinResponse {
-                cluster_id,
-                result,
-                directory_groups,
-                epoch,
-                requires_roles,
-            }))
+            Ok(Response::new(v1::JoinResponse { cluster_id, result, directory_groups, epoch }))
         };
         if !request.expected_cluster_id.is_empty() && request.expected_cluster_id[..] != own.0 {
             // The cluster id is sufficient: the joining node compares it with its own and reports both.

@@ -12,7 +12,7 @@ use hearth_proto::{Incarnation, NodeId, v1};
 use v1::RefusalReason;
 
 use super::{Freshness, LocalNode};
-use crate::config::{HEARTBEAT_MS, supported_version};
+use crate::config::HEARTBEAT_MS;
 use crate::error::{OperateError, ReadError};
 use crate::state::{Control, FINALIZED_VERSION_MIN, State, command};
 
@@ -29,7 +29,6 @@ impl LocalNode {
         version: u32,
         deadline: Instant,
     ) -> Result<(u32, bool), OperateError> {
-        // That of the build, so that an old certificate of this node is reported like that of any other node.
         let version = if version == 0 { self.tuning.command_version } else { version };
         let changed = self.operate(Body::FinalizeVersion(v1::FinalizeVersion { version }), deadline).await?;
         Ok((version, changed))
@@ -58,10 +57,9 @@ impl LocalNode {
         }
     }
 
-    /// The newest version that this node reports to know. With a certificate from before roles, it would be refused by
-    /// clusters that require them.
+    /// The newest version that this node reports to know.
     pub(crate) fn own_version(&self) -> u32 {
-        self.tuning.command_version.min(supported_version(self.config.tls.as_ref()))
+        self.tuning.command_version
     }
 
     /// Returns why the leader must not propose a command, if it must not. The proposer gives up after a refusal, so a
@@ -109,8 +107,7 @@ impl LocalNode {
             } else {
                 let nodes = outdated_nodes.join(", ");
                 refused(format!(
-                    "not every node knows version {wanted}: {nodes}; upgrade them, or remove them{}",
-                    role_hint(wanted)
+                    "not every node knows version {wanted}: {nodes}; upgrade them, or remove them"
                 ))
             };
         }
@@ -152,21 +149,10 @@ impl LocalNode {
     }
 }
 
-/// Returns what a node needs for a version besides a newer build.
-fn role_hint(version: u32) -> &'static str {
-    match version >= command::ROLES_SINCE {
-        true => " (with TLS, a node also needs a certificate with the URI hearth://node)",
-        false => "",
-    }
-}
-
 /// Returns why a build that knows only version `known` cannot join a cluster at version `finalized`, if it cannot.
 pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
     let known = if known == 0 { FINALIZED_VERSION_MIN } else { known };
     (known < finalized).then(|| {
-        let hint = role_hint(finalized);
-        format!(
-            "the cluster is at version {finalized} and this node knows {known}: start a newer build{hint}"
-        )
+        format!("the cluster is at version {finalized} and this node knows {known}: start a newer build")
     })
 }

@@ -35,8 +35,6 @@ pub(crate) const RDMA_SINCE: u32 = 4;
 /// cluster can be recovered, engines are registered in it, and the states of its members are compared.
 pub(crate) const REPLACEMENT_SINCE: u32 = 5;
 
-/// The first version in which certificates need a URI with a role.
-pub(crate) const ROLES_SINCE: u32 = 6;
 /// The first version whose pins, claims and retentions leave space for those of other namespaces.
 pub(crate) const SHARES_SINCE: u32 = 6;
 /// The first version in which a recovery skips namespace ids.

@@ -3,7 +3,7 @@
 //! Every node and client has a certificate that is signed by the cluster's own certificate authority. No other
 //! authority is trusted. A node's certificate contains the DNS name [`NODE_DNS_NAME`], whatever the address of the
 //! node, so that the owner of a client certificate cannot impersonate a node. A URI in the certificate names the role of
-//! its owner.
+//! its owner. A certificate without a role is refused.
 //!
 //! - [`Tls`] holds the certificates of the process and performs handshakes. It follows changes of their files.
 //! - [`CertificateRole`] is what the owner of a certificate may do.
@@ -49,7 +49,7 @@ use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio_rustls::{TlsAcceptor, TlsConnector, server};
 
 /// The DNS name in the certificates of all nodes.
@@ -83,8 +83,6 @@ struct SharedTls {
     files: Mutex<CheckedFiles>,
     /// Signals new certificates.
     changes: watch::Sender<()>,
-    /// Signals that certificates need a role from now on.
-    roles_required: Notify,
     warnings: RefusalWarnings,
 }
 
@@ -157,7 +155,6 @@ impl Tls {
             current: RwLock::new(Arc::new(identity)),
             files: Mutex::new(CheckedFiles { files, checked_at: Instant::now(), unreadable_count: 0 }),
             changes: watch::Sender::new(()),
-            roles_required: Notify::new(),
             warnings: RefusalWarnings::default(),
         })))
     }
@@ -245,10 +242,16 @@ impl Tls {
     pub async fn connect(&self, stream: TcpStream) -> io::Result<ClientStream> {
         self.refresh();
         let (connector, peer) = (self.current().client.clone(), stream.peer_addr().ok());
-        match connector.connect(node_name(), stream).await {
-            Ok(stream) => Ok(ClientStream::new(self.clone(), peer, stream)),
-            Err(error) => Err(self.report(NODE_CERTIFICATE, peer, error)),
+        let connected = connector.connect(node_name(), stream).await;
+        let stream = connected.map_err(|error| self.report(NODE_CERTIFICATE, peer, error))?;
+        let certificate = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        if certificate.map(CertificateRole::from_certificate) != Some(Ok(CertificateRole::Node)) {
+            let problem = "lacks the role of a node; issue one with the URI hearth://node";
+            let refusal = CertificateRefusal { subject: NODE_CERTIFICATE, problem };
+            self.0.warnings.warn(refusal, peer);
+            return Err(io::Error::new(io::ErrorKind::InvalidData, refusal));
         }
+        Ok(ClientStream::new(self.clone(), peer, stream))
     }
 
     /// Performs the TLS handshake with a client or node that connected.
@@ -400,7 +403,9 @@ fn malformed(path: &Path, problem: &dyn fmt::Display) -> TlsError {
 
 #[cfg(test)]
 mod tests {
+    use rcgen::{CertificateParams, KeyPair, SanType};
     use tempfile::TempDir;
+    use tokio::net::TcpListener;
 
     use super::*;
 
@@ -412,27 +417,50 @@ mod tests {
         dir
     }
 
+    /// Returns a self-signed certificate with the DNS name of a node, and its key.
+    fn self_signed(uri: Option<&str>) -> (String, String) {
+        let mut params = CertificateParams::new([NODE_DNS_NAME.to_owned()]).expect("a DNS name");
+        params.subject_alt_names.extend(uri.map(|uri| SanType::URI(uri.try_into().expect("ascii"))));
+        let key = KeyPair::generate().expect("a key");
+        (params.self_signed(&key).expect("a certificate").pem(), key.serialize_pem())
+    }
+
+    #[tokio::test]
+    async fn a_client_connects_only_to_a_certificate_with_the_role_of_a_node() {
+        for (uri, is_accepted) in [("hearth://node", true), ("hearth://operator", false)] {
+            let (certificate, key) = self_signed(Some(uri));
+            let files =
+                [(AUTHORITY_FILE, &*certificate), (CERTIFICATE_FILE, &*certificate), (KEY_FILE, &*key)];
+            let tls = Tls::read(folder(&files).path()).expect("all files are valid");
+            let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+            let stream =
+                TcpStream::connect(listener.local_addr().expect("an address")).await.expect("it listens");
+            let (accepted, _) = listener.accept().await.expect("a connection");
+            let (connected, _accepted) = tokio::join!(tls.connect(stream), tls.accept(accepted));
+            match connected {
+                Ok(_) => assert!(is_accepted, "{uri}"),
+                Err(error) => assert!(!is_accepted && error.to_string().contains("hearth://node"), "{error}"),
+            }
+        }
+    }
+
     #[test]
     fn errors_name_the_unusable_file_and_the_fix() {
-        let own = rcgen::generate_simple_self_signed([NODE_DNS_NAME.to_owned()]).expect("a certificate");
-        let (certificate, key) = (own.cert.pem(), own.signing_key.serialize_pem());
-        let other = rcgen::generate_simple_self_signed([NODE_DNS_NAME.to_owned()]).expect("a certificate");
+        let (certificate, key) = self_signed(Some("hearth://node"));
+        let (without_role, other_key) = self_signed(None);
         let all = [(AUTHORITY_FILE, &*certificate), (CERTIFICATE_FILE, &*certificate), (KEY_FILE, &*key)];
         Tls::read(folder(&all).path()).expect("all files are valid");
         for (file, text, expected) in [
             (AUTHORITY_FILE, "", "ca.crt: the file contains no certificate; write"),
             (CERTIFICATE_FILE, "nothing", "tls.crt: the file contains no certificate; write"),
+            (CERTIFICATE_FILE, &*without_role, "tls.crt: the certificate has no URI with a role: issue one"),
             (KEY_FILE, &*certificate, "tls.key: the file contains no usable private key"),
             (
                 KEY_FILE,
                 "-----BEGIN PRIVATE KEY-----\nAAAA\n-----END PRIVATE KEY-----\n",
                 "without a passphrase",
             ),
-            (
-                KEY_FILE,
-                &*other.signing_key.serialize_pem(),
-                "tls.key: the key does not belong to tls.crt; replace",
-            ),
+            (KEY_FILE, &*other_key, "tls.key: the key does not belong to tls.crt; replace"),
         ] {
             let files = all.map(|(name, old)| (name, if name == file { text } else { old }));
             let error = Tls::read(folder(&files).path()).expect_err("the files must be refused").to_string();

@@ -1,7 +1,6 @@
 //! The certificate that the peer of a connection has shown.
 
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::time::{Duration, SystemTime};
 
 use rustls::pki_types::CertificateDer;
@@ -45,11 +44,10 @@ impl PeerCertificate {
 }
 
 impl Tls {
-    /// Waits until the certificate of a connected peer is no longer valid: it has expired, its authority was removed from
-    /// `ca.crt`, or it has no URI and [`Tls::reject_peers_without_role`] was called. Logs the reason, and returns it.
+    /// Waits until the certificate of a connected peer is no longer valid: it has expired, or its authority was removed
+    /// from `ca.crt`. Logs the reason, and returns it.
     pub async fn until_rejected(&self, peer: &PeerCertificate) -> CertificateRefusal {
         let mut changes = self.changes();
-        let mut roles_required = pin!(self.0.roles_required.notified());
         let problem = loop {
             // The first round notices files that changed during the handshake.
             if let Some(problem) = self.current().client_problem(&peer.chain) {
@@ -60,20 +58,11 @@ impl Tls {
                 () = tokio::time::sleep(remaining.min(VERIFICATION_INTERVAL)) => {}
                 // The sender exists as long as `self`.
                 _ = changes.changed() => {}
-                () = &mut roles_required, if peer.role == Ok(CertificateRole::Unspecified) => {
-                    break "has no URI with a role, which this cluster now requires; issue one with a role";
-                }
             }
         };
         let refusal = CertificateRefusal { subject: CLIENT_CERTIFICATE, problem };
         self.0.warnings.warn(refusal, peer.address);
         refusal
-    }
-
-    /// Ends [`Tls::until_rejected`] for the connected peers whose certificates have no URI. Later connections are not
-    /// affected, so that the services can answer them with the reason.
-    pub fn reject_peers_without_role(&self) {
-        self.0.roles_required.notify_waiters();
     }
 }
 

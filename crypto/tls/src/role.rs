@@ -25,8 +25,6 @@ pub enum CertificateRole {
     Reader,
     /// An engine that can access only the blocks of the namespace with this name (`hearth://namespace/NAME`).
     Tenant(String),
-    /// A certificate without any URI. It has all permissions until the cluster uses roles.
-    Unspecified,
 }
 
 /// A certificate without a valid role. Its owner has no permissions.
@@ -35,6 +33,12 @@ pub enum RoleError {
     /// The bytes are not a certificate.
     #[error("not a valid certificate: {0}; issue a new one")]
     InvalidCertificate(String),
+    /// The certificate has no URI.
+    #[error(
+        "the certificate has no URI with a role: issue one with {NODE_URI}, {OPERATOR_URI}, {READER_URI} or \
+         {TENANT_URI_PREFIX}NAME"
+    )]
+    MissingUri,
     /// The certificate has URIs, but none that names a role.
     #[error(
         "the certificate has the URI {0:?}, which is no role: issue one with {NODE_URI}, {OPERATOR_URI}, {READER_URI} or \
@@ -58,7 +62,7 @@ impl CertificateRole {
         let mut roles = uris.iter().filter(|uri| {
             uri.get(..URI_SCHEME.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(URI_SCHEME))
         });
-        let Some(uri) = roles.next().or(uris.first()) else { return Ok(Self::Unspecified) };
+        let uri = roles.next().or(uris.first()).ok_or(RoleError::MissingUri)?;
         if let Some(other) = roles.next() {
             return Err(RoleError::SeveralRoles(uri.clone(), other.clone()));
         }
@@ -88,7 +92,6 @@ impl CertificateRole {
             Self::Operator => "operator",
             Self::Reader => "reader",
             Self::Tenant(_) => "namespace",
-            Self::Unspecified => "unspecified",
         }
     }
 }
@@ -143,7 +146,7 @@ mod tests {
             assert_eq!(role(&[uri]).as_ref(), Ok(&expected));
             assert_eq!(role(&["spiffe://cluster/engine", uri]), Ok(expected));
         }
-        assert_eq!(role(&[]), Ok(CertificateRole::Unspecified));
+        assert_eq!(role(&[]), Err(RoleError::MissingUri));
         for unknown in [
             "spiffe://cluster/engine",
             "hearth://namespace/",

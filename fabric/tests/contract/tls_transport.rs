@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hearth_fabric::{Connection, ConnectionOptions, ConnectionTimeouts, serve_tls};
 use hearth_tls::NODE_DNS_NAME;
+use rcgen::{CertificateParams, KeyPair, SanType};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
@@ -20,13 +21,12 @@ pub(crate) struct Tls {
 
 /// Creates a certificate of a node that is its own authority.
 fn certificates() -> hearth_tls::Tls {
-    let own = rcgen::generate_simple_self_signed([NODE_DNS_NAME.to_owned()]).expect("a certificate");
+    let mut params = CertificateParams::new([NODE_DNS_NAME.to_owned()]).expect("a DNS name");
+    params.subject_alt_names.push(SanType::URI("hearth://node".try_into().expect("ascii")));
+    let key = KeyPair::generate().expect("a key");
+    let own = params.self_signed(&key).expect("a certificate");
     let folder = TempDir::new().expect("there is a temporary folder");
-    let files = [
-        ("ca.crt", own.cert.pem()),
-        ("tls.crt", own.cert.pem()),
-        ("tls.key", own.signing_key.serialize_pem()),
-    ];
+    let files = [("ca.crt", own.pem()), ("tls.crt", own.pem()), ("tls.key", key.serialize_pem())];
     for (name, pem) in files {
         std::fs::write(folder.path().join(name), pem).expect("the folder is writable");
     }

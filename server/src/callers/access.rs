@@ -1,7 +1,6 @@
 //! Who may use which call. Each call belongs to a group, and a role has access to some groups. A call without a group is
 //! refused, so a new one needs a rule here.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
@@ -114,9 +113,6 @@ pub(crate) const CALLS: [(&str, CallGroup); 77] = [
     ("/workers", Router),
 ];
 
-/// The call with which nodes without a cluster find each other. They may have certificates from before roles.
-const INTRODUCTION: &str = "/hearth.v1.Discovery/Introduce";
-
 /// Labels of metrics with names that tenants choose.
 const NAME_LABELS: [&str; 4] = ["model=\"", "tenant=\"", "namespace=\"", "engine=\""];
 
@@ -144,7 +140,7 @@ pub(super) fn is_node_call(path: &str) -> bool {
 pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bool {
     match role {
         None => group == Public,
-        Some(CertificateRole::Node | CertificateRole::Unspecified) => true,
+        Some(CertificateRole::Node) => true,
         Some(CertificateRole::Operator) => group != Membership,
         Some(CertificateRole::Reader) => matches!(group, Public | Nodes | Router | Status),
         // Engines in the default namespace are those that the router knows.
@@ -159,15 +155,13 @@ pub(crate) fn has_access(role: Option<&CertificateRole>, group: CallGroup) -> bo
 #[derive(Clone, Default)]
 pub(crate) struct AccessControl {
     cluster: Arc<OnceLock<Cluster>>,
-    /// Whether the cluster requires roles, although the metadata of this node may not show it yet.
-    requires_roles: Arc<AtomicBool>,
 }
 
 /// A refused call.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("{detail}")]
 pub(crate) struct AccessError {
-    /// The reason for programs. It is unspecified if the node cannot decide yet.
+    /// The reason for programs.
     pub(crate) reason: RefusalReason,
     /// The reason and the fix for people.
     pub(crate) detail: String,
@@ -177,23 +171,13 @@ impl AccessError {
     fn not_allowed(detail: impl ToString) -> Self {
         Self { reason: RefusalReason::NotAllowed, detail: detail.to_string() }
     }
-
-    /// Whether the caller may repeat the call later, or with another node.
-    pub(crate) fn is_temporary(&self) -> bool {
-        self.reason == RefusalReason::Unspecified
-    }
 }
 
 impl AccessControl {
-    /// Sets the cluster, which knows the namespaces and whether certificates need a role.
+    /// Sets the cluster, which knows the namespaces.
     pub(crate) fn set_cluster(&self, cluster: &Cluster) {
         // A node opens its cluster once.
         let _ = self.cluster.set(cluster.clone());
-    }
-
-    /// Refuses certificates without a role from now on. A new node calls this before it has the metadata of its cluster.
-    pub(crate) fn require_roles(&self) {
-        self.requires_roles.store(true, Ordering::Relaxed);
     }
 
     /// Checks a call. Returns the namespace of the caller.
@@ -213,13 +197,8 @@ impl AccessControl {
         if group == Some(Public) {
             return Ok(NamespaceId::DEFAULT);
         }
-        let role = match self.role(peer) {
-            Ok(Some(role)) => role,
-            Ok(None) => {
-                return refuse("this call requires a certificate of this cluster; set --tls-dir".into());
-            }
-            Err(error) if error.is_temporary() && path == INTRODUCTION => return Ok(NamespaceId::DEFAULT),
-            Err(error) => return Err(error),
+        let Some(role) = self.role(peer)? else {
+            return refuse("this call requires a certificate of this cluster; set --tls-dir".into());
         };
         let Some(group) = group else { return refuse(format!("there is no call {path:?}")) };
         if !has_access(Some(&role), group) {
@@ -236,14 +215,13 @@ impl AccessControl {
     /// # Errors
     /// [`AccessError`]: it has no access to blocks, or the namespace does not exist.
     pub(crate) fn block_namespace(&self, role: &CertificateRole) -> Result<NamespaceId, AccessError> {
-        let role = self.checked(role.clone())?;
-        if !has_access(Some(&role), Blocks) {
+        if !has_access(Some(role), Blocks) {
             return Err(AccessError::not_allowed(format!(
                 "a certificate with the role {} has no access to blocks; use one with hearth://namespace/NAME",
                 role.name()
             )));
         }
-        self.namespace(&role)
+        self.namespace(role)
     }
 
     fn namespace(&self, role: &CertificateRole) -> Result<NamespaceId, AccessError> {
@@ -270,25 +248,7 @@ impl AccessControl {
     fn role(&self, peer: &HttpPeer) -> Result<Option<CertificateRole>, AccessError> {
         let Some(certificate) = &peer.certificate else { return Ok(None) };
         let role = certificate.role().map_err(AccessError::not_allowed)?;
-        self.checked(role.clone()).map(Some)
-    }
-
-    /// Refuses certificates from before roles, unless the cluster is known to accept them.
-    fn checked(&self, role: CertificateRole) -> Result<CertificateRole, AccessError> {
-        if role != CertificateRole::Unspecified {
-            return Ok(role);
-        }
-        let cluster = self.cluster.get();
-        if self.requires_roles.load(Ordering::Relaxed) || cluster.is_some_and(Cluster::requires_roles) {
-            return Err(AccessError::not_allowed(
-                "the certificate has no URI with a role, which this cluster requires; issue one with hearth://node, \
-                 hearth://operator, hearth://reader or hearth://namespace/NAME",
-            ));
-        }
-        cluster.map(|_| role).ok_or_else(|| AccessError {
-            reason: RefusalReason::Unspecified,
-            detail: "this node does not serve a cluster yet; /readyz names what it waits for".into(),
-        })
+        Ok(Some(role.clone()))
     }
 }
 

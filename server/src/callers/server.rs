@@ -247,7 +247,7 @@ impl HttpServer {
             .header_read_timeout(IDLE_TIMEOUT)
             .max_buf_size(HEADER_BYTES_MAX as usize);
         let limits = match peer.certificate.as_ref().map(|certificate| certificate.role()) {
-            Some(Ok(CertificateRole::Node | CertificateRole::Unspecified)) => NODE_LIMITS,
+            Some(Ok(CertificateRole::Node)) => NODE_LIMITS,
             _ if peer.is_anonymous() => ANONYMOUS_LIMITS,
             _ if !self.is_grpc => Http2Limits { streams: HTTP_STREAMS_MAX, ..CLIENT_LIMITS },
             _ => CLIENT_LIMITS,

@@ -25,7 +25,6 @@ pub(crate) async fn authorize(
 ) -> Response {
     match access.check(&request) {
         Ok(namespace) => drop(request.extensions_mut().insert(CallerNamespace(namespace))),
-        Err(error) if error.is_temporary() => return tonic::Status::unavailable(error.detail).into_http(),
         Err(error) => return refused(error.reason, error.detail).into_http(),
     }
     next.run(request).await

@@ -118,9 +118,6 @@ async fn offload(State(threads): State<Handle>, request: Request, next: Next) ->
 async fn authorize(State(access): State<AccessControl>, request: Request, next: Next) -> Response {
     match access.check(&request) {
         Ok(_) => next.run(request).await,
-        Err(error) if error.is_temporary() => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response()
-        }
         Err(error) if request.uri().path() == "/" => {
             (StatusCode::FORBIDDEN, format!("{error}\n{}", console::CERTIFICATE_HINT)).into_response()
         }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses};
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
-use hearth_tls::{CertificateRole, Tls};
+use hearth_tls::Tls;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -55,13 +55,6 @@ pub(super) async fn resolve(
         )
         .await?
     };
-    let requires_roles = match &found {
-        DiscoveryResult::Admitted(grant) => grant.requires_roles,
-        DiscoveryResult::NoCluster => tls.is_some_and(|tls| tls.role() == CertificateRole::Node),
-    };
-    if requires_roles {
-        access.require_roles();
-    }
     let member = match found {
         DiscoveryResult::Admitted(grant) => {
             check_directory_groups(config, grant.directory_groups)?;

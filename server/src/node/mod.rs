@@ -56,8 +56,6 @@ const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
 const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two checks of the files with settings and certificates.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Time between two checks whether the cluster requires roles.
-const ROLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Remaining validity of a certificate below which the log mentions it, and how often.
 const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
@@ -223,7 +221,7 @@ impl Node {
         }
         let tls = config.tls_dir.as_deref().map(Tls::read).transpose()?;
         if let Some(role) = tls.as_ref().map(Tls::role)
-            && !matches!(role, CertificateRole::Node | CertificateRole::Unspecified)
+            && role != CertificateRole::Node
         {
             return Err(NodeError::Role { role: role.name() });
         }
@@ -326,9 +324,6 @@ impl Node {
         };
         health.set_open(&store, &cluster, &replication.counters);
         access.set_cluster(&cluster);
-        if cluster.tls().is_some() {
-            tasks.spawn(follow_roles(cluster.clone(), stop.clone()));
-        }
         let mut node = Self {
             endpoints,
             store,
@@ -527,19 +522,6 @@ async fn follow_settings(
             }
         });
     }
-    Ok(())
-}
-
-/// Ends the connections with certificates from before roles when the cluster begins to refuse them. Returns when `stop` is
-/// cancelled.
-async fn follow_roles(cluster: Cluster, stop: CancellationToken) -> Result<(), NodeError> {
-    while !cluster.requires_roles() && !stop.is_cancelled() {
-        stop.run_until_cancelled(tokio::time::sleep(ROLE_CHECK_INTERVAL)).await;
-    }
-    if let Some(tls) = cluster.tls().filter(|_| cluster.requires_roles()) {
-        tls.reject_peers_without_role();
-    }
-    stop.cancelled().await;
     Ok(())
 }
 

@@ -185,6 +185,7 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
         (&issue("hearth", "node", 90 * DAY), "ok", "role node"),
         (&issue("hearth", "node", -DAY), "error", "expired"),
         (&issue("node-1", "node", 90 * DAY), "error", "DNS:hearth"),
+        (&authority.issue_without_role("hearth").expect("a certificate"), "error", "no URI with a role"),
     ] {
         let flags = format!("{} --tls-dir {}", new_node(folder.path()), certificate.path().display());
         doctor("", &format!("--only host {flags}")).expect("certificates", level, text);

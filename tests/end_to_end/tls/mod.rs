@@ -164,8 +164,8 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
     let (node_certificate, engine_certificate) = (
-        authority.issue("hearth").expect("a certificate is issued"),
-        authority.issue("engine-7").expect("a certificate is issued"),
+        authority.issue_role("hearth", "hearth://node").expect("a certificate is issued"),
+        authority.issue_role("engine-7", "hearth://namespace/default").expect("a certificate is issued"),
     );
     let first = start(&folder.path().join("a"), node_certificate.path(), None);
     let client = Client::new(config(&first, Some(engine_certificate.path()))).expect("an address");
@@ -180,15 +180,18 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     let got = get_until_found(&reader, &chain, BLOCK).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
 
-    let foreign_certificate =
-        CertificateAuthority::new().expect("keys").issue("hearth").expect("a certificate is issued");
+    let foreign_certificate = CertificateAuthority::new()
+        .expect("keys")
+        .issue_role("hearth", "hearth://node")
+        .expect("a certificate is issued");
     let refused = Client::connect(config(&first, Some(foreign_certificate.path()))).await.err();
     assert!(matches!(refused, Some(DiscoveryError::Certificate { .. })), "{refused:?}");
     let refused = Client::connect(config(&first, None)).await.err();
     assert!(matches!(refused, Some(DiscoveryError::Unreachable { .. })), "{refused:?}");
     wait_for_log(&first, "the peer does not use TLS; set --tls-dir").await;
-    // A client certificate is not valid for a node.
-    let impostor = start(&folder.path().join("c"), engine_certificate.path(), None);
+    // A certificate without the DNS name of nodes is not valid for a node.
+    let misnamed = authority.issue_role("engine-7", "hearth://node").expect("a certificate is issued");
+    let impostor = start(&folder.path().join("c"), misnamed.path(), None);
     let client = Client::new(config(&impostor, Some(engine_certificate.path()))).expect("an address");
     // Before the node listens, the error has another reason.
     let mut refused = None;
@@ -203,7 +206,7 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
 async fn health_is_open_to_all_and_the_router_to_members() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
-    let node_certificate = authority.issue("hearth").expect("a certificate is issued");
+    let node_certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
     let node = start_alone(folder.path(), node_certificate.path()).await;
     std::fs::write(folder.path().join("ca.crt"), authority.pem()).expect("the folder is writable");
     let anonymous = raw_client(folder.path());
@@ -219,7 +222,7 @@ async fn health_is_open_to_all_and_the_router_to_members() {
 async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
-    let node_certificate = authority.issue("hearth").expect("a certificate is issued");
+    let node_certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
     let mut first = start(&folder.path().join("a"), node_certificate.path(), None);
     let operator = Client::new(config(&first, Some(node_certificate.path()))).expect("an address");
     wait_nodes(&operator, 1).await;
@@ -280,38 +283,4 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     first.kill().expect("the process is running");
     let got = get_all(&alice, &chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), chain.len(), "{:?}", got.misses);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn roles_are_finalized_once_every_running_node_has_a_new_certificate() {
-    let (authority, folder) =
-        (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
-    let certificates = [(); 2].map(|()| authority.issue("hearth").expect("a certificate is issued"));
-    let of_operator = authority.issue_role("operator", "hearth://operator").expect("a certificate is issued");
-    let operator = |node| Client::new(config(node, Some(of_operator.path()))).expect("an address");
-    let first = start(&folder.path().join("a"), certificates[0].path(), None);
-    wait_nodes(&operator(&first), 1).await;
-    let second = start(&folder.path().join("b"), certificates[1].path(), Some(&first));
-    let operators = [operator(&first), operator(&second)];
-    wait_nodes(&operators[1], 2).await;
-    for (position, certificate) in certificates.iter().enumerate() {
-        for operator in &operators {
-            let refused = operator.finalize_version(0).await.expect_err("a certificate is old").to_string();
-            assert!(refused.contains(&format!("node {} ", position + 1)), "{refused}");
-            assert!(refused.contains("hearth://node"), "{refused}");
-        }
-        let renewed = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
-        for file in ["tls.crt", "tls.key"] {
-            std::fs::copy(renewed.path().join(file), certificate.path().join(file))
-                .expect("the folder is writable");
-        }
-    }
-    wait_until("the version is finalized", async || operators[1].finalize_version(0).await.is_ok()).await;
-    // The connections between the nodes were opened with the old certificates.
-    for (operator, name) in operators.iter().zip(["a", "b"]) {
-        let spec = v1::NamespaceSpec { name: name.into(), ..Default::default() };
-        operator.put_namespace(spec).await.expect("the nodes still replicate");
-    }
-    let old = authority.issue("engine-7").expect("a certificate is issued");
-    assert!(Client::connect(config(&second, Some(old.path()))).await.is_err());
 }

@@ -86,7 +86,11 @@ async fn every_role_has_exactly_the_documented_permissions() {
         (anonymous, 5, "CertificateRequired"),
         (issue("spiffe://cluster/engine"), 5, "which is no role: issue one"),
         (latin, 5, "which is no role: issue one"),
-        (authority.issue("engine-7").expect("a certificate is issued"), 5, "has no URI with a role"),
+        (
+            authority.issue_without_role("engine-7").expect("a certificate is issued"),
+            5,
+            "has no URI with a role",
+        ),
     ];
     let node = start_alone(folder.path(), callers[0].0.path()).await;
     let operator = Client::new(config(&node, Some(callers[1].0.path()))).expect("an address");
@@ -130,31 +134,6 @@ async fn every_role_has_exactly_the_documented_permissions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn certificates_without_a_uri_lose_their_access_when_the_upgrade_is_finalized() {
-    let (authority, folder) =
-        (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
-    let old = || authority.issue("hearth").expect("a certificate is issued");
-    let (of_first, of_engine) = (old(), old());
-    let new = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
-    let first = start_alone(&folder.path().join("a"), of_first.path()).await;
-    // A node with a role receives the metadata from one without.
-    let second = start(&folder.path().join("b"), new.path(), Some(&first));
-    let operator = Client::new(config(&second, Some(new.path()))).expect("an address");
-    wait_nodes(&operator, 2).await;
-    let connections = OpenConnections::open(&second, of_engine.path()).await;
-
-    renew(of_first.path(), new.path());
-    wait_until("it is finalized", async || operator.finalize_version(0).await.is_ok()).await;
-    connections.wait_until_closed().await;
-    wait_for_log(&second, "has no URI with a role, which this cluster now requires; issue one").await;
-    let refused = Client::connect(config(&second, Some(of_engine.path()))).await.err();
-    assert!(refused.is_some_and(|error| error.to_string().contains("has no URI with a role")));
-    // The nodes have replaced their own connections with the old certificate.
-    let spec = v1::NamespaceSpec { name: "team-a".into(), ..Default::default() };
-    wait_until("a command is committed", async || operator.put_namespace(spec.clone()).await.is_ok()).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn a_node_without_a_cluster_serves_no_certificate_without_a_uri() {
     let (authority, folder) =
         (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
@@ -162,14 +141,10 @@ async fn a_node_without_a_cluster_serves_no_certificate_without_a_uri() {
     let seed = NodeProcess::new(folder.path().join("a"), None, NodeOptions::default()).expect("a folder");
     let node = start(&folder.path().join("b"), of_node.path(), Some(&seed));
     wait_for_log(&node, "waiting for a cluster").await;
-    let old = raw_client(authority.issue("engine-7").expect("a certificate is issued").path());
-    let answer = get(connect(&old, node.http_port).await, "/workers").await;
-    assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("does not serve a cluster yet"),
-        "{answer}"
-    );
-    // Nodes from before roles can still form a cluster with it.
-    let stream = connect(&old, node.control_port).await;
-    let status = grpc_status(stream, "/hearth.v1.Discovery/Introduce").await;
-    assert!(![Code::PermissionDenied, Code::Unavailable].contains(&status), "{status}");
+    let without_role = authority.issue_without_role("engine-7").expect("a certificate is issued");
+    let client = raw_client(without_role.path());
+    let answer = get(connect(&client, node.http_port).await, "/workers").await;
+    assert!(answer.starts_with("HTTP/1.1 403") && answer.contains("has no URI with a role"), "{answer}");
+    let stream = connect(&client, node.control_port).await;
+    assert_eq!(grpc_status(stream, "/hearth.v1.Discovery/Introduce").await, Code::PermissionDenied);
 }

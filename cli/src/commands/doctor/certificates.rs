@@ -64,9 +64,7 @@ impl CertificateFacts {
             }
         };
         let (role, left) = (certificate.role.name(), format_remaining(certificate.expires_at, now));
-        let has_no_role = certificate.role == CertificateRole::Unspecified;
-        let fits_node =
-            certificate.has_node_name && (has_no_role || certificate.role == CertificateRole::Node);
+        let fits_node = certificate.has_node_name && certificate.role == CertificateRole::Node;
         if is_for_node && !fits_node {
             return Finding::error(
                 "certificates",
@@ -82,12 +80,6 @@ impl CertificateFacts {
         if let Some(end) = certificate.authority_expires_at.filter(|end| *end < now + VALIDITY_MIN) {
             let message = format!("the authority in {dir}/ca.crt expires in {}", format_remaining(end, now));
             let fix = "add a new authority to ca.crt on all hosts, then issue new certificates with it";
-            return Finding::warning("certificates", message, fix);
-        }
-        if has_no_role {
-            let message =
-                format!("the certificate in {dir} names no role, and clusters with roles refuse it");
-            let fix = "issue one with a URI such as hearth://node or hearth://operator in its subjectAltName";
             return Finding::warning("certificates", message, fix);
         }
         Finding::ok("certificates", message)
@@ -168,12 +160,6 @@ mod tests {
             (Ok(Certificate { has_node_name: false, ..node() }), true, Level::Error, "DNS:hearth"),
             (Ok(Certificate { expires_at: now + DAY, ..node() }), true, Level::Warning, "in 24 h"),
             (Ok(Certificate { authority_expires_at: Some(now), ..node() }), true, Level::Warning, "ca.crt"),
-            (
-                Ok(Certificate { role: CertificateRole::Unspecified, ..node() }),
-                true,
-                Level::Warning,
-                "no role",
-            ),
             (Err("has expired".into()), false, Level::Error, "has expired"),
         ] {
             let facts = CertificateFacts { dir: "/tls".into(), certificate };
