@@ -84,3 +84,4 @@ pub use error::{
 };
 pub use node::{FormerMember, Freshness, Survivor, grpc_server};
 pub use raft::RateLimiter;
+pub use state::deltas::pack_runs;

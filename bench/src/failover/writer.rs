@@ -10,7 +10,7 @@ use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::v1::propose_response::Result as Answer;
-use hearth_proto::{BlockKey, v1};
+use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, v1};
 use hearth_tests::TestCluster;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -128,8 +128,7 @@ impl WriterTask {
                     incarnation: 1,
                     sequence,
                     reset: sequence == 1,
-                    deltas: pack_delta(sequence).into(),
-                    ..Default::default()
+                    runs: pack_delta(sequence),
                 })),
             }),
         };
@@ -169,17 +168,16 @@ impl WriterTask {
 }
 
 /// Encodes the addition of one block to the memory of a node, in the format of block reports.
-fn pack_delta(number: u64) -> Vec<u8> {
+fn pack_delta(number: u64) -> bytes::Bytes {
     let key = BlockKey({
         let mut key = [0xfa; 32];
         key[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
         key
     });
-    let mut packed = 0u32.to_le_bytes().to_vec();
-    packed.extend_from_slice(&key.0);
-    packed.extend_from_slice(&[hearth_proto::Tier::Host as u8, 1]);
-    packed.extend_from_slice(&4_096u32.to_le_bytes());
-    packed
+    let id = BlockId { namespace: NamespaceId::DEFAULT, key };
+    hearth_cluster::pack_runs(
+        [BlockDelta { id, tier: Tier::Host, added: true, payload_len: 4_096 }].into_iter(),
+    )
 }
 
 /// Commits a write of the control group through one of `nodes`, which forwards it to the leader. The write

@@ -16,7 +16,7 @@ use v1::directory_client::DirectoryClient;
 use v1::propose_response::Result as Answer;
 
 use super::command::{
-    OutcomeReply, Reporter, SEQUENCE_MAX, build_command, decode_lookup, interpret_outcome, lookup_request,
+    Reporter, SEQUENCE_MAX, build_command, decode_lookup, interpret_outcome, lookup_request,
 };
 use super::history::{Outcome, Record, Recorder};
 use super::operation::{Operation, Reply};
@@ -212,11 +212,8 @@ impl Client {
     async fn propose(&self, node: usize, group: GroupId, command: v1::Command) -> Attempt {
         match self.nodes.propose(node, group, command).await {
             Ok(Some(Answer::Applied(applied))) => {
-                match applied.outcome.and_then(|outcome| outcome.kind).as_ref().map(interpret_outcome) {
-                    Some(OutcomeReply::Reply(reply)) => Attempt::Replied(reply),
-                    Some(OutcomeReply::Retry) => Attempt::NotApplied(String::new()),
-                    Some(OutcomeReply::Unexpected) | None => Attempt::Unknown,
-                }
+                let reply = applied.outcome.and_then(|outcome| interpret_outcome(&outcome.kind?));
+                reply.map_or(Attempt::Unknown, Attempt::Replied)
             }
             Ok(Some(Answer::NotLeader(other))) => Attempt::NotApplied(other.leader_address),
             Ok(Some(Answer::Unknown(_)) | None) => Attempt::Unknown,

@@ -10,18 +10,16 @@ use hearth_proto::limits::NODE_DOWN_AFTER_MS;
 use hearth_proto::{GroupId, v1};
 use tokio::task::JoinSet;
 use tonic::Request;
+use v1::NodeState;
 use v1::cluster_client::ClusterClient;
 use v1::command::Body;
 use v1::directory_client::DirectoryClient;
 use v1::outcome::Kind;
 use v1::propose_response::Result as Answer;
-use v1::{NodeState, RefusalReason};
 
 use super::client::NodeChannels;
 use super::command::Reporter;
 
-/// The first command version that supports nodes without a vote.
-const COMMAND_VERSION: u32 = 5;
 /// Interval of heartbeats. Several can be lost before a node counts as down.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS / 12);
 /// Timeout of a call.
@@ -78,7 +76,6 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
                         node_id: reporter.node_id,
                         incarnation: reporter.incarnation,
                         boot_id: reporter.boot_id.clone(),
-                        command_version: COMMAND_VERSION,
                     });
                     beat.set_timeout(HEARTBEAT_INTERVAL);
                     // Retry soon if the node did not answer or is not the leader.
@@ -128,16 +125,12 @@ pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> 
 
 /// Commits a command in the control group.
 async fn commit(nodes: &NodeChannels, body: Body) -> anyhow::Result<Kind> {
-    let command = v1::Command { version: COMMAND_VERSION, stamp_ms: 0, body: Some(body) };
+    let command = v1::Command { version: 1, stamp_ms: 0, body: Some(body) };
     for attempt in 0..ATTEMPTS {
         let node = attempt as usize % nodes.channels.len();
         let proposed = nodes.propose(node, GroupId::CONTROL, command.clone());
         if let Ok(Ok(Some(Answer::Applied(applied)))) = tokio::time::timeout(CALL_TIMEOUT, proposed).await {
-            match applied.outcome.and_then(|outcome| outcome.kind) {
-                // The leader does not know yet which command versions all nodes support.
-                Some(Kind::Refused(refused)) if refused.reason() == RefusalReason::Version => {}
-                kind => return kind.context("a command has no outcome"),
-            }
+            return applied.outcome.and_then(|outcome| outcome.kind).context("a command has no outcome");
         }
         tokio::time::sleep(RETRY_PAUSE).await;
     }

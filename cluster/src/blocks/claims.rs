@@ -86,7 +86,7 @@ impl LocalNode {
                 ttl_ms,
                 dead_nodes: dead_nodes.clone(),
             };
-            let command = self.command_with_shares(Body::ClaimPrefill(claim));
+            let command = command::new(Body::ClaimPrefill(claim));
             let (log_index, kind) = self.commit(group.id(), command, deadline).await?;
             let state = match kind {
                 Kind::ClaimGranted(granted) => ClaimState::Granted(claim_grant(&granted)),

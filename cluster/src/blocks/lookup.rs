@@ -276,7 +276,7 @@ mod tests {
     use super::super::offline::find_offline_replicas;
     use super::*;
     use crate::state::command;
-    use crate::state::deltas::pack_deltas;
+    use crate::state::deltas::pack_runs;
 
     const KEY: BlockKey = BlockKey([3; 32]);
 
@@ -293,15 +293,8 @@ mod tests {
     fn report(directory: &mut State, incarnation: u64) {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: KEY };
         let held = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: 1 };
-        let deltas = pack_deltas([held].into_iter());
-        let report = v1::BlockReport {
-            node_id: 1,
-            incarnation,
-            sequence: 1,
-            reset: true,
-            deltas,
-            ..Default::default()
-        };
+        let runs = pack_runs([held].into_iter());
+        let report = v1::BlockReport { node_id: 1, incarnation, sequence: 1, reset: true, runs };
         apply(directory, Body::BlockReport(report));
     }
 
@@ -340,7 +333,7 @@ mod tests {
             Body::BootstrapCluster(v1::BootstrapCluster {
                 cluster_id,
                 first_node,
-                directory_groups: 0,
+                directory_groups: 1,
                 ..Default::default()
             }),
         );

@@ -126,8 +126,7 @@ impl LocalNode {
         let record = record.unwrap_or_default();
         v1::PolicyResponse {
             policy: Some(record.policy.unwrap_or_default()),
-            // The version of clusters that never finalized one.
-            finalized_version: Some(record.finalized_version).filter(|version| *version != 0).unwrap_or(2),
+            finalized_version: record.finalized_version,
         }
     }
 
@@ -150,7 +149,7 @@ impl LocalNode {
             ttl_ms,
         };
         let (log_index, kind) =
-            self.commit(GroupId::CONTROL, self.command_with_shares(Body::PinBlocks(pin)), deadline).await?;
+            self.commit(GroupId::CONTROL, command::new(Body::PinBlocks(pin)), deadline).await?;
         let Kind::Pinned(pinned) = kind else { return Err(CommandError::unexpected(&kind)) };
         self.control.wait_applied(log_index, deadline).await;
         let quota = |control: &Control| {
@@ -212,7 +211,7 @@ impl LocalNode {
                 priority: u32::from(retention.priority.value()),
                 duration_ms: retention.duration_ms.unwrap_or(0),
             };
-            match self.commit(group, self.command_with_shares(Body::SetRetention(set)), deadline).await?.1 {
+            match self.commit(group, command::new(Body::SetRetention(set)), deadline).await?.1 {
                 Kind::Done(_) => Ok(()),
                 other => Err(CommandError::unexpected(&other)),
             }
@@ -227,15 +226,6 @@ impl LocalNode {
             Some(true) => Ok(()),
             _ => Err(CommandError::unknown_namespace(namespace)),
         }
-    }
-
-    /// Creates a command that is limited to the share of its namespace, if the cluster's version allows that.
-    pub(super) fn command_with_shares(&self, body: Body) -> v1::Command {
-        let mut command = command::new(body);
-        if self.finalized_version() >= command::SHARES_SINCE {
-            command.version = command.version.max(command::SHARES_SINCE);
-        }
-        command
     }
 
     /// Commits a command to the control group, and waits until this node has applied it.

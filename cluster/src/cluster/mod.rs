@@ -533,11 +533,6 @@ impl Cluster {
         self.0.remove_node(node, force, deadline).await
     }
 
-    /// The newest command version that the logs may contain, according to this node's copy of the control state.
-    pub fn finalized_version(&self) -> u32 {
-        self.0.finalized_version()
-    }
-
     /// Allows commands up to `version` in the logs. Zero stands for the newest version that this node knows. Returns
     /// the version, and whether anything changed.
     ///

@@ -136,10 +136,10 @@ fn parse_response(
     match response.result {
         Some(JoinReply::NodeId(id)) if id != 0 => {
             // A newer build may allow more groups than this one supports.
-            let groups = DirectoryGroups::from_wire(response.directory_groups);
+            let groups = DirectoryGroups::new(response.directory_groups);
             let directory_groups = groups.map_err(|error| refused(error.to_string()))?;
-            // Members of earlier versions send no epoch.
-            let epoch = ClusterEpoch::try_from(&response.epoch[..]).unwrap_or(ClusterEpoch(found.0));
+            let epoch =
+                ClusterEpoch::try_from(&response.epoch[..]).map_err(|error| refused(error.to_string()))?;
             Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id), directory_groups })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {

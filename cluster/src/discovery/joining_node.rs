@@ -103,7 +103,6 @@ impl JoiningNode {
         let (mut members, mut fresh, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (address, answer) in introduce_to(seeds, &request, tls.as_ref()).await {
             match answer {
-                Answer::OlderMember => members.push(address),
                 Answer::Node(response) => {
                     let Some(node) = response.node else { continue };
                     if node.cluster_id.is_empty() || PlantedBug::MembersIgnored.is_on() {

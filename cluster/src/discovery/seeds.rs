@@ -7,7 +7,7 @@ use std::time::Duration;
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_client::DiscoveryClient;
 use hearth_tls::Tls;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use crate::raft::{connect, endpoint};
 
@@ -18,8 +18,6 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) enum Answer {
     Node(Box<v1::IntroduceResponse>),
-    /// A member of an earlier version, which cannot introduce itself.
-    OlderMember,
     Failure(SeedFailure),
 }
 
@@ -109,7 +107,6 @@ async fn ask(address: &str, request: v1::IntroduceRequest, tls: Option<&Tls>) ->
     };
     match DiscoveryClient::new(channel).introduce(Request::new(request)).await {
         Ok(response) => Answer::Node(Box::new(response.into_inner())),
-        Err(status) if status.code() == Code::Unimplemented => Answer::OlderMember,
         Err(status) => failure(address, status.message()),
     }
 }

@@ -11,7 +11,7 @@ use super::voters::{MembershipStep, MembershipView, VoterCandidate};
 use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::node::LocalNode;
 use crate::raft::{Group, GroupError};
-use crate::state::{PENDING_NODES_MAX, State, command, is_pending};
+use crate::state::{PENDING_NODES_MAX, State, is_pending};
 
 /// How long a node may take to register after it was admitted.
 const REGISTRATION_LIMIT: Duration = Duration::from_millis(VOTER_LOST_AFTER_MS);
@@ -30,9 +30,6 @@ impl LocalNode {
     /// Removes nodes that have been down for so long that they will not return. Called at each tick while this node leads
     /// the control group. The time counts from when this process first saw them down.
     pub(super) async fn remove_lost_nodes(&self) {
-        if self.finalized_version() < command::MEMBERSHIP_SINCE {
-            return;
-        }
         let (now, limit) = (Instant::now(), Duration::from_millis(self.tuning.remove_down_after_ms));
         let lost = {
             let replicated = self.control.replicated();

@@ -108,7 +108,7 @@ impl LocalNode {
 
     async fn check_state(&self, group: &Group) {
         let interval = Duration::from_millis(self.tuning.state_check_ms);
-        if self.finalized_version() >= command::REPLACEMENT_SINCE && group.is_state_check_due(interval) {
+        if group.is_state_check_due(interval) {
             propose_to_group(group, Body::CheckState(v1::CheckState {})).await;
         }
     }

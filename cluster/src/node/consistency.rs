@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use hearth_proto::{GroupId, LogIndex, NodeId, v1};
-use tonic::{Code, Request};
+use tonic::Request;
 use v1::freshness::Kind;
 use v1::read_index_response::Result as ReadIndexReply;
 
@@ -188,11 +188,7 @@ impl LocalNode {
         let response = match tokio::time::timeout(limit, client.read_index(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) => {
-                let code = status.code();
                 tracing::debug!(%leader, %group, %status, "a read was not confirmed");
-                if code == Code::Unimplemented {
-                    tracing::warn!(%leader, "the leader runs a build that cannot confirm reads; upgrade it");
-                }
                 return ReadIndexAttempt::NoAnswer;
             }
             Err(_) => return ReadIndexAttempt::NoAnswer,

@@ -26,31 +26,14 @@ struct HeartbeatTable {
 struct LastHeartbeat {
     incarnation: Incarnation,
     at: Instant,
-    command_version: u32,
 }
 
 impl FailureDetector {
     /// Records a heartbeat that arrived while this node leads in `term`.
-    pub(crate) fn record_heartbeat(
-        &self,
-        term: u64,
-        node: NodeId,
-        incarnation: Incarnation,
-        command_version: u32,
-        now: Instant,
-    ) {
+    pub(crate) fn record_heartbeat(&self, term: u64, node: NodeId, incarnation: Incarnation, now: Instant) {
         let mut table = self.lock();
         table.start_term(term, now);
-        table.nodes.insert(node, LastHeartbeat { incarnation, at: now, command_version });
-    }
-
-    /// The newest command version that this incarnation of the node reported, if it has sent a heartbeat.
-    pub(crate) fn command_version(&self, node: NodeId, incarnation: Incarnation) -> Option<u32> {
-        self.lock()
-            .nodes
-            .get(&node)
-            .filter(|heartbeat| heartbeat.incarnation == incarnation)
-            .map(|heartbeat| heartbeat.command_version)
+        table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
     }
 
     /// Called at each tick of the leader duties. Without `term` this node does not lead.
@@ -135,10 +118,10 @@ mod tests {
         let (failure_detector, start) = (FailureDetector::default(), Instant::now());
         failure_detector.tick(Some(1), start);
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(400)), ms(400));
-        failure_detector.record_heartbeat(1, NODE, FIRST, 3, start + ms(500));
+        failure_detector.record_heartbeat(1, NODE, FIRST, start + ms(500));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(600)), ms(100));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, Incarnation(2), start + ms(600)), ms(600));
-        failure_detector.record_heartbeat(1, NODE, Incarnation(7), 3, start + ms(550));
+        failure_detector.record_heartbeat(1, NODE, Incarnation(7), start + ms(550));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(600)), ms(50));
     }
 
@@ -146,7 +129,7 @@ mod tests {
     fn a_new_term_restarts_all_timeouts() {
         let (failure_detector, start) = (FailureDetector::default(), Instant::now());
         failure_detector.tick(Some(1), start);
-        failure_detector.record_heartbeat(1, NODE, FIRST, 3, start);
+        failure_detector.record_heartbeat(1, NODE, FIRST, start);
         failure_detector.tick(Some(2), start + ms(900));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(1_000)), ms(100));
         failure_detector.tick(None, start + ms(1_100));
@@ -157,7 +140,7 @@ mod tests {
     fn a_paused_leader_restarts_all_timeouts() {
         let (failure_detector, start) = (FailureDetector::default(), Instant::now());
         failure_detector.tick(Some(1), start);
-        failure_detector.record_heartbeat(1, NODE, FIRST, 3, start);
+        failure_detector.record_heartbeat(1, NODE, FIRST, start);
         failure_detector.tick(Some(1), start + ms(60_000));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(60_500)), ms(500));
     }

@@ -155,12 +155,9 @@ impl LocalNode {
         let bootstrap = v1::BootstrapCluster {
             cluster_id: config.cluster_id.0.to_vec().into(),
             first_node: Some(first_node),
-            // Zero stands for one group. Clusters from before there could be several have no number.
-            directory_groups: Some(config.directory_groups.count()).filter(|count| *count > 1).unwrap_or(0),
-            // Nodes may join at once, so the version is set together with the cluster.
-            finalized_version: Some(self.own_version())
-                .filter(|version| *version >= command::REPLACEMENT_SINCE)
-                .unwrap_or(0),
+            directory_groups: config.directory_groups.count(),
+            // A new cluster has no older nodes, so it needs no `hearth upgrade finalize`.
+            finalized_version: self.tuning.command_version,
         };
         let command = command::new(Body::BootstrapCluster(bootstrap));
         match self.propose(GroupId::CONTROL, command, Instant::now() + BOOTSTRAP_TIMEOUT).await {

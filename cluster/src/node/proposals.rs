@@ -190,8 +190,6 @@ impl LocalNode {
                     && node.control_address == process.control_address
                     && node.start_count >= process.start_count
             }),
-            // It can neither introduce itself nor count its starts.
-            Answer::OlderMember => process.start_count == 0,
             Answer::Failure(_) => false,
         })
     }

@@ -115,9 +115,6 @@ impl Survivor {
         for (address, answer) in introduce_to(&addresses, &request, tls).await {
             let response = match answer {
                 Answer::Node(response) => *response,
-                Answer::OlderMember => {
-                    return Err(RecoverError::Unclear { address, detail: "it runs an older build".into() });
-                }
                 Answer::Failure(failure) if accepts_connections(&address).await => {
                     return Err(RecoverError::Unclear { address, detail: failure.detail });
                 }

@@ -64,18 +64,6 @@ impl LocalNode {
 
     async fn register(&self) -> Result<Incarnation, MemberError> {
         let config = &self.config;
-        let mut registers_fully = self.can_register_fully().await;
-        if !registers_fully && config.never_votes {
-            tracing::warn!(
-                "this cluster does not support observers yet: this node registers once every node runs a newer build \
-                 and `hearth upgrade finalize` was run"
-            );
-        }
-        // An observer that registered without this property could become a voter.
-        while !registers_fully && config.never_votes {
-            pause_before_retry().await;
-            registers_fully = self.can_register_fully().await;
-        }
         let register = v1::RegisterNode {
             node_id: config.node_id.0,
             boot_id: config.boot_id.to_vec().into(),
@@ -84,14 +72,11 @@ impl LocalNode {
             data_address: config.addresses.data.clone(),
             host_capacity_bytes: config.host_capacity_bytes,
             nvme_capacity_bytes: config.nvme_capacity_bytes,
-            zone: if registers_fully { config.zone.clone() } else { String::new() },
-            command_version: self.own_version(),
-            never_votes: registers_fully && config.never_votes,
-            rdma_address: self.rdma_address().await,
-            start_count: match self.allows_version(command::REPLACEMENT_SINCE).await {
-                true => self.start_count.load(Ordering::Relaxed),
-                false => 0,
-            },
+            zone: config.zone.clone(),
+            command_version: self.tuning.command_version,
+            never_votes: config.never_votes,
+            rdma_address: config.addresses.rdma.clone().unwrap_or_default(),
+            start_count: self.start_count.load(Ordering::Relaxed),
         };
         let command = command::new(Body::RegisterNode(register));
         let node = config.node_id;
@@ -122,28 +107,13 @@ impl LocalNode {
         }
     }
 
-    /// Whether the cluster's version supports zones and observers, or this node uses neither.
-    async fn can_register_fully(&self) -> bool {
-        let config = &self.config;
-        let has_defaults = config.zone.is_empty() && !config.never_votes;
-        has_defaults || self.allows_version(command::MEMBERSHIP_SINCE).await
-    }
-
-    /// The RDMA address of this node; empty until the cluster's version supports it. Clients use TCP until then.
-    async fn rdma_address(&self) -> String {
-        match &self.config.addresses.rdma {
-            Some(address) if self.allows_version(command::RDMA_SINCE).await => address.clone(),
-            _ => String::new(),
-        }
-    }
-
     /// Sends heartbeats until the cluster no longer considers this incarnation up, or the registration is outdated.
     async fn send_heartbeats(&self, incarnation: Incarnation) -> HeartbeatEnd {
         let mut interval = heartbeat_interval();
+        let heartbeat = self.heartbeat_request(incarnation);
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            let heartbeat = self.heartbeat_request(incarnation);
             match self.send_heartbeat(&heartbeat, &mut member_position).await {
                 Some(HeartbeatReply::Superseded(by)) => {
                     return HeartbeatEnd::Superseded(Incarnation(by.incarnation));
@@ -158,26 +128,22 @@ impl LocalNode {
         }
     }
 
-    /// Whether the record of this node differs from its properties: they have changed, the cluster's version now supports
-    /// more of them, or another node has registered wrong ones.
+    /// Whether the record of this node differs from its properties: its start counter has advanced, or another node
+    /// has registered wrong properties in its name.
     fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
         let (config, replicated) = (&self.config, self.control.replicated());
         let State::Control(control) = &replicated.state else { return false };
         let Some(known) = control.node(self.node_id()) else { return false };
-        let finalized = control.finalized_version();
-        let has_changed = known.zone != config.zone || known.never_votes != config.never_votes;
         let rdma = config.addresses.rdma.as_deref().unwrap_or_default();
         let is_wrong = (&known.name, &known.control_address, &known.data_address)
             != (&config.name, &config.addresses.control, &config.addresses.data)
             || (known.host_capacity_bytes, known.nvme_capacity_bytes)
                 != (config.host_capacity_bytes, config.nvme_capacity_bytes)
-            || known.command_version < self.own_version();
-        control.serving_incarnation(self.node_id()) == Some(incarnation)
-            && (is_wrong
-                || finalized >= command::MEMBERSHIP_SINCE && has_changed
-                || finalized >= command::RDMA_SINCE && known.rdma_address != rdma
-                || finalized >= command::REPLACEMENT_SINCE
-                    && known.start_count < self.start_count.load(Ordering::Relaxed))
+            || (&known.zone, known.never_votes) != (&config.zone, config.never_votes)
+            || known.rdma_address != rdma
+            || known.command_version != self.tuning.command_version
+            || known.start_count < self.start_count.load(Ordering::Relaxed);
+        is_wrong && control.serving_incarnation(self.node_id()) == Some(incarnation)
     }
 
     /// Waits until the groups of a removed node no longer need it. The node votes until then, because its groups may
@@ -204,7 +170,6 @@ impl LocalNode {
             node_id: self.node_id().0,
             incarnation: incarnation.0,
             boot_id: self.config.boot_id.to_vec().into(),
-            command_version: self.own_version(),
         }
     }
 

@@ -43,12 +43,6 @@ pub(super) struct ClusterService {
 /// Returns why a node cannot join a cluster with this number of directory groups, if it cannot.
 fn join_refusal(request: &v1::JoinRequest, groups: DirectoryGroups) -> Option<String> {
     let (own, expected) = (groups.count(), request.expected_directory_groups);
-    // A build without support for several groups would use them as one.
-    if own > 1 && request.command_version < command::SPLIT_SINCE {
-        return Some(format!(
-            "the cluster has {own} directory groups, this build supports one; start a newer build"
-        ));
-    }
     (expected != 0 && expected != own).then(|| {
         format!(
             "the cluster has {own} directory groups, not {expected}: the number is fixed when a cluster is \
@@ -73,7 +67,6 @@ impl ClusterRpc for ClusterService {
             return respond(None);
         }
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
-        // With an older version, the new node would not replace the lost one of its name.
         let finalized = self.node.newest_finalized_version(deadline).await;
         let finalized = finalized.map_err(|error| Status::unavailable(error.to_string()))?;
         let refusal = join_refusal(&request, self.node.directory_groups())
@@ -86,9 +79,7 @@ impl ClusterRpc for ClusterService {
             name: request.name,
             control_address: request.control_address,
             data_address: request.data_address,
-            // If the cluster's version does not support zones yet, the node registers its zone later.
-            zone: if finalized >= command::MEMBERSHIP_SINCE { request.zone } else { String::new() },
-            replaces_same_name: finalized >= command::REPLACEMENT_SINCE,
+            zone: request.zone,
         }));
         match self.node.propose(GroupId::CONTROL, admit, deadline).await {
             Ok((_, Kind::Admitted(admitted))) => respond(Some(JoinReply::NodeId(admitted.node_id))),
@@ -205,7 +196,7 @@ impl LocalNode {
         let is_ahead = (1..=INCARNATION_LEAD_MAX).contains(&incarnation.0.saturating_sub(registered));
         if is_ahead || state.serving_incarnation(id) == Some(incarnation) {
             let now = Instant::now();
-            self.failure_detector.record_heartbeat(term, id, incarnation, heartbeat.command_version, now);
+            self.failure_detector.record_heartbeat(term, id, incarnation, now);
             return HeartbeatReply::Ack(v1::HeartbeatAck {});
         }
         HeartbeatReply::RegisterAgain(v1::RegisterAgain {})

@@ -1,29 +1,21 @@
 //! Version check for commands: none is proposed that a node of the cluster may not know.
 //!
-//! Builds differ in the newest command version that they can apply. A cluster runs at a *finalized* version. A newer
-//! command is refused until an operator finalizes its version, which the leader allows once every node that is not
-//! removed has reported that it knows the version (INV-WIRE). The finalized version is never lowered: an older build
-//! stops at the first command that it does not know.
+//! Builds differ in the newest command version that they can apply. A cluster runs at a *finalized* version, at first
+//! that of the node that formed it. A newer command is refused until an operator finalizes its version, which the leader
+//! allows once every node that is not removed has registered with that version (INV-WIRE). The finalized version is never
+//! lowered: an older build stops at the first command that it does not know.
 
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::command::Body;
-use hearth_proto::{Incarnation, NodeId, v1};
+use hearth_proto::{NodeId, v1};
 use v1::RefusalReason;
 
 use super::{Freshness, LocalNode};
-use crate::config::HEARTBEAT_MS;
 use crate::error::{OperateError, ReadError};
-use crate::state::{Control, FINALIZED_VERSION_MIN, State, command};
+use crate::state::{Control, command};
 
 impl LocalNode {
-    pub(crate) fn finalized_version(&self) -> u32 {
-        match &self.control.replicated().state {
-            State::Control(control) => control.finalized_version(),
-            State::Directory(_) => FINALIZED_VERSION_MIN,
-        }
-    }
-
     pub(crate) async fn finalize_version(
         &self,
         version: u32,
@@ -34,32 +26,16 @@ impl LocalNode {
         Ok((version, changed))
     }
 
-    /// Whether the logs may contain commands of this version. This node's copy of the control state may be outdated but
-    /// never too new, so only a negative answer needs a linearizable read.
-    pub(crate) async fn allows_version(&self, version: u32) -> bool {
-        if self.finalized_version() >= version {
-            return true;
-        }
-        let deadline = Instant::now() + Duration::from_millis(HEARTBEAT_MS * 2);
-        let finalized = self.newest_finalized_version(deadline).await;
-        finalized.is_ok_and(|finalized| finalized >= version)
-    }
-
     /// The finalized version of the cluster, also if this node's copy of the control state is outdated.
     ///
     /// # Errors
     /// [`ReadError`], at the latest at the deadline.
     pub(crate) async fn newest_finalized_version(&self, deadline: Instant) -> Result<u32, ReadError> {
-        match self.finalized_version() {
+        match self.read_local_control(Control::finalized_version) {
             // No later version can be finalized while this node is a member.
-            finalized if finalized >= self.own_version() => Ok(finalized),
+            Some(finalized) if finalized >= self.tuning.command_version => Ok(finalized),
             _ => self.read_control(&Freshness::Linearizable, deadline, Control::finalized_version).await,
         }
-    }
-
-    /// The newest version that this node reports to know.
-    pub(crate) fn own_version(&self) -> u32 {
-        self.tuning.command_version
     }
 
     /// Returns why the leader must not propose a command, if it must not. The proposer gives up after a refusal, so a
@@ -73,85 +49,65 @@ impl LocalNode {
         command: &v1::Command,
         limit: Duration,
     ) -> Result<Option<v1::CommandRefused>, ReadError> {
-        if self.local_version_refusal(command).is_none() {
+        let check = |control: &Control| self.version_refusal_in(control, command);
+        if self.read_local_control(check).flatten().is_none() {
             return Ok(None);
         }
-        self.read_control(&Freshness::Linearizable, Instant::now() + limit, |_| ()).await?;
-        Ok(self.local_version_refusal(command))
+        self.read_control(&Freshness::Linearizable, Instant::now() + limit, check).await
     }
 
-    fn local_version_refusal(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
-        let replicated = self.control.replicated();
-        let State::Control(control) = &replicated.state else { return None };
-        let finalized = control.finalized_version();
-        // No other node can be outdated before the cluster exists.
-        if let (Some(Body::BootstrapCluster(_)), None) = (&command.body, control.cluster_record())
-            && command.version <= command::VERSION
-        {
-            return None;
-        }
+    fn version_refusal_in(&self, control: &Control, command: &v1::Command) -> Option<v1::CommandRefused> {
         if let Some(Body::RecoverCluster(_)) = &command.body {
             let detail = "only `hearth recover` may append this command, while the node does not run".into();
             return Some(v1::CommandRefused { reason: RefusalReason::NotAllowed.into(), detail });
         }
         let refused =
             |detail: String| Some(v1::CommandRefused { reason: RefusalReason::Version.into(), detail });
-        // Only in its own format may this command be newer than the cluster.
-        if let Some(Body::FinalizeVersion(finalize)) = &command.body
-            && command.version <= command::MEMBERSHIP_SINCE
+        let (finalized, own_version) = (control.finalized_version(), self.tuning.command_version);
+        if let Some(Body::FinalizeVersion(v1::FinalizeVersion { version })) = command.body
+            && version > finalized
+            && let Some(nodes) = self.nodes_below_version(control, version)
         {
-            let wanted = finalize.version.max(command.version);
-            let outdated_nodes = self.nodes_below_version(control, wanted);
-            return if wanted <= finalized || outdated_nodes.is_empty() {
-                None
-            } else {
-                let nodes = outdated_nodes.join(", ");
-                refused(format!(
-                    "not every node knows version {wanted}: {nodes}; upgrade them, or remove them"
-                ))
-            };
+            return refused(format!(
+                "not every node knows version {version}: {nodes}; upgrade them, or remove them"
+            ));
         }
-        if command.version > self.own_version()
-            && let Some(detail) = outdated_build(self.own_version(), finalized)
-        {
-            return refused(detail);
-        }
-        // In the log, the command would stop every replica that does not know its version.
-        if command.version <= finalized.min(self.own_version()) {
+        // In the log, a later version would stop every replica that does not know it.
+        if command.version <= finalized.clamp(command::FIRST_VERSION, own_version) {
             return None;
         }
-        let outdated_nodes = self.nodes_below_version(control, command.version);
-        let next = match outdated_nodes.as_slice() {
-            [] => "run `hearth upgrade finalize` first".to_owned(),
-            nodes => format!("upgrade these nodes, then run `hearth upgrade finalize`: {}", nodes.join(", ")),
+        if control.cluster_record().is_none() {
+            let detail = "the cluster is not bootstrapped yet".into();
+            return Some(v1::CommandRefused { reason: RefusalReason::NotFounded.into(), detail });
+        }
+        if let Some(detail) = outdated_build(own_version, finalized) {
+            return refused(detail);
+        }
+        let next = match self.nodes_below_version(control, command.version) {
+            None => "run `hearth upgrade finalize` first".to_owned(),
+            Some(nodes) => format!("upgrade these nodes, then run `hearth upgrade finalize`: {nodes}"),
         };
         refused(format!("this needs version {} and the cluster is at {finalized}: {next}", command.version))
     }
 
-    /// Describes the nodes that do not know a version. Removed nodes do not count.
-    ///
-    /// A node reports its version when it registers and with each heartbeat. The heartbeats are necessary because a
-    /// replica that applied the registration before its own upgrade has not stored the version.
-    fn nodes_below_version(&self, control: &Control, wanted: u32) -> Vec<String> {
-        let known = |node: &v1::NodeRecord| {
-            let id = NodeId(node.node_id);
-            if id == self.node_id() {
-                return self.own_version();
-            }
-            let reported = self.failure_detector.command_version(id, Incarnation(node.incarnation));
-            node.command_version.max(reported.unwrap_or(0)).max(FINALIZED_VERSION_MIN)
+    /// Lists the nodes that do not know a version; `None` if all do. Removed nodes do not count.
+    fn nodes_below_version(&self, control: &Control, wanted: u32) -> Option<String> {
+        let known = |node: &v1::NodeRecord| match NodeId(node.node_id) == self.node_id() {
+            true => self.tuning.command_version,
+            // A node that has not registered yet was admitted because it knows the finalized version.
+            false => node.command_version.max(control.finalized_version()),
         };
-        let members = control.nodes().filter(|node| node.state() != v1::NodeState::Removed);
-        members
-            .filter(|node| known(node) < wanted)
+        let outdated: Vec<String> = control
+            .nodes()
+            .filter(|node| node.state() != v1::NodeState::Removed && known(node) < wanted)
             .map(|node| format!("node {} {} (knows {})", node.node_id, node.name, known(node)))
-            .collect()
+            .collect();
+        (!outdated.is_empty()).then(|| outdated.join(", "))
     }
 }
 
 /// Returns why a build that knows only version `known` cannot join a cluster at version `finalized`, if it cannot.
 pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
-    let known = if known == 0 { FINALIZED_VERSION_MIN } else { known };
     (known < finalized).then(|| {
         format!("the cluster is at version {finalized} and this node knows {known}: start a newer build")
     })

@@ -189,7 +189,7 @@ mod tests {
         let (start, ms) = (Instant::now(), Duration::from_millis);
         let time = GroupTime::start(OWN, 11 * HOUR_MS, start);
         time.observe(0, start);
-        assert_eq!(time.known_ms(start), None, "an older leader sends no time");
+        assert_eq!(time.known_ms(start), None, "zero stands for no time");
         time.observe(10 * HOUR_MS, start);
         time.observe(10 * HOUR_MS - 3, start);
         assert_eq!(time.known_ms(start + ms(5)), Some(10 * HOUR_MS + 5));

@@ -22,7 +22,7 @@ use super::snapshot::SnapshotRate;
 use super::state_machine::StateMachine;
 use super::types::{CommandBytes, Entry, Proposal, TypeConfig};
 use crate::config::FolderPath;
-use crate::state::deltas::{DELTA_BYTES, pack_deltas};
+use crate::state::deltas::pack_runs;
 use crate::state::{State, command};
 
 const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]), directory_groups: 1 };
@@ -78,8 +78,7 @@ fn report(index: u64, sequence: u64, blocks: std::ops::Range<u32>) -> Entry {
         incarnation: 1,
         sequence,
         reset: sequence == 1,
-        deltas: pack_deltas(deltas.iter().copied()),
-        ..Default::default()
+        runs: pack_runs(deltas.iter().copied()),
     }));
     let payload = EntryPayload::Normal(proposal(&command));
     Entry::new(log_id::<TypeConfig>(1, 1, index), payload)
@@ -172,10 +171,10 @@ async fn a_read_of_purged_entries_returns_the_first_remaining_one() {
 async fn reads_for_replication_are_bounded_in_bytes() {
     let dir = tempfile::tempdir().unwrap();
     let (mut log, _machine) = open(&dir, GroupId::DIRECTORY);
-    let large = (1..=40).map(|index| report(index, index, 0..8_192)).collect::<Vec<_>>();
+    let large = (1..=40).map(|index| report(index, index, 0..20_000)).collect::<Vec<_>>();
     log.blocking_append(large).await.unwrap();
     let read = log.limited_get_log_entries(1, 41).await.unwrap();
-    let bytes = read.len() * 8_192 * DELTA_BYTES;
+    let bytes = read.len() * 20_000 * hearth_proto::Fingerprint::BYTES;
     let limit = crate::raft::log::RAFT_APPEND_BYTES_MAX;
     assert!(!read.is_empty() && read.len() < 40 && bytes < limit * 2, "{} entries", read.len());
 }
@@ -187,7 +186,7 @@ async fn applied_state_survives_a_crash() {
     apply(&mut machine, vec![report(1, 1, 0..600), report(2, 2, 600..700)]).await;
     let before = records(&machine);
     let applied = machine.applied_state().await.unwrap();
-    assert_eq!(before.len(), 701);
+    assert_eq!(before.len(), 702, "700 blocks, their node and the replicated time");
     machine.get_snapshot_builder().await.build_snapshot().await.unwrap();
     // The log may be purged from here on, so the records must survive a crash (INV-ACK).
     let (_log, mut machine) = open(&crash_image(&dir), GroupId::DIRECTORY);

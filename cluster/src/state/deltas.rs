@@ -1,16 +1,13 @@
 //! Encoding of the deltas in a block report.
 //!
-//! `command.proto` specifies two forms: single deltas with whole keys, and runs of fingerprints that share all other
-//! fields.
+//! A report consists of runs: fingerprints of blocks whose deltas share all other fields. `command.proto` specifies the
+//! bytes.
 
 use bytes::Bytes;
-use hearth_proto::{BlockDelta, BlockId, BlockKey, Fingerprint, NamespaceId, Tier, v1};
+use hearth_proto::{BlockDelta, Fingerprint, NamespaceId, Tier};
 
-/// Size of one delta that is packed alone.
-pub(crate) const DELTA_BYTES: usize = 42;
 /// Size of the header of a run.
 const RUN_BYTES: usize = 14;
-const KEY_BYTES: usize = 32;
 
 /// A change of a node's replicas, as the directory applies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -22,23 +19,8 @@ pub(crate) struct FingerprintDelta {
     pub(crate) payload_len: u32,
 }
 
-/// Packs deltas one by one, in the order given.
-pub(crate) fn pack_deltas(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
-    let mut out = Vec::with_capacity(deltas.len() * DELTA_BYTES);
-    for delta in deltas {
-        let mut record = [0; DELTA_BYTES];
-        record[..4].copy_from_slice(&delta.id.namespace.0.to_le_bytes());
-        record[4..36].copy_from_slice(&delta.id.key.0);
-        record[36] = delta.tier as u8;
-        record[37] = u8::from(delta.added);
-        record[38..].copy_from_slice(&delta.payload_len.to_le_bytes());
-        out.extend_from_slice(&record);
-    }
-    out.into()
-}
-
-/// Packs deltas as runs, in the order given.
-pub(crate) fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
+/// Packs deltas for the field `runs` of a block report, in the order given.
+pub fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
     // There are usually few runs. If each has only one delta, the buffer grows once.
     let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_BYTES);
     let mut run: Option<(RunHeader, usize)> = None;
@@ -67,29 +49,15 @@ fn finish_run(out: &mut [u8], run: Option<(RunHeader, usize)>) {
 }
 
 /// Returns the deltas of a report in their order, without copying the report. Returns `None` if they are malformed.
-pub(crate) fn unpack_deltas(report: &v1::BlockReport) -> Option<impl Iterator<Item = FingerprintDelta>> {
-    let (records, rest) = report.deltas.as_chunks::<DELTA_BYTES>();
-    if !rest.is_empty() || records.iter().any(|record| unpack_delta(record).is_none()) {
+pub(crate) fn unpack_runs(runs: &[u8]) -> Option<impl Iterator<Item = FingerprintDelta>> {
+    if Runs(runs).any(|run| run.is_none()) {
         return None;
     }
-    if Runs(&report.runs).any(|run| run.is_none()) {
-        return None;
-    }
-    let in_runs = Runs(&report.runs).flatten().flat_map(|(header, fingerprints)| {
+    Some(Runs(runs).flatten().flat_map(|(header, fingerprints)| {
         fingerprints
             .iter()
             .map(move |fingerprint| header.delta(Fingerprint::from_bytes(header.namespace, fingerprint)))
-    });
-    Some(records.iter().filter_map(unpack_delta).chain(in_runs))
-}
-
-fn unpack_delta(record: &[u8; DELTA_BYTES]) -> Option<FingerprintDelta> {
-    let (namespace, rest) = record.split_first_chunk::<4>()?;
-    let (key, rest) = rest.split_first_chunk::<KEY_BYTES>()?;
-    let (tail, _) = rest.split_first_chunk::<6>()?;
-    let header = RunHeader::decode(*namespace, *tail)?;
-    let id = BlockId { namespace: header.namespace, key: BlockKey(*key) };
-    Some(header.delta(Fingerprint::of(&id)))
+    }))
 }
 
 /// The fields that the deltas of a run share.
@@ -150,7 +118,7 @@ impl<'a> Runs<'a> {
         let (count, rest) = rest.split_first_chunk::<4>()?;
         let count = u32::from_le_bytes(*count) as usize;
         let (fingerprints, rest) = rest.split_at_checked(count.checked_mul(Fingerprint::BYTES)?)?;
-        // No build packs an empty run.
+        // `pack_runs` never writes an empty run.
         let header = RunHeader::decode(*namespace, *tail).filter(|_| count > 0)?;
         Some(((header, fingerprints.as_chunks().0), rest))
     }
@@ -171,6 +139,7 @@ impl<'a> Iterator for Runs<'a> {
 
 #[cfg(test)]
 mod tests {
+    use hearth_proto::{BlockId, BlockKey};
     use proptest::prelude::*;
 
     use super::*;
@@ -178,7 +147,7 @@ mod tests {
     fn delta() -> impl Strategy<Value = BlockDelta> {
         (any::<u8>(), 0..2u32, 0..4usize, any::<bool>(), 1..3u32).prop_map(
             |(key, namespace, tier, added, payload_len)| BlockDelta {
-                id: BlockId { namespace: NamespaceId(namespace), key: BlockKey([key; KEY_BYTES]) },
+                id: BlockId { namespace: NamespaceId(namespace), key: BlockKey([key; 32]) },
                 tier: Tier::ALL[tier],
                 added,
                 payload_len,
@@ -191,27 +160,22 @@ mod tests {
         FingerprintDelta { fingerprint: Fingerprint::of(&id), tier, added, payload_len }
     }
 
-    fn unpacked(deltas: Bytes, runs: Bytes) -> Option<Vec<FingerprintDelta>> {
-        unpack_deltas(&v1::BlockReport { deltas, runs, ..Default::default() }).map(Iterator::collect)
+    fn unpacked(runs: &[u8]) -> Option<Vec<FingerprintDelta>> {
+        unpack_runs(runs).map(Iterator::collect)
     }
 
     proptest! {
         #[test]
-        fn deltas_round_trip_in_order(
-            alone in prop::collection::vec(delta(), 0..20),
-            in_runs in prop::collection::vec((delta(), 1..6usize), 0..12),
-        ) {
-            let in_runs: Vec<BlockDelta> =
-                in_runs.into_iter().flat_map(|(delta, count)| std::iter::repeat_n(delta, count)).collect();
-            let packed = (pack_deltas(alone.iter().copied()), pack_runs(in_runs.iter().copied()));
-            let expected = alone.iter().chain(&in_runs).map(to_fingerprint_delta).collect();
-            prop_assert_eq!(unpacked(packed.0, packed.1), Some(expected));
+        fn deltas_round_trip_in_order(runs in prop::collection::vec((delta(), 1..6usize), 0..12)) {
+            let deltas: Vec<BlockDelta> =
+                runs.into_iter().flat_map(|(delta, count)| std::iter::repeat_n(delta, count)).collect();
+            let expected = deltas.iter().map(to_fingerprint_delta).collect();
+            prop_assert_eq!(unpacked(&pack_runs(deltas.into_iter())), Some(expected));
         }
 
         #[test]
         fn arbitrary_bytes_are_refused_or_read(bytes in prop::collection::vec(0..3u8, 0..200)) {
-            let bytes = Bytes::from(bytes);
-            if let Some(deltas) = unpacked(Bytes::new(), bytes.clone()) {
+            if let Some(deltas) = unpacked(&bytes) {
                 prop_assert!(deltas.len() * Fingerprint::BYTES < bytes.len().max(1));
             }
         }
@@ -219,7 +183,7 @@ mod tests {
 
     #[test]
     fn malformed_runs_are_refused() {
-        let id = BlockId { namespace: NamespaceId(7), key: BlockKey([1; KEY_BYTES]) };
+        let id = BlockId { namespace: NamespaceId(7), key: BlockKey([1; 32]) };
         let delta = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: 9 };
         let good = pack_runs([delta, delta].into_iter());
         assert_eq!(good.len(), RUN_BYTES + 2 * Fingerprint::BYTES);
@@ -241,7 +205,7 @@ mod tests {
             flip(13, 0xff),
         ];
         for bytes in bad {
-            assert_eq!(unpacked(Bytes::new(), bytes.clone().into()), None, "{bytes:?}");
+            assert_eq!(unpacked(&bytes), None, "{bytes:?}");
         }
     }
 }

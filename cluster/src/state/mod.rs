@@ -23,7 +23,7 @@ use siphasher::sip::SipHasher13;
 use crate::planted_bugs::PlantedBug;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
-pub(crate) use control::{Control, FINALIZED_VERSION_MIN, is_serving};
+pub(crate) use control::{Control, is_serving};
 pub(crate) use directory::{
     Directory, InventoryDigests, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };
@@ -70,15 +70,13 @@ impl State {
         let Some(body) = &command.body else {
             return outcome::refused(v1::RefusalReason::Malformed, "the command has no body");
         };
-        if command.version >= command::TIME_SINCE {
-            self.advance(command.stamp_ms);
-        }
+        self.advance(command.stamp_ms);
         if let v1::command::Body::CheckState(_) = body {
             return outcome::done(false);
         }
         match self {
-            Self::Control(control) => control.apply(command.version, command.stamp_ms, body),
-            Self::Directory(directory) => directory.apply(command.version, body),
+            Self::Control(control) => control.apply(command.stamp_ms, body),
+            Self::Directory(directory) => directory.apply(body),
         }
     }
 
@@ -91,7 +89,7 @@ impl State {
         }
     }
 
-    /// The replicated time: the latest stamp of a command that advances it.
+    /// The replicated time: the latest stamp of an applied command.
     pub(crate) fn time_ms(&self) -> u64 {
         match self {
             Self::Control(control) => control.time_ms(),
@@ -107,8 +105,8 @@ impl State {
         }
     }
 
-    /// Returns a digest that is equal on all replicas after the same entries, also of different builds. It covers
-    /// everything except what replicas of earlier builds may not have stored.
+    /// Returns a digest that is equal on all replicas after the same entries. It covers the whole control state, and
+    /// the replicas in a directory group.
     pub(crate) fn digest(&self) -> u64 {
         let mut hasher = SipHasher13::new();
         match self {

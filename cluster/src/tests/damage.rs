@@ -88,9 +88,6 @@ fn a_node_without_a_valid_snapshot_does_not_start() {
 fn a_member_whose_state_differs_from_the_others_must_join_again() {
     let tuning = Tuning { state_check_ms: 100, ..steady() };
     let mut members = start_cluster(tuning);
-    members[0].block_on(async |cluster| {
-        cluster.finalize_version(0, Instant::now() + LIMIT).await.expect("all members know the version")
-    });
     let spec = v1::NamespaceSpec { name: "only-here".into(), ..Default::default() };
     let put = command::new(Body::PutNamespace(v1::PutNamespace { spec: Some(spec) }));
     let leader = leader_of(&members, GroupId::CONTROL);

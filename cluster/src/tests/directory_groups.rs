@@ -8,6 +8,7 @@ use super::harness::{
     Member, block, declare_down, electing, eventually, key, sees, start_split_cluster, steady,
 };
 use crate::error::StartError;
+use crate::state::command;
 
 const BLOCKS: u8 = 120;
 
@@ -100,25 +101,18 @@ fn the_number_of_directory_groups_cannot_change() {
 fn nodes_with_another_number_of_groups_are_refused() {
     let members = start_split_cluster(steady(), groups());
     let address = format!("http://{}", members[0].addresses.control);
-    let join = |command_version, expected_directory_groups| {
-        let request = v1::JoinRequest {
-            node_uuid: vec![9; 16].into(),
-            control_address: "127.0.0.1:1".into(),
-            command_version,
-            expected_directory_groups,
-            ..Default::default()
-        };
-        let address = address.clone();
-        let response = members[0].block_on(async |_| {
-            let mut client = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
-            client.join(request).await.unwrap().into_inner()
-        });
-        match response.result {
-            Some(v1::join_response::Result::Refused(refused)) => refused.detail,
-            other => panic!("{other:?}"),
-        }
+    let request = v1::JoinRequest {
+        node_uuid: vec![9; 16].into(),
+        control_address: "127.0.0.1:1".into(),
+        command_version: command::VERSION,
+        expected_directory_groups: 4,
+        ..Default::default()
     };
-    assert!(join(0, 0).contains("this build supports one"), "a build without support for several groups");
-    assert!(join(2, 4).contains("3 directory groups, not 4"));
-    assert_eq!(members[0].cluster().nodes().len(), 3, "none of them was admitted");
+    let response = members[0].block_on(async |_| {
+        let mut client = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
+        client.join(request).await.unwrap().into_inner()
+    });
+    let Some(v1::join_response::Result::Refused(refused)) = response.result else { panic!("{response:?}") };
+    assert!(refused.detail.contains("3 directory groups, not 4"), "{}", refused.detail);
+    assert_eq!(members[0].cluster().nodes().len(), 3, "the node was not admitted");
 }

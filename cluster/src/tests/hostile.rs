@@ -121,6 +121,7 @@ fn a_node_cannot_hide_or_stop_another_one() {
         incarnation: 1,
         sequence: u64::MAX - 1,
         ranges: 1,
+        parts: 1,
         ..Default::default()
     };
     let register = |boot, address_of: &Member, start_count| {
@@ -215,7 +216,8 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
         client.clone().join(request).await.map(tonic::Response::into_inner)
     };
     let admit = |number| {
-        command::new(Body::AdmitNode(v1::AdmitNode { node_uuid: uuid(number), ..Default::default() }))
+        let name = format!("fake-{number}");
+        command::new(Body::AdmitNode(v1::AdmitNode { node_uuid: uuid(number), name, ..Default::default() }))
     };
     leader.block_on(async |cluster| {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

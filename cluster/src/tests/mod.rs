@@ -350,7 +350,7 @@ fn messages_for_another_cluster_node_or_version_are_refused() {
         group_id: 1,
         target: 1,
         payload: bytes::Bytes::new(),
-        payload_version: 2,
+        payload_version: 1,
         ..Default::default()
     };
     let address = format!("http://{}", members[0].addresses.control);
@@ -365,8 +365,8 @@ fn messages_for_another_cluster_node_or_version_are_refused() {
     assert!(refused.contains(&ours) && refused.contains(&other), "{refused}");
     let refused = vote(v1::RaftRequest { target: 2, ..good.clone() });
     assert!(refused.contains("this is node 1, not node 2"), "{refused}");
-    let refused = vote(v1::RaftRequest { payload_version: 3, ..good.clone() });
-    assert!(refused.contains("version 3, this build knows 2"), "{refused}");
+    let refused = vote(v1::RaftRequest { payload_version: 2, ..good.clone() });
+    assert!(refused.contains("version 2, this build knows 1"), "{refused}");
     let refused = vote(v1::RaftRequest { group_id: 9, ..good.clone() });
     assert!(refused.contains("no group 9"), "{refused}");
     assert!(vote(good).contains("unreadable payload"));

@@ -66,14 +66,6 @@ impl DirectoryGroups {
         }
     }
 
-    /// Reads the count in a message. Zero means one, since clusters that are older than the field have one group.
-    ///
-    /// # Errors
-    /// As for [`Self::new`].
-    pub fn from_wire(count: u32) -> Result<Self, DirectoryGroupsError> {
-        Self::new(count.max(1))
-    }
-
     /// Returns the number of groups.
     pub fn count(self) -> u32 {
         self.0
@@ -148,7 +140,6 @@ mod tests {
         for given in [0, DIRECTORY_GROUPS_MAX + 1] {
             assert_eq!(DirectoryGroups::new(given), Err(DirectoryGroupsError { given }));
         }
-        assert_eq!(DirectoryGroups::from_wire(0), Ok(DirectoryGroups::ONE));
         let ids: Vec<u32> = DirectoryGroups::new(3).unwrap().ids().map(|id| id.0).collect();
         assert_eq!(ids, [1, 2, 3]);
     }

@@ -11,9 +11,6 @@ use hearth_proto::v1::outcome::Kind;
 
 use crate::world::AppliedEvent;
 
-/// The first command format that advances the replicated time. Equal to the one in `cluster/src/state/command.rs`.
-const TIMED_COMMAND_VERSION: u32 = 3;
-
 /// The applied entries of all groups, by index.
 #[derive(Default)]
 pub(super) struct AppliedLog(BTreeMap<(GroupId, u64), AppliedEntry>);
@@ -41,7 +38,7 @@ impl AppliedEntry {
 
     /// Whether the entry advances the replicated time, and with it ends expired claims, pins and retentions.
     pub(super) fn advances_time(&self) -> bool {
-        self.applied.command.as_ref().is_some_and(|command| command.version >= TIMED_COMMAND_VERSION)
+        self.applied.command.is_some()
     }
 }
 

@@ -24,7 +24,7 @@ pub(super) async fn run(clients: Clients) {
             name: format!("admitted-{uuid}"),
             ..Default::default()
         };
-        let admit = command(1, Body::AdmitNode(admit));
+        let admit = command(Body::AdmitNode(admit));
         match clients.write(&mut caller, GroupId::CONTROL, admit).await {
             Kind::Admitted(admitted) => {
                 let (known, now) = (*ids.entry(uuid).or_insert(admitted.node_id), admitted.node_id);
@@ -33,6 +33,13 @@ pub(super) async fn run(clients: Clients) {
                         "INV-IDEMPOTENT: one node was admitted as {known} and then as {now}"
                     ));
                 }
+            }
+            // Only this node has the name, so the cluster has mistaken it for another one.
+            Kind::Refused(refused) if refused.reason() == v1::RefusalReason::NameTaken => {
+                clients.report_violation(format!(
+                    "INV-IDEMPOTENT: a known node was refused: {}",
+                    refused.detail
+                ));
             }
             // The cluster does not exist yet.
             Kind::Refused(_) => {}

@@ -80,7 +80,7 @@ impl Worker {
     async fn propose_claim(&mut self, id: &BlockId, ttl_ms: u64) -> Kind {
         let ((namespace_id, key), claimant) = (namespace_and_key(id), self.name.clone());
         let claim = v1::ClaimPrefill { namespace_id, key, claimant, ttl_ms, dead_nodes: Vec::new() };
-        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(3, Body::ClaimPrefill(claim))).await
+        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::ClaimPrefill(claim))).await
     }
 
     /// Renews the claim up to three times, then releases it or lets it expire.
@@ -94,7 +94,7 @@ impl Worker {
             };
             tokio::time::sleep(Duration::from_millis(wait_ms)).await;
             let renew = v1::RenewClaim { namespace_id, key: key.clone(), token, ttl_ms };
-            let renew = command(3, Body::RenewClaim(renew));
+            let renew = command(Body::RenewClaim(renew));
             let outcome = self.clients.write(&mut self.caller, GroupId::DIRECTORY, renew).await;
             if !matches!(outcome, Kind::ClaimGranted(_)) {
                 return;
@@ -109,7 +109,7 @@ impl Worker {
             call_with_timeout(self.caller.nodes[node].claims.release(request)).await;
             return;
         }
-        let release = command(3, Body::ReleaseClaim(v1::ReleaseClaim { namespace_id, key, token }));
+        let release = command(Body::ReleaseClaim(v1::ReleaseClaim { namespace_id, key, token }));
         self.clients.write(&mut self.caller, GroupId::DIRECTORY, release).await;
     }
 

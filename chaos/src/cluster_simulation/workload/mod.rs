@@ -173,6 +173,6 @@ impl Ledger {
     }
 }
 
-fn command(version: u32, body: Body) -> v1::Command {
-    v1::Command { version, stamp_ms: 0, body: Some(body) }
+fn command(body: Body) -> v1::Command {
+    v1::Command { version: 1, stamp_ms: 0, body: Some(body) }
 }

@@ -58,7 +58,7 @@ struct Pinner {
 
 impl Pinner {
     async fn control(&mut self, body: Body) -> Kind {
-        self.clients.write(&mut self.caller, GroupId::CONTROL, command(3, body)).await
+        self.clients.write(&mut self.caller, GroupId::CONTROL, command(body)).await
     }
 
     async fn pin(&mut self, pin_id: Bytes, namespace_id: u32, ttl_ms: u64) {
@@ -97,7 +97,7 @@ impl Pinner {
         }
         let keys = keys.iter().flat_map(|key| key.0).collect::<Vec<_>>().into();
         let set = v1::SetRetention { namespace_id: 0, keys, priority, duration_ms };
-        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(3, Body::SetRetention(set))).await;
+        self.clients.write(&mut self.caller, GroupId::DIRECTORY, command(Body::SetRetention(set))).await;
     }
 }
 
@@ -128,7 +128,7 @@ pub(super) async fn change_namespaces(clients: Clients) {
                 }
             }
         };
-        clients.write(&mut caller, GroupId::CONTROL, command(3, body)).await;
+        clients.write(&mut caller, GroupId::CONTROL, command(body)).await;
         pause(200, 1_500).await;
     }
 }

@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
+use hearth_cluster::pack_runs;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{BlockId, GroupId, NodeId, Tier, v1};
+use hearth_proto::{BlockDelta, BlockId, GroupId, NodeId, Tier, v1};
 
 use super::caller::Caller;
 use super::{Clients, command};
@@ -87,28 +88,13 @@ async fn propose_report(clients: &Clients, caller: &mut Caller, report: v1::Comm
 ///
 /// It depends only on the arguments, so that a repeated report is identical.
 fn build_report(reporter_number: u64, incarnation: u64, sequence: u64, reset: bool) -> v1::Command {
-    let mut deltas = Vec::new();
-    append_delta(&mut deltas, &marker_block(reporter_number, sequence), Tier::Nvme, true);
+    let delta = |id, tier, added| BlockDelta { id, tier, added, payload_len: 4_096 };
+    let mut deltas = vec![delta(marker_block(reporter_number, sequence), Tier::Nvme, true)];
     if sequence > 1 {
-        append_delta(&mut deltas, &marker_block(reporter_number, sequence - 1), Tier::Nvme, false);
+        deltas.push(delta(marker_block(reporter_number, sequence - 1), Tier::Nvme, false));
     }
     let number = sequence.wrapping_mul(7) % BLOCKS;
-    append_delta(&mut deltas, &block(number), Tier::Host, !sequence.is_multiple_of(3));
-    let report = v1::BlockReport {
-        node_id: reporter_id(reporter_number).0,
-        incarnation,
-        sequence,
-        reset,
-        deltas: deltas.into(),
-        ..Default::default()
-    };
-    command(1, Body::BlockReport(report))
-}
-
-/// Appends a delta as reports pack it: namespace, key, tier, whether it was added, length.
-fn append_delta(out: &mut Vec<u8>, id: &BlockId, tier: Tier, added: bool) {
-    out.extend_from_slice(&id.namespace.0.to_le_bytes());
-    out.extend_from_slice(&id.key.0);
-    out.extend_from_slice(&[tier as u8, u8::from(added)]);
-    out.extend_from_slice(&4_096u32.to_le_bytes());
+    deltas.push(delta(block(number), Tier::Host, !sequence.is_multiple_of(3)));
+    let (node_id, runs) = (reporter_id(reporter_number).0, pack_runs(deltas.into_iter()));
+    command(Body::BlockReport(v1::BlockReport { node_id, incarnation, sequence, reset, runs }))
 }

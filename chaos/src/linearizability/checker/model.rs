@@ -57,7 +57,8 @@ impl Model {
         }
     }
 
-    /// Applies a report. Reports do not advance the replicated time, so they expire nothing.
+    /// Applies a report. Its stamp may expire a claim, but only a later command with a later stamp can observe that, so the
+    /// model leaves the expiry to that command.
     fn report(&self, report: (u64, u64, bool), reply: Option<&Reply>) -> Vec<Self> {
         let mut after = self.clone();
         let answer = after.object.report(report);

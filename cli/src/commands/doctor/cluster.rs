@@ -91,18 +91,21 @@ impl ClusterFacts {
         for (node, status) in statuses {
             versions.entry(&status.version).or_default().push(node.clone());
         }
-        let commands: BTreeSet<u32> = self.nodes.iter().map(|facts| facts.node.command_version).collect();
+        // In a cluster that is forming, versions are zero until a node has registered and received the metadata.
+        let is_known = |version: &u32| *version != 0;
+        let commands: BTreeSet<u32> =
+            self.nodes.iter().map(|facts| facts.node.command_version).filter(is_known).collect();
         let describe = |(version, nodes): (&&str, &Vec<String>)| {
             format!("{version} on {}", list(nodes.clone()).unwrap_or_default())
         };
         let running = versions.iter().map(describe).collect::<Vec<_>>().join("; ");
-        let finalized = self.policy.as_ref().map(|policy| policy.finalized_version);
+        let finalized = self.policy.as_ref().map(|policy| policy.finalized_version).filter(is_known);
         if versions.len() > 1 || commands.len() > 1 {
             let message = format!("the nodes differ: {running}; command versions {commands:?}");
             let fix = "upgrade and restart the older nodes one at a time, then run `hearth upgrade finalize`; \
                        `hearth nodes -o json` has the command version of each";
             Finding::warning("versions", message, fix)
-        } else if finalized.is_some_and(|finalized| commands.iter().all(|known| *known > finalized)) {
+        } else if finalized.is_some_and(|finalized| commands.iter().any(|known| *known > finalized)) {
             let fix = "run `hearth upgrade finalize` once you no longer need to return to the old version";
             Finding::warning("versions", format!("{running}, but the upgrade is not finalized"), fix)
         } else if !versions.contains_key(OWN_VERSION) {
@@ -203,19 +206,28 @@ mod tests {
         let status =
             v1::StatusResponse { version: OWN_VERSION.into(), groups: vec![group], ..Default::default() };
         let node = |name: &str| NodeFacts {
-            node: v1::Node { name: name.into(), command_version: 6, ..Default::default() },
+            node: v1::Node { name: name.into(), command_version: 2, ..Default::default() },
             status: Some(Ok(status.clone())),
             ..NodeFacts::default()
         };
         ClusterFacts {
             client: ClientConfig::new(["a:7400"]),
             nodes: ["a", "b", "c"].map(node).into(),
-            policy: Some(v1::PolicyResponse { policy: None, finalized_version: 6 }),
+            policy: Some(v1::PolicyResponse { policy: None, finalized_version: 2 }),
         }
     }
 
     fn status(facts: &mut ClusterFacts, index: usize) -> &mut v1::StatusResponse {
         facts.nodes[index].status.as_mut().unwrap().as_mut().unwrap()
+    }
+
+    #[test]
+    fn a_cluster_that_is_forming_needs_no_upgrade() {
+        let mut facts = healthy_cluster();
+        facts.nodes[2].node.command_version = 0;
+        assert_only(facts.findings(SystemTime::UNIX_EPOCH), Level::Ok, "3 of 3 nodes are up");
+        facts.policy.as_mut().unwrap().finalized_version = 0;
+        assert_only(facts.findings(SystemTime::UNIX_EPOCH), Level::Ok, "3 of 3 nodes are up");
     }
 
     #[test]
@@ -230,8 +242,8 @@ mod tests {
             (|c| status(c, 2).groups[0].stopped = "full".into(), Level::Error, "group 0 on c (full)"),
             (|c| status(c, 0).groups[0].voters = vec![1], Level::Warning, "1 of 3 voters"),
             (|c| status(c, 0).version = "0.0.9".into(), Level::Warning, "0.0.9 on a; "),
-            (|c| c.nodes[0].node.command_version = 5, Level::Warning, "command versions {5, 6}"),
-            (|c| c.policy.as_mut().unwrap().finalized_version = 5, Level::Warning, "not finalized"),
+            (|c| c.nodes[0].node.command_version = 1, Level::Warning, "command versions {1, 2}"),
+            (|c| c.policy.as_mut().unwrap().finalized_version = 1, Level::Warning, "not finalized"),
             (|c| (0..3).for_each(|n| status(c, n).version = "9.0.0".into()), Level::Warning, "this program"),
             (
                 |c| status(c, 1).store.get_or_insert_default().failed_extents = 2,

@@ -21,7 +21,7 @@ use crate::environment::{blocking_send, spawn_blocking};
 use crate::error::{MemberError, ProposeError};
 use crate::node::{LocalNode, ProposalStream, pause_before_retry};
 use crate::raft::{Group, ProposalResult};
-use crate::state::deltas::{pack_deltas, pack_runs};
+use crate::state::deltas::pack_runs;
 use crate::state::{InventoryDigests, State, command};
 
 /// Shortest interval between two reports to a directory group, unless the second one is full. Under load a log entry
@@ -58,9 +58,6 @@ impl GroupReporter<'_> {
         digests: InventoryDigests,
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
-        if !self.node.allows_version(command::RESYNC_SINCE).await {
-            return self.reset_and_report(source).await;
-        }
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
@@ -97,26 +94,6 @@ impl GroupReporter<'_> {
                 .contains(&(i32::from(delta.tier as u8), InventoryDigests::part_index_in(&delta.id, parts)))
         };
         self.report_inventory(source, differs).await
-    }
-
-    /// Makes the group drop all replicas of this node, and reports the whole inventory. For clusters whose version does
-    /// not support the comparison.
-    async fn reset_and_report(
-        &mut self,
-        source: &Arc<dyn BlockSource>,
-    ) -> Result<ReportOutcome, MemberError> {
-        let reset = v1::BlockReport {
-            node_id: self.node.node_id().0,
-            incarnation: self.incarnation.0,
-            sequence: self.next_sequence(),
-            reset: true,
-            ..Default::default()
-        };
-        let reset = self.propose(command::new(Body::BlockReport(reset))).await?;
-        match self.report_outcome(reset)? {
-            ReportOutcome::Applied => self.report_inventory(source, |_| true).await,
-            other => Ok(other),
-        }
     }
 
     /// Reports the selected blocks of the inventory that belong to this group.
@@ -244,18 +221,13 @@ impl GroupReporter<'_> {
     /// Encodes the next report of these changes.
     fn encode(&self, deltas: &mut VecDeque<BlockDelta>) -> Bytes {
         let count = deltas.len().min(REPORT_DELTAS_MAX);
-        let mut report = v1::BlockReport {
+        let report = v1::BlockReport {
             node_id: self.node.node_id().0,
             incarnation: self.incarnation.0,
             sequence: self.next_sequence(),
             reset: false,
-            ..Default::default()
+            runs: pack_runs(deltas.drain(..count)),
         };
-        if self.node.finalized_version() >= command::RUNS_SINCE {
-            report.runs = pack_runs(deltas.drain(..count));
-        } else {
-            report.deltas = pack_deltas(deltas.drain(..count));
-        }
         command::new(Body::BlockReport(report)).encode_to_vec().into()
     }
 

@@ -12,7 +12,7 @@ use crate::raft::types::TypeConfig;
 pub(in crate::raft) struct CommitReport {
     pub(super) received_at: Instant,
     commit_index: u64,
-    /// The time of the group according to the leader; zero from earlier versions.
+    /// The time of the group according to the leader; zero if the leader does not know it yet.
     pub(super) time_ms: u64,
     pub(super) agreed_digest: Option<v1::StateDigest>,
 }

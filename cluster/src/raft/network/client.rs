@@ -39,7 +39,7 @@ type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + Send + 'a>>;
 type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Format version of the payloads: openraft's messages as this build defines them, encoded with postcard.
-pub(in crate::raft) const PAYLOAD_VERSION: u32 = 2;
+pub(in crate::raft) const PAYLOAD_VERSION: u32 = 1;
 /// Append requests of one stream that may wait for their answers.
 const STREAM_IN_FLIGHT_MAX: usize = 64;
 

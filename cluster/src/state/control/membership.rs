@@ -10,14 +10,10 @@ use crate::state::outcome::{self, refused};
 /// Namespace ids that a recovery skips: far more than the lost entries can plausibly have issued.
 const SKIPPED_NAMESPACE_IDS: u32 = 1 << 20;
 
-/// The newest command version in the logs of a cluster that never finalized one.
-pub(crate) const FINALIZED_VERSION_MIN: u32 = 2;
-
 impl Control {
-    /// The newest command version that the logs may contain.
+    /// The newest command version that the logs may contain; zero until the cluster is bootstrapped.
     pub(crate) fn finalized_version(&self) -> u32 {
-        let version = self.cluster.as_ref().map_or(0, |cluster| cluster.finalized_version);
-        version.max(FINALIZED_VERSION_MIN)
+        self.cluster.as_ref().map_or(0, |cluster| cluster.finalized_version)
     }
 
     /// Whether the node was removed permanently.
@@ -122,26 +118,18 @@ impl Control {
         }
         if let Some(cluster) = &mut self.cluster {
             cluster.former_epochs.clone_from(&recover.former_epochs);
-            // Lost entries may have created namespaces, whose blocks return with the other nodes (INV-TENANT). Builds
-            // before this version skip no ids, and all replicas must agree.
-            if cluster.finalized_version >= command::SKIPPED_IDS_SINCE {
-                cluster.last_namespace_id = cluster.last_namespace_id.saturating_add(SKIPPED_NAMESPACE_IDS);
-            }
-            // The log contains this command, so builds that do not know it must not join.
-            cluster.finalized_version = cluster.finalized_version.max(command::REPLACEMENT_SINCE);
+            // Lost entries may have created namespaces, whose blocks return with the other nodes (INV-TENANT).
+            cluster.last_namespace_id = cluster.last_namespace_id.saturating_add(SKIPPED_NAMESPACE_IDS);
         }
         outcome::done(true)
     }
 
-    /// Does not check which versions the nodes know. Some replicas may have records from before an upgrade that lack
-    /// this information, and all replicas must come to the same state. The leader checks it before it proposes the
-    /// command.
+    /// Raises the finalized version. The leader has checked that every node knows it, before it proposed the command.
     pub(super) fn finalize(&mut self, finalize: &v1::FinalizeVersion) -> v1::Outcome {
-        let newest = self.finalized_version();
         let Some(cluster) = &mut self.cluster else {
             return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet");
         };
-        if finalize.version <= newest {
+        if finalize.version <= cluster.finalized_version {
             return outcome::done(false);
         }
         if finalize.version > command::VERSION {
@@ -237,8 +225,7 @@ mod tests {
         let mut state = two_nodes();
         let admit_named = |state: &mut State, uuid: u8, stamp_ms: u64| {
             let node_uuid = vec![uuid; 16].into();
-            let admit =
-                v1::AdmitNode { node_uuid, name: "b".into(), replaces_same_name: true, ..Default::default() };
+            let admit = v1::AdmitNode { node_uuid, name: "b".into(), ..Default::default() };
             apply(state, stamp_ms, Body::AdmitNode(admit))
         };
         assert_eq!(admit_named(&mut state, 0x30, 10), Kind::Admitted(v1::NodeAdmitted { node_id: 3 }));
@@ -275,7 +262,7 @@ mod tests {
         assert_eq!(refusal(&start(0x51, 5)), RefusalReason::OldFolder, "a copy of the folder");
         assert_eq!(refusal(&start(0x52, 3)), RefusalReason::OldFolder, "a restored folder");
         assert_eq!(start(0x53, 7), registered(3));
-        assert_eq!(start(0x54, 0), registered(4), "an older build does not count");
+        assert_eq!(start(0x54, 0), registered(4), "a test tool does not count its starts");
     }
 
     #[test]
@@ -299,16 +286,15 @@ mod tests {
     #[test]
     fn the_finalized_version_only_grows_and_excludes_old_builds() {
         let mut state = two_nodes();
-        assert_eq!(as_control(&state).finalized_version(), FINALIZED_VERSION_MIN);
-        assert_eq!((finalize(&mut state, 3), finalize(&mut state, 3)), (done(true), done(false)));
-        assert_eq!(finalize(&mut state, 2), done(false));
-        assert_eq!(as_control(&state).finalized_version(), 3);
+        assert_eq!((finalize(&mut state, 2), finalize(&mut state, 2)), (done(true), done(false)));
+        assert_eq!(finalize(&mut state, 1), done(false));
+        assert_eq!(as_control(&state).finalized_version(), 2);
         assert_eq!(refusal(&finalize(&mut state, command::VERSION + 1)), RefusalReason::FutureVersion);
         assert_eq!(refusal(&register(&mut state, 2, 9)), RefusalReason::Version);
         let records = state.encode();
         let mut restored = State::new(GroupId::CONTROL);
         records.iter().for_each(|(key, value)| restored.restore(key, value).unwrap());
         assert_eq!(restored.encode(), records);
-        assert_eq!(as_control(&restored).finalized_version(), 3);
+        assert_eq!(as_control(&restored).finalized_version(), 2);
     }
 }

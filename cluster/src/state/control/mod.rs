@@ -18,9 +18,7 @@ use v1::command::Body;
 use v1::{NodeState, RefusalReason};
 
 use self::engines::Engines;
-pub(crate) use self::membership::FINALIZED_VERSION_MIN;
 use self::tenancy::Tenancy;
-use super::command;
 use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
 use crate::planted_bugs::PlantedBug;
@@ -49,7 +47,7 @@ impl Control {
 
     /// The groups that share the directory, once the cluster is bootstrapped.
     pub(crate) fn directory_groups(&self) -> Option<DirectoryGroups> {
-        self.cluster.as_ref().and_then(|cluster| DirectoryGroups::from_wire(cluster.directory_groups).ok())
+        self.cluster.as_ref().and_then(|cluster| DirectoryGroups::new(cluster.directory_groups).ok())
     }
 
     /// Whether the cluster had this epoch before it was recovered from the loss of its majority.
@@ -79,7 +77,7 @@ impl Control {
         self.serving.get(&id).copied()
     }
 
-    pub(super) fn apply(&mut self, version: u32, stamp_ms: u64, body: &Body) -> v1::Outcome {
+    pub(super) fn apply(&mut self, stamp_ms: u64, body: &Body) -> v1::Outcome {
         match body {
             Body::BootstrapCluster(bootstrap) => self.bootstrap(stamp_ms, bootstrap),
             Body::AdmitNode(_)
@@ -108,7 +106,7 @@ impl Control {
                 Some(cluster) => match body {
                     Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
                     Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
-                    _ => self.tenancy.apply(cluster, version, body),
+                    _ => self.tenancy.apply(cluster, body),
                 },
                 None => refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet"),
             },
@@ -160,7 +158,7 @@ impl Control {
         else {
             return refused(RefusalReason::Malformed, "a cluster id or the first node is missing");
         };
-        let groups = match DirectoryGroups::from_wire(bootstrap.directory_groups) {
+        let groups = match DirectoryGroups::new(bootstrap.directory_groups) {
             Ok(groups) => groups,
             Err(error) => return refused(RefusalReason::Malformed, error.to_string()),
         };
@@ -181,12 +179,12 @@ impl Control {
                     cluster_id: bootstrap.cluster_id.clone(),
                     next_node_id: 1,
                     directory_groups: bootstrap.directory_groups,
-                    finalized_version: bootstrap.finalized_version.min(command::VERSION),
+                    finalized_version: bootstrap.finalized_version,
                     ..Default::default()
                 });
             }
         }
-        // The first node of an earlier build repeats the command at every start.
+        // The first node repeats the command until it finds its own registration in its state.
         let is_first =
             |node: &&v1::NodeRecord| node.node_uuid == first.node_uuid && node.state() != NodeState::Removed;
         match self.nodes.values().find(is_first) {
@@ -230,8 +228,7 @@ impl Control {
         if let Some(namesake) = namesake.filter(|_| PlantedBug::IdentityReused.is_on()) {
             return outcome::admitted(NodeId(namesake.node_id));
         }
-        if admit.replaces_same_name
-            && !PlantedBug::NamesakeKept.is_on()
+        if !PlantedBug::NamesakeKept.is_on()
             && let Err(refused) = self.remove_lost_namesakes(stamp_ms, admit)
         {
             return refused;
@@ -279,7 +276,7 @@ impl Control {
         if node.state() == NodeState::Removed {
             return refused(RefusalReason::NodeRemoved, format!("node {id} was removed permanently"));
         }
-        if register.command_version.max(FINALIZED_VERSION_MIN) < finalized {
+        if register.command_version < finalized {
             let known = register.command_version;
             let detail = format!(
                 "the cluster is at version {finalized} and this build knows {known}: start a newer build"
@@ -323,7 +320,7 @@ impl Control {
     }
 
     /// Whether the data folder of a process is older than the last registration of its node. `start_count` is zero for
-    /// a process that does not count its starts.
+    /// benchmarks and test tools, which do not count their starts.
     pub(crate) fn has_old_folder(&self, id: NodeId, boot_id: &[u8], start_count: u64) -> bool {
         self.node(id).is_some_and(|node| has_old_folder(node, boot_id, start_count))
     }
@@ -359,7 +356,7 @@ impl Control {
                 if record.cluster_id.len() != ID_BYTES {
                     return Err(RecordError("the cluster id is not 16 bytes"));
                 }
-                if DirectoryGroups::from_wire(record.directory_groups).is_err() {
+                if DirectoryGroups::new(record.directory_groups).is_err() {
                     return Err(RecordError("the cluster has an invalid number of directory groups"));
                 }
                 self.cluster = Some(record);
@@ -381,15 +378,10 @@ impl Control {
         Ok(())
     }
 
-    /// Adds the nodes, namespaces, pins and engines to a digest of the state.
+    /// Adds all records to a digest of the state.
     pub(super) fn hash_state(&self, hasher: &mut impl Hasher) {
-        for node in self.nodes.values() {
-            hasher.write_u64(node.node_id);
-            hasher.write_u64(node.incarnation);
-            hasher.write_i32(node.state);
-        }
         let mut record = Vec::new();
-        for key in self.engines.record_keys().chain(self.tenancy.record_keys()) {
+        for key in self.record_keys() {
             record.clear();
             self.read_record(&key, &mut record);
             hasher.write(&key.encode());

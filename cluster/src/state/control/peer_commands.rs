@@ -81,7 +81,7 @@ impl Control {
             Some(Body::BlockReport(report)) => self.check_incarnation(report.node_id, report.incarnation),
             Some(Body::ResyncNode(resync)) => self.check_incarnation(resync.node_id, resync.incarnation),
             Some(Body::RegisterNode(register)) => self.check_registration(register),
-            // The first node of an earlier build repeats the command at every start.
+            // The first node repeats the command if it restarts before it has applied its own registration.
             Some(Body::BootstrapCluster(bootstrap)) => {
                 match bootstrap.first_node.as_ref().is_some_and(|first| self.was_admitted(first)) {
                     true => PeerCommand::Plausible,

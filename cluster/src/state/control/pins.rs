@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 use v1::RefusalReason;
 
 use crate::planted_bugs::PlantedBug;
-use crate::state::command::{SHARES_SINCE, pack_keys, unpack_keys};
+use crate::state::command::{pack_keys, unpack_keys};
 use crate::state::expiry::ExpiryQueue;
 use crate::state::outcome::{done, pinned, refused, share_exceeded};
 use crate::state::record::{PinId, RecordError, RecordKey};
@@ -48,7 +48,6 @@ pub(crate) struct Pins {
     expiry_queue: ExpiryQueue<(NamespaceId, PinId)>,
     // Derived from the pins.
     usage: BTreeMap<NamespaceId, PinUsage>,
-    blocks: usize,
     counts: NamespaceCounts,
     pins_by_block: BlockMap<SmallVec<[PinId; 1]>>,
     /// Blocks whose pins changed since the last call of `take_changed`.
@@ -95,7 +94,6 @@ impl Pins {
 
     pub(super) fn pin(
         &mut self,
-        version: u32,
         now_ms: u64,
         pin: &v1::PinBlocks,
         namespace: Option<&v1::NamespaceSpec>,
@@ -131,11 +129,11 @@ impl Pins {
         }
         keys.sort_unstable();
         keys.dedup();
-        if let Some(refusal) = self.limit_refusal(spec, before, keys.len(), size_bytes) {
+        if let Some(refusal) = self.limit_refusal(spec, before, size_bytes) {
             return refusal;
         }
         let added = keys.len().saturating_sub(before.map_or(0, |before| before.keys.len()));
-        if version >= SHARES_SINCE && added > 0 && !self.counts.may_add(namespace, added, PINNED_BLOCKS_MAX) {
+        if added > 0 && !self.counts.may_add(namespace, added, PINNED_BLOCKS_MAX) {
             return share_exceeded("pinned blocks", "unpin some");
         }
         if before.is_some() {
@@ -163,7 +161,6 @@ impl Pins {
         &self,
         spec: &v1::NamespaceSpec,
         before: Option<&Pin>,
-        blocks: usize,
         size_bytes: u64,
     ) -> Option<v1::Outcome> {
         let usage = self.usage(NamespaceId(spec.namespace_id));
@@ -179,15 +176,8 @@ impl Pins {
             );
             return Some(refused(RefusalReason::Quota, detail));
         }
-        if before.is_none() && usage.pins >= PINS_MAX {
-            let detail = format!("a namespace has at most {PINS_MAX} pins; unpin one");
-            return Some(refused(RefusalReason::Limit, detail));
-        }
-        let other_blocks = self.blocks - before.map_or(0, |before| before.keys.len());
-        (other_blocks + blocks > PINNED_BLOCKS_MAX).then(|| {
-            let limit = PINNED_BLOCKS_MAX;
-            let detail = format!("all pins of a cluster name at most {limit} blocks; unpin some");
-            refused(RefusalReason::Limit, detail)
+        (before.is_none() && usage.pins >= PINS_MAX).then(|| {
+            refused(RefusalReason::Limit, format!("a namespace has at most {PINS_MAX} pins; unpin one"))
         })
     }
 
@@ -195,7 +185,6 @@ impl Pins {
         let usage = self.usage.entry(namespace).or_default();
         usage.pins += 1;
         usage.bytes += pin.size_bytes;
-        self.blocks += pin.keys.len();
         self.counts.add(namespace, pin.keys.len());
         for key in &pin.keys {
             self.pins_by_block.entry(BlockId { namespace, key: *key }).or_default().push(id);
@@ -207,7 +196,6 @@ impl Pins {
     fn remove(&mut self, namespace: NamespaceId, id: PinId) -> bool {
         let Some(pin) = self.by_id.remove(&(namespace, id)) else { return false };
         self.expiry_queue.remove(pin.expires_at_ms, (namespace, id));
-        self.blocks -= pin.keys.len();
         self.counts.subtract(namespace, pin.keys.len());
         if let Some(usage) = self.usage.get_mut(&namespace) {
             usage.pins -= 1;

@@ -40,12 +40,7 @@ impl Tenancy {
         }
     }
 
-    pub(super) fn apply(
-        &mut self,
-        cluster: &mut v1::ClusterRecord,
-        version: u32,
-        body: &Body,
-    ) -> v1::Outcome {
+    pub(super) fn apply(&mut self, cluster: &mut v1::ClusterRecord, body: &Body) -> v1::Outcome {
         match body {
             Body::PutNamespace(put) => self.namespaces.put(put, &mut cluster.last_namespace_id),
             Body::DeleteNamespace(delete) => {
@@ -54,7 +49,7 @@ impl Tenancy {
             }
             Body::PinBlocks(pin) => {
                 let namespace = self.namespaces.find(NamespaceId(pin.namespace_id));
-                self.pins.pin(version, cluster.time_ms, pin, namespace)
+                self.pins.pin(cluster.time_ms, pin, namespace)
             }
             Body::UnpinBlocks(unpin) => self.pins.unpin(unpin),
             Body::PutPolicy(put) => put_policy(cluster, put),

@@ -32,7 +32,7 @@ pub(super) use self::replica_bits::REPLICA_NODES_MAX;
 use self::replica_bits::ReplicaBits;
 use self::replica_node::{ReplicaNode, TIER_COUNT, tier_index};
 pub(crate) use self::resync::InventoryDigests;
-use super::deltas::{FingerprintDelta, unpack_deltas};
+use super::deltas::{FingerprintDelta, unpack_runs};
 use super::expiry::{ExpiringState, block_id};
 use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
@@ -201,7 +201,7 @@ impl Directory {
         });
     }
 
-    pub(super) fn apply(&mut self, version: u32, body: &Body) -> v1::Outcome {
+    pub(super) fn apply(&mut self, body: &Body) -> v1::Outcome {
         match body {
             Body::BlockReport(report) => self.report(report),
             Body::ResyncNode(resync) => self.resync(resync),
@@ -210,7 +210,7 @@ impl Directory {
             }
             _ => {
                 let has_live_replica = self.has_live_replica(body);
-                self.expiring.apply(version, body, has_live_replica)
+                self.expiring.apply(body, has_live_replica)
             }
         }
     }
@@ -255,7 +255,7 @@ impl Directory {
     }
 
     fn report(&mut self, report: &v1::BlockReport) -> v1::Outcome {
-        let Some(deltas) = unpack_deltas(report) else {
+        let Some(deltas) = unpack_runs(&report.runs) else {
             return refused(RefusalReason::Malformed, "the deltas of the report are malformed");
         };
         if let Some(refused) = check_sequence(report.node_id, report.sequence) {

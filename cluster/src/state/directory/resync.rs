@@ -126,7 +126,7 @@ struct NodeDigests {
 impl NodeDigests {
     fn read(resync: &v1::ResyncNode) -> Option<Self> {
         let (first, count) = (resync.first_range as usize, resync.ranges as usize);
-        let parts = resync.parts.max(1) as usize;
+        let parts = resync.parts as usize;
         if count == 0
             || first.checked_add(count)? > RANGES
             || !parts.is_power_of_two()

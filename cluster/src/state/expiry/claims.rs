@@ -10,7 +10,6 @@ use v1::RefusalReason;
 
 use super::ExpiryQueue;
 use crate::planted_bugs::PlantedBug;
-use crate::state::command::SHARES_SINCE;
 use crate::state::outcome::{self, claim_ended, claim_granted, claim_held, done, refused};
 use crate::state::record::{RecordError, RecordKey};
 use crate::state::{BlockMap, NamespaceCounts};
@@ -103,7 +102,6 @@ impl Claims {
     /// valid replica. `next_token` is called for a new claim only.
     pub(super) fn claim(
         &mut self,
-        version: u32,
         now_ms: u64,
         id: BlockId,
         claim: &v1::ClaimPrefill,
@@ -120,18 +118,12 @@ impl Claims {
         if has_live_replica {
             return outcome::block_present();
         }
-        let full = self.by_block.len() >= CLAIMS_MAX;
         let token = match self.by_block.get(&id) {
             Some(held) if held.claimant != claim.claimant => {
                 return claim_held(held.claimant.clone(), held.expires_at_ms);
             }
             Some(own) => own.token,
-            None if full => {
-                let limit = CLAIMS_MAX;
-                let detail = format!("{limit} blocks are claimed already; compute without a claim");
-                return refused(RefusalReason::Limit, detail);
-            }
-            None if version >= SHARES_SINCE && !self.counts.may_add(id.namespace, 1, CLAIMS_MAX) => {
+            None if !self.counts.may_add(id.namespace, 1, CLAIMS_MAX) => {
                 return outcome::share_exceeded("claims", "compute without a claim");
             }
             None => {

@@ -72,7 +72,7 @@ impl ExpiringState {
     }
 
     /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
-    pub(super) fn apply(&mut self, version: u32, body: &Body, has_live_replica: bool) -> v1::Outcome {
+    pub(super) fn apply(&mut self, body: &Body, has_live_replica: bool) -> v1::Outcome {
         let now_ms = self.time_ms;
         let last = &mut self.last_number;
         let mut next_number = || {
@@ -89,7 +89,7 @@ impl ExpiringState {
                         "a claim names more dead nodes than a cluster can have",
                     );
                 }
-                self.claims.claim(version, now_ms, id, claim, has_live_replica, next_number)
+                self.claims.claim(now_ms, id, claim, has_live_replica, next_number)
             }
             Body::RenewClaim(renew) => match block_id(renew.namespace_id, &renew.key) {
                 Some(id) => self.claims.renew(now_ms, id, renew),
@@ -99,7 +99,7 @@ impl ExpiringState {
                 Some(id) => self.claims.release(id, release.token),
                 None => malformed_key(),
             },
-            Body::SetRetention(set) => self.retentions.set(version, now_ms, set, &mut next_number),
+            Body::SetRetention(set) => self.retentions.set(now_ms, set, &mut next_number),
             Body::AdvanceTime(_) => done(true),
             _ => outcome::wrong_group(),
         }

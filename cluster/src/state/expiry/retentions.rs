@@ -12,7 +12,7 @@ use v1::RefusalReason;
 
 use super::ExpiryQueue;
 use crate::state::BlockMap;
-use crate::state::command::{SHARES_SINCE, unpack_keys};
+use crate::state::command::unpack_keys;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
@@ -85,7 +85,6 @@ impl Retentions {
 
     pub(super) fn set(
         &mut self,
-        version: u32,
         now_ms: u64,
         set: &v1::SetRetention,
         mut next_number: impl FnMut() -> u64,
@@ -111,7 +110,7 @@ impl Retentions {
             let id = BlockId { namespace: NamespaceId(set.namespace_id), key };
             self.remove(&id);
             if self.by_block.len() >= RETENTIONS_MAX
-                && let Some(dropped) = self.next_dropped(version, id.namespace)
+                && let Some(dropped) = self.next_dropped(id.namespace)
             {
                 self.remove(&dropped);
             }
@@ -122,10 +121,7 @@ impl Retentions {
     }
 
     /// The retention that a full group drops for a new one of `namespace`.
-    fn next_dropped(&self, version: u32, namespace: NamespaceId) -> Option<BlockId> {
-        if version < SHARES_SINCE {
-            return self.by_number.values().next().copied();
-        }
+    fn next_dropped(&self, namespace: NamespaceId) -> Option<BlockId> {
         let (_, numbers) =
             self.by_namespace.iter().max_by_key(|(id, numbers)| (numbers.len(), **id == namespace))?;
         self.by_number.get(numbers.first()?).copied()

@@ -6,7 +6,7 @@ use v1::command::Body;
 use v1::outcome::Kind;
 
 use super::{apply, as_control, as_directory, control, refusal, report};
-use crate::state::command::{self, pack_keys};
+use crate::state::command::pack_keys;
 use crate::state::control::namespaces::{NAMESPACE_NAME_BYTES_MAX, NAMESPACES_MAX};
 use crate::state::control::pins::{PIN_TTL_MS_MAX, PINNED_BLOCKS_MAX, PINS_MAX};
 use crate::state::expiry::claims::CLAIMS_MAX;
@@ -170,8 +170,7 @@ fn a_recovery_from_stale_metadata_does_not_reuse_namespace_ids() {
     let recover = Body::RecoverCluster(v1::RecoverCluster { node_id: 1, former_epochs: Vec::new() });
     let [lost, recovered] = [None, Some(recover)].map(|recover| {
         let mut state = super::control();
-        let finalize = Body::FinalizeVersion(v1::FinalizeVersion { version: crate::state::command::VERSION });
-        for body in [finalize].into_iter().chain(recover).chain([namespace(0, "a", 0)]) {
+        for body in recover.into_iter().chain([namespace(0, "a", 0)]) {
             apply(&mut state, 10, body);
         }
         super::as_control(&state).tenancy().namespaces().find_by_name("a").unwrap().namespace_id
@@ -340,7 +339,8 @@ fn the_number_of_pinned_blocks_is_bounded() {
             ttl_ms: 5_000,
         })
     };
-    let fit = u8::try_from(PINNED_BLOCKS_MAX / limits::CHAIN_BLOCKS_MAX).unwrap();
+    // The share of a single namespace is half of the table.
+    let fit = u8::try_from(PINNED_BLOCKS_MAX / 2 / limits::CHAIN_BLOCKS_MAX).unwrap();
     for id in 0..fit {
         assert!(matches!(apply(&mut state, 1, chain(id)), Kind::Pinned(_)));
     }
@@ -425,7 +425,7 @@ fn a_resync_ends_the_claims_on_returned_blocks() {
         tiers: [brought].into_iter().collect::<InventoryDigests>().tiers(0..InventoryDigests::RANGES),
         first_range: 0,
         ranges: InventoryDigests::RANGES as u32,
-        ..Default::default()
+        parts: 1,
     };
     assert!(matches!(apply(&mut state, 2, Body::ResyncNode(resync)), Kind::NodeResynced(_)));
     assert_eq!(state.take_effects().ended_claims, [block(0, 1)]);
@@ -455,7 +455,8 @@ fn invalid_claims_are_refused_and_claims_are_bounded() {
     }
     let refused = apply(&mut state, 1, renew(1, 1, u64::MAX));
     assert!(detail(&refused).contains("100 to 600000 ms"), "{refused:?}");
-    for number in 0..CLAIMS_MAX {
+    // The share of a single namespace is half of the table.
+    for number in 0..CLAIMS_MAX / 2 {
         let mut key = [3; 32];
         key[..8].copy_from_slice(&(number as u64).to_le_bytes());
         let claim = v1::ClaimPrefill { key: key.to_vec().into(), ..good.clone() };
@@ -464,7 +465,7 @@ fn invalid_claims_are_refused_and_claims_are_bounded() {
     let full = apply(&mut state, 1, Body::ClaimPrefill(good.clone()));
     assert_eq!(refusal(&full), RefusalReason::Limit);
     assert!(matches!(apply(&mut state, 1_001, Body::ClaimPrefill(good)), Kind::ClaimGranted(_)));
-    assert_eq!(state.take_effects().ended_claims.len(), CLAIMS_MAX);
+    assert_eq!(state.take_effects().ended_claims.len(), CLAIMS_MAX / 2);
 }
 
 #[test]
@@ -517,15 +518,11 @@ fn the_oldest_retentions_are_dropped_beyond_the_limit() {
 }
 
 #[test]
-fn commands_of_older_versions_do_not_advance_the_time() {
+fn a_block_report_advances_the_time() {
     let mut state = directory();
     apply(&mut state, 100, claim(1, b"a", 1_000));
     apply(&mut state, 5_000, report_block(7, 3, 1, 2));
-    assert_eq!(state.time_ms(), 100, "older builds would have ignored this stamp");
-    assert_eq!(apply(&mut state, 101, claim(1, b"b", 1_000)), held(b"a", 1_100));
-    for body in [claim(1, b"a", 1_000), time(), retention(&[1], 1, 1), pin(0, 1, &[1], 1, 1), delete(1)] {
-        assert_eq!(command::new(body).version, command::TIME_SINCE);
-    }
+    assert_eq!((state.time_ms(), state.take_effects().ended_claims), (5_000, vec![block(0, 1)]));
 }
 
 #[test]

@@ -15,7 +15,7 @@ use v1::outcome::Kind;
 use v1::{NodeState, RefusalReason};
 
 use self::properties::restored;
-use super::deltas::{pack_deltas, pack_runs};
+use super::deltas::pack_runs;
 use super::directory::REPLICA_NODES_MAX;
 use super::{Control, Directory, InventoryDigests, RecordKey, State, command, tier_bit};
 
@@ -40,7 +40,7 @@ pub(super) fn bootstrap(state: &mut State, cluster: [u8; 16]) -> Kind {
         Body::BootstrapCluster(v1::BootstrapCluster {
             cluster_id: cluster.to_vec().into(),
             first_node,
-            directory_groups: 0,
+            directory_groups: 1,
             ..Default::default()
         }),
     )
@@ -140,6 +140,7 @@ fn a_full_cluster_refuses_only_new_nodes() {
     let mut state = control();
     let wide = |number: u16| v1::AdmitNode {
         node_uuid: [&number.to_le_bytes()[..], &[0xff; 14]].concat().into(),
+        name: format!("wide{number}"),
         ..admission(0)
     };
     let nodes = u16::try_from(hearth_proto::limits::NODES_MAX).unwrap();
@@ -219,14 +220,8 @@ pub(super) fn delta(number: u8, tier: Tier, added: bool) -> BlockDelta {
 }
 
 pub(super) fn report(node: u64, incarnation: u64, sequence: u64, reset: bool, deltas: &[BlockDelta]) -> Body {
-    let mut report = v1::BlockReport { node_id: node, incarnation, sequence, reset, ..Default::default() };
-    // Both encodings are equivalent.
-    if sequence.is_multiple_of(2) {
-        report.runs = pack_runs(deltas.iter().copied());
-    } else {
-        report.deltas = pack_deltas(deltas.iter().copied());
-    }
-    Body::BlockReport(report)
+    let runs = pack_runs(deltas.iter().copied());
+    Body::BlockReport(v1::BlockReport { node_id: node, incarnation, sequence, reset, runs })
 }
 
 fn next(next_sequence: u64) -> Kind {
@@ -460,13 +455,15 @@ fn one_differing_block_causes_few_repeated_reports() {
 #[test]
 fn malformed_resyncs_are_refused() {
     let mut state = State::new(GroupId::DIRECTORY);
-    let good = v1::ResyncNode { node_id: 1, incarnation: 1, sequence: 1, ranges: 2, ..Default::default() };
+    let good =
+        v1::ResyncNode { node_id: 1, incarnation: 1, sequence: 1, ranges: 2, parts: 1, ..Default::default() };
     let tier = |tier, bytes| vec![v1::TierDigests { tier, digests: vec![0; bytes].into() }];
     for bad in [
         v1::ResyncNode { ranges: 0, ..good.clone() },
         v1::ResyncNode { ranges: 257, ..good.clone() },
         v1::ResyncNode { first_range: u32::MAX, ..good.clone() },
         v1::ResyncNode { sequence: 0, ..good.clone() },
+        v1::ResyncNode { parts: 0, ..good.clone() },
         v1::ResyncNode { parts: 3, tiers: tier(2, 48), ..good.clone() },
         v1::ResyncNode { parts: 512, tiers: tier(2, 8_192), ..good.clone() },
         v1::ResyncNode { parts: 2, tiers: tier(2, 16), ..good.clone() },
@@ -504,28 +501,11 @@ fn a_block_can_have_many_replicas() {
 #[test]
 fn malformed_reports_are_refused() {
     let mut state = State::new(GroupId::DIRECTORY);
-    let good = pack_deltas([delta(1, Tier::Host, true)].into_iter());
-    let with = |deltas: Vec<u8>, sequence| {
-        Body::BlockReport(v1::BlockReport {
-            node_id: 1,
-            incarnation: 1,
-            sequence,
-            reset: true,
-            deltas: deltas.into(),
-            ..Default::default()
-        })
-    };
-    let flip = |at: usize, value: u8| {
-        let mut bad = good.to_vec();
-        bad[at] = value;
-        bad
-    };
-    let bad = [good[1..].to_vec(), flip(36, 0), flip(36, 5), flip(37, 2), [&good[..], &[0]].concat()];
-    for deltas in bad {
-        assert_eq!(refusal(&apply(&mut state, 1, with(deltas, 1))), RefusalReason::Malformed);
-    }
-    for sequence in [0, u64::MAX] {
-        assert_eq!(refusal(&apply(&mut state, 1, with(good.to_vec(), sequence))), RefusalReason::Malformed);
+    let good = pack_runs([delta(1, Tier::Host, true)].into_iter());
+    for (runs, sequence) in [(good.slice(1..), 1), (good.clone(), 0), (good, u64::MAX)] {
+        let report = v1::BlockReport { node_id: 1, incarnation: 1, sequence, reset: true, runs };
+        // The stamp is zero, because a later one would advance the time of the state.
+        assert_eq!(refusal(&apply(&mut state, 0, Body::BlockReport(report))), RefusalReason::Malformed);
     }
     assert!(state.encode().is_empty());
 }

@@ -12,14 +12,13 @@ use super::expiry::namespace;
 use super::properties::restored;
 use super::{as_directory, control, refusal};
 use crate::state::State;
-use crate::state::command::{SHARES_SINCE, pack_keys};
+use crate::state::command::pack_keys;
 use crate::state::control::pins::PINNED_BLOCKS_MAX;
 use crate::state::expiry::claims::CLAIMS_MAX;
 use crate::state::expiry::retentions::RETENTIONS_MAX;
 
 fn apply(state: &mut State, body: Body) -> Kind {
-    let command = v1::Command { version: SHARES_SINCE, stamp_ms: 10, body: Some(body) };
-    state.apply(&command).kind.expect("every outcome has a kind")
+    super::apply(state, 10, body)
 }
 
 fn key(number: usize) -> BlockKey {

@@ -9,14 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hearth_proto::limits::PURGE_RANGES;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, Incarnation, NamespaceId, NodeId, v1};
+use hearth_proto::{Fingerprint, GroupId, Incarnation, NamespaceId, NodeId, v1};
 use prost::Message;
 
 use crate::invariants::NodeView;
 use crate::invariants::raft::CommittedLog;
 
-/// Bytes of one packed delta: namespace, key, tier, added, length.
-const DELTA_BYTES: usize = 42;
 /// Bytes before the fingerprints of a run: namespace, tier, added, length, number.
 const RUN_BYTES: usize = 14;
 /// Ranges of hashes, and the largest number of parts of a range.
@@ -129,7 +127,7 @@ impl ReportsAppliedOnce {
         if resync.incarnation < replicas.incarnation || (!new && resync.sequence < replicas.next) {
             return;
         }
-        let (first, parts) = (resync.first_range as usize, resync.parts.max(1) as usize);
+        let (first, parts) = (resync.first_range as usize, resync.parts as usize);
         if first > 0 && (new || resync.sequence > replicas.next || first != replicas.synced_ranges) {
             return;
         }
@@ -209,8 +207,7 @@ fn digest(name: &Fingerprint) -> u64 {
 
 /// Returns the changes in a report: the block, the number of its tier, and whether the block was added.
 fn changes(report: &v1::BlockReport) -> Vec<(Fingerprint, u8, bool)> {
-    let (records, _) = report.deltas.as_chunks::<DELTA_BYTES>();
-    let mut changes: Vec<_> = records.iter().map(unpack).collect();
+    let mut changes = Vec::new();
     let mut rest = &report.runs[..];
     while let Some((head, behind)) = rest.split_first_chunk::<RUN_BYTES>() {
         let namespace = NamespaceId(u32::from_le_bytes([head[0], head[1], head[2], head[3]]));
@@ -227,13 +224,4 @@ fn changes(report: &v1::BlockReport) -> Vec<(Fingerprint, u8, bool)> {
 /// Returns the fingerprints of the blocks that a report adds.
 pub(in crate::invariants) fn added_blocks(report: &v1::BlockReport) -> BTreeSet<Fingerprint> {
     changes(report).into_iter().filter(|(.., added)| *added).map(|(name, ..)| name).collect()
-}
-
-fn unpack(record: &[u8; DELTA_BYTES]) -> (Fingerprint, u8, bool) {
-    let mut namespace = [0; 4];
-    let mut key = [0; 32];
-    namespace.copy_from_slice(&record[..4]);
-    key.copy_from_slice(&record[4..36]);
-    let id = BlockId { namespace: NamespaceId(u32::from_le_bytes(namespace)), key: BlockKey(key) };
-    (Fingerprint::of(&id), record[36], record[37] == 1)
 }
