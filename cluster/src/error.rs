@@ -31,12 +31,6 @@ pub enum StartError {
         /// The unknown version.
         detail: String,
     },
-    /// A build from before the first release wrote the folder: empty it and join again.
-    #[error(
-        "the metadata folder was written by a build from before the first release; start the node with an empty \
-         --data-dir and --join"
-    )]
-    OlderFormat,
     /// The folder does not contain what was written. The node must not vote with the remaining data, but it can join again
     /// as a new node.
     #[error(
@@ -98,7 +92,6 @@ impl From<OpenError> for StartError {
     fn from(error: OpenError) -> Self {
         match error {
             OpenError::NewerFormat { found, supported } => Self::NewerFormat { found, supported },
-            OpenError::OlderFormat => Self::OlderFormat,
             OpenError::Damaged(detail) => Self::Damaged { detail },
             OpenError::OtherNode { found, expected } => {
                 Self::OtherNode { found: found.node, expected: expected.node }

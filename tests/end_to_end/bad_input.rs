@@ -158,8 +158,12 @@ async fn a_foreign_data_folder_is_refused_and_stays_intact() {
     assert_contains_all(&run_refused(&data_dir, &["--cluster-id", other]), &[other, "belongs to cluster"]);
     let identity = data_dir.join("identity.json");
     let text = std::fs::read_to_string(&identity).expect("the identity is there");
-    std::fs::write(&identity, text.replace("\"format\": 1", "\"format\": 7")).expect("writable");
+    std::fs::write(&identity, text.replace("\"folder_format\": 1", "\"folder_format\": 7"))
+        .expect("writable");
     assert_contains_all(&run_refused(&data_dir, &[]), &["format 7", "newer hearthd"]);
+    // Earlier builds also had a format 1, under another name.
+    std::fs::write(&identity, text.replace("folder_format", "format")).expect("writable");
+    assert_contains_all(&run_refused(&data_dir, &[]), &["earlier build", "empty the folder"]);
     std::fs::write(&identity, text).expect("writable");
 
     cluster.nodes[0].launch().expect("the node restarts");

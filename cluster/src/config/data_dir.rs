@@ -1,7 +1,7 @@
 //! Identity of a data folder: the node and the cluster that it belongs to, and its format.
 //!
 //! This module owns the files `identity.json` and `lock`. Invariants: only one process uses a folder at a
-//! time, and neither another node nor an older program opens it. An encrypted folder never opens without its key, and
+//! time, and neither another node nor a program with another format opens it. An encrypted folder never opens without its key, and
 //! stays as it is.
 
 use std::fs::{DirBuilder, File, TryLockError};
@@ -11,18 +11,11 @@ use std::path::{Path, PathBuf};
 
 use hearth_encryption::{DataKey, EncryptionKeys, UnwrapError, WrappedDataKey};
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId, hex};
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-/// Newest data folder format that this program reads.
-pub const DATA_FORMAT: u32 = FORMAT_ENCRYPTED;
-/// Format of an encrypted folder. Older programs would take its content for damaged.
-const FORMAT_ENCRYPTED: u32 = 4;
-/// Format for a cluster that was recovered.
-const FORMAT_WITH_EPOCH: u32 = 3;
-/// Newest format for a cluster whose epoch equals its id.
-const FORMAT_WITHOUT_EPOCH: u32 = 2;
-/// Format of a folder whose cluster has a single directory group. Older programs can read and write it.
-const FORMAT_SINGLE_GROUP: u32 = 1;
+/// Format of the data folders that this program reads and writes.
+pub const DATA_FORMAT: u32 = 1;
 
 const IDENTITY_FILE: &str = "identity.json";
 const LOCK_FILE: &str = "lock";
@@ -34,7 +27,7 @@ const IDENTITY_CIPHER: &str = "hearth identity";
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// Format of the data folder.
-    pub format: u32,
+    pub folder_format: u32,
     /// Random id, created with the folder. It makes join requests idempotent.
     pub node_uuid: String,
     /// Name of the node.
@@ -43,14 +36,11 @@ pub struct NodeIdentity {
     pub member: Option<Member>,
     /// Whether the metadata plane has ever run, so that the node may have voted. Such a node must not start
     /// with empty metadata, because it could vote a second time in the same term.
-    #[serde(default)]
     pub has_voted: bool,
     /// How often the metadata plane was started with this folder. The cluster compares it with the count at the last
     /// registration, and so recognises a folder that was replaced by an older copy.
-    #[serde(default)]
     pub start_count: u64,
     /// Addresses of the members of the cluster that this node was in before it lost its metadata. It joins through them.
-    #[serde(default)]
     pub last_members: Vec<String>,
 }
 
@@ -59,30 +49,21 @@ pub struct NodeIdentity {
 pub struct Member {
     /// The cluster.
     pub cluster_id: ClusterId,
-    /// The cluster's epoch when the node joined, if it differs from the cluster id.
-    #[serde(default)]
-    pub epoch: Option<ClusterEpoch>,
+    /// The epoch of the cluster when the node joined. The metadata has a later one after a recovery.
+    pub epoch: ClusterEpoch,
     /// The id of the node in the cluster.
     pub node_id: NodeId,
     /// Whether the node founded the cluster. If so, it completes the bootstrap when it starts.
     pub founder: bool,
     /// Number of Raft groups that share the directory.
-    #[serde(default)]
     pub directory_groups: DirectoryGroups,
-}
-
-impl Member {
-    /// The epoch of the cluster when the node joined. The metadata has a later one after a recovery.
-    pub fn epoch(&self) -> ClusterEpoch {
-        self.epoch.unwrap_or(ClusterEpoch(self.cluster_id.0))
-    }
 }
 
 /// Content of `identity.json` in an encrypted folder.
 #[derive(Debug, Serialize, Deserialize)]
 struct EncryptedIdentity {
-    /// [`FORMAT_ENCRYPTED`]
-    format: u32,
+    /// Format of the data folder.
+    folder_format: u32,
     /// The key that encrypts everything in the folder, itself encrypted with the operator's key.
     data_key: WrappedDataKey,
     /// The encrypted [`NodeIdentity`] as JSON, in hexadecimal.
@@ -141,6 +122,16 @@ pub enum IdentityError {
         path: PathBuf,
         /// Its format.
         found: u32,
+    },
+    /// A build from before the first release wrote the folder.
+    #[error(
+        "the data folder {} was written by an earlier build, whose format this hearthd does not read; empty the folder \
+         and start again, which loses the cached blocks and the settings of its cluster (the folder was not changed)",
+        path.display()
+    )]
+    EarlierBuild {
+        /// The folder.
+        path: PathBuf,
     },
     /// `identity.json` cannot be parsed.
     #[error("{} is damaged: {problem}; restore it from a backup, or use a new --data-dir", path.display())]
@@ -341,11 +332,6 @@ impl DataDir {
     /// [`IdentityError::Io`] if the file cannot be written. The file then keeps its previous content.
     pub fn set_member(&mut self, member: Member) -> Result<(), IdentityError> {
         assert!(self.identity.member.is_none(), "the membership of a node never changes");
-        self.identity.format = match member {
-            Member { epoch: Some(_), .. } => FORMAT_WITH_EPOCH,
-            Member { directory_groups: DirectoryGroups::ONE, .. } => FORMAT_SINGLE_GROUP,
-            _ => FORMAT_WITHOUT_EPOCH,
-        };
         self.identity.member = Some(member);
         self.identity.last_members.clear();
         self.save()
@@ -412,7 +398,7 @@ impl DataDir {
         let identity = serde_json::to_vec_pretty(&self.identity)?;
         let Some(FolderKey { data_key, wrapped }) = &self.key else { return Ok(identity) };
         serde_json::to_vec_pretty(&EncryptedIdentity {
-            format: FORMAT_ENCRYPTED,
+            folder_format: DATA_FORMAT,
             data_key: wrapped.clone(),
             identity: hex::encode(&data_key.value_cipher(IDENTITY_CIPHER).seal(&[], &identity)),
         })
@@ -452,7 +438,7 @@ impl NodeIdentity {
     fn new(name: String, last_members: Vec<String>) -> Self {
         let node_uuid = uuid::Uuid::new_v4().simple().to_string();
         Self {
-            format: FORMAT_SINGLE_GROUP,
+            folder_format: DATA_FORMAT,
             node_uuid,
             name,
             member: None,
@@ -499,21 +485,27 @@ fn read_identity(
     keys: Option<&EncryptionKeys>,
 ) -> Result<(NodeIdentity, Option<FolderKey>), IdentityError> {
     #[derive(Deserialize)]
-    struct Format {
-        format: u32,
+    struct Header {
+        folder_format: Option<u32>,
+        /// Builds before the first release have this field instead of `folder_format`, with the values 1 to 4.
+        format: Option<IgnoredAny>,
+        /// Only an encrypted folder has it.
+        data_key: Option<IgnoredAny>,
     }
     let damaged = |problem: String| IdentityError::Damaged { path: path.to_owned(), problem };
-    let Format { format } = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
-    if format > DATA_FORMAT {
-        return Err(IdentityError::NewerFormat { path: root.to_owned(), found: format });
+    let header: Header = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
+    match header.folder_format {
+        Some(DATA_FORMAT) => {}
+        Some(found) if found > DATA_FORMAT => {
+            return Err(IdentityError::NewerFormat { path: root.to_owned(), found });
+        }
+        None if header.format.is_some() => return Err(IdentityError::EarlierBuild { path: root.to_owned() }),
+        _ => return Err(damaged("it has no valid folder_format".into())),
     }
+    let is_encrypted = header.data_key.is_some();
     let (bytes, key) = match keys {
-        None if format == FORMAT_ENCRYPTED => {
-            return Err(IdentityError::KeyMissing { path: root.to_owned() });
-        }
-        Some(_) if format < FORMAT_ENCRYPTED => {
-            return Err(IdentityError::NotEncrypted { path: root.to_owned() });
-        }
+        None if is_encrypted => return Err(IdentityError::KeyMissing { path: root.to_owned() }),
+        Some(_) if !is_encrypted => return Err(IdentityError::NotEncrypted { path: root.to_owned() }),
         None => (bytes.to_vec(), None),
         Some(keys) => {
             let stored: EncryptedIdentity =
@@ -542,6 +534,7 @@ mod tests {
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
+    const EPOCH: ClusterEpoch = ClusterEpoch([6; 16]);
 
     fn open(root: &Path, name: Option<&str>, cluster: Option<ClusterId>) -> Result<DataDir, IdentityError> {
         DataDir::open(root, name, "node-1", cluster, None)
@@ -554,7 +547,7 @@ mod tests {
         let uuid = dir.identity().node_uuid.clone();
         let member = Member {
             cluster_id: CLUSTER,
-            epoch: None,
+            epoch: EPOCH,
             node_id: NodeId(3),
             founder: false,
             directory_groups: DirectoryGroups::ONE,
@@ -563,7 +556,7 @@ mod tests {
         drop(dir);
         let dir = open(root.path(), Some("node-1"), Some(CLUSTER)).expect("the same folder");
         assert_eq!((dir.identity().node_uuid.clone(), dir.identity().member), (uuid, Some(member)));
-        assert_eq!(dir.identity().format, FORMAT_SINGLE_GROUP, "older programs can read this format");
+        assert_eq!(dir.identity().folder_format, 1);
     }
 
     #[test]
@@ -575,28 +568,6 @@ mod tests {
         let refused = open(root.path(), None, None).err();
         assert!(matches!(refused, Some(IdentityError::IdentityMissing { .. })), "{refused:?}");
         assert!(!root.path().join(IDENTITY_FILE).exists(), "no new identity is created");
-    }
-
-    #[test]
-    fn several_directory_groups_raise_the_folder_format() {
-        let root = tempfile::tempdir().expect("a temporary folder");
-        let mut dir = open(root.path(), None, None).expect("a new folder");
-        let directory_groups = DirectoryGroups::new(4).expect("few");
-        let member =
-            Member { cluster_id: CLUSTER, epoch: None, node_id: NodeId(1), founder: true, directory_groups };
-        dir.set_member(member).expect("the folder is writable");
-        drop(dir);
-        let dir = open(root.path(), None, None).expect("the same folder");
-        assert_eq!((dir.identity().format, dir.identity().member), (FORMAT_WITHOUT_EPOCH, Some(member)));
-    }
-
-    #[test]
-    fn member_without_a_group_count_has_one_group() {
-        let member = r#"{"cluster_id":"07070707070707070707070707070707","node_id":3,"founder":false}"#;
-        let member: Member = serde_json::from_str(member).expect("a member as older versions wrote it");
-        assert_eq!(member.directory_groups, DirectoryGroups::ONE);
-        let none = r#"{"cluster_id":"07070707070707070707070707070707","node_id":3,"founder":false,"directory_groups":0}"#;
-        assert!(serde_json::from_str::<Member>(none).is_err());
     }
 
     #[test]
@@ -621,7 +592,7 @@ mod tests {
         let directory_groups = DirectoryGroups::new(4).expect("few");
         dir.set_member(Member {
             cluster_id: CLUSTER,
-            epoch: None,
+            epoch: EPOCH,
             node_id: NodeId(1),
             founder: true,
             directory_groups,
@@ -659,7 +630,7 @@ mod tests {
 
         let file = root.path().join(IDENTITY_FILE);
         let before = std::fs::read_to_string(&file).expect("the identity");
-        assert!(before.contains("\"format\": 4") && !before.contains("10.1.2.3"), "{before}");
+        assert!(before.contains("\"data_key\"") && !before.contains("10.1.2.3"), "{before}");
         assert!(matches!(open(None), Err(IdentityError::KeyMissing { .. })));
         let error = open(Some(&second)).expect_err("the wrong key");
         assert!(matches!(error, IdentityError::WrongKey { .. }), "{error}");
@@ -682,14 +653,44 @@ mod tests {
         open(root.path(), None, None).expect("the folder is unchanged");
     }
 
+    #[tokio::test]
+    async fn folder_of_an_earlier_build_is_refused_unchanged() {
+        let plain = |format: u32| {
+            format!(
+                r#"{{"format":{format},"node_uuid":"0f3e5a1c9b7d4e2f8a6c0b1d2e3f4a5b","name":"a","member":{{
+                "cluster_id":"{CLUSTER}","epoch":null,"node_id":1,"founder":true,"directory_groups":1}},
+                "has_voted":true,"start_count":3,"last_members":[]}}"#
+            )
+        };
+        let keys = keys("a").await;
+        let data_key = DataKey::generate();
+        let sealed = hex::encode(&data_key.value_cipher(IDENTITY_CIPHER).seal(&[], plain(1).as_bytes()));
+        let encrypted =
+            serde_json::json!({ "format": 4, "data_key": data_key.wrap(&keys), "identity": sealed });
+        for content in [plain(1), plain(2), plain(3), encrypted.to_string()] {
+            let root = tempfile::tempdir().expect("a temporary folder");
+            let file = root.path().join(IDENTITY_FILE);
+            std::fs::write(&file, &content).expect("written");
+            std::fs::write(root.path().join(LOCK_FILE), "").expect("written");
+            for keys in [None, Some(&keys)] {
+                let error = DataDir::open(root.path(), None, "a", None, keys).expect_err("an earlier build");
+                assert!(matches!(error, IdentityError::EarlierBuild { .. }), "{error}");
+                assert!(error.to_string().contains("empty the folder"), "{error}");
+            }
+            assert_eq!(std::fs::read_to_string(&file).expect("the identity"), content);
+            assert_eq!(std::fs::read_dir(root.path()).expect("the folder").count(), 2);
+        }
+    }
+
     #[test]
     fn newer_or_damaged_folder_is_refused() {
         let root = tempfile::tempdir().expect("a temporary folder");
         let file = root.path().join(IDENTITY_FILE);
-        std::fs::write(&file, br#"{"format": 9, "unknown": []}"#).expect("written");
+        std::fs::write(&file, br#"{"folder_format": 9, "unknown": []}"#).expect("written");
         let error = open(root.path(), None, None).expect_err("a newer folder");
         assert!(matches!(error, IdentityError::NewerFormat { found: 9, .. }), "{error}");
-        for damaged in [&b"{"[..], br#"{"format":1,"node_uuid":"x","name":"a","member":null}"#] {
+        for damaged in [&b"{"[..], b"{}", br#"{"folder_format":1,"node_uuid":"x","name":"a","member":null}"#]
+        {
             std::fs::write(&file, damaged).expect("written");
             let error = open(root.path(), None, None).expect_err("a damaged folder");
             assert!(matches!(error, IdentityError::Damaged { .. }), "{error}");

@@ -83,7 +83,7 @@ impl Survivor {
             return Err(RecoverError::NoMember { node: member.node_id });
         }
         let control_address = own.control_address.clone();
-        let epoch = groups.epoch().map_err(StartError::from)?.unwrap_or(member.epoch());
+        let epoch = groups.epoch().map_err(StartError::from)?.unwrap_or(member.epoch);
         let mut survivor = Self { data_dir, groups, member, epoch, control_address, others };
         survivor.ask_others(&own, seeds, tls).await?;
         Ok(survivor)

@@ -284,9 +284,9 @@ fn a_folder_starts_only_its_own_node() {
     assert!(matches!(refused, StartError::OtherCluster { found: CLUSTER, .. }), "{refused}");
     let refused = members[1].try_start(|config| config.node_id = NodeId(3)).unwrap_err();
     assert!(matches!(refused, StartError::OtherNode { found: NodeId(2), expected: NodeId(3) }), "{refused}");
-    members[1].damage(|database| database.db().put(b"identity", b"HEARTHMD\x05\0\0\0later").unwrap());
+    members[1].damage(|database| database.db().put(b"identity", b"HEARTHRL\x02\0\0\0later").unwrap());
     let refused = members[1].try_start(|_| ()).unwrap_err();
-    assert!(matches!(refused, StartError::NewerFormat { found: 5, supported: 4 }), "{refused}");
+    assert!(matches!(refused, StartError::NewerFormat { found: 2, supported: 1 }), "{refused}");
 }
 
 #[test]

@@ -60,7 +60,7 @@ pub(super) async fn resolve(
             check_directory_groups(config, grant.directory_groups)?;
             Member {
                 cluster_id: grant.cluster_id,
-                epoch: Some(grant.epoch).filter(|epoch| epoch.0 != grant.cluster_id.0),
+                epoch: grant.epoch,
                 node_id: grant.node_id,
                 founder: false,
                 directory_groups: grant.directory_groups,
@@ -71,7 +71,7 @@ pub(super) async fn resolve(
             Member {
                 cluster_id: config.cluster_id.unwrap_or(ClusterId(random)),
                 // An earlier cluster may have the configured id.
-                epoch: config.cluster_id.map(|_| ClusterEpoch(random)),
+                epoch: ClusterEpoch(random),
                 node_id: NodeId(1),
                 founder: true,
                 directory_groups: config.directory_groups.unwrap_or_default(),

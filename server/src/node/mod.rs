@@ -292,7 +292,7 @@ impl Node {
             dir: data_dir.path("meta"),
             node_id: member.node_id,
             cluster_id: member.cluster_id,
-            epoch: member.epoch(),
+            epoch: member.epoch,
             seeds: config.join.clone(),
             expected_nodes: config.expected_nodes.unwrap_or(1),
             directory_groups: member.directory_groups,

@@ -14,16 +14,14 @@ use super::wal_check::{self, WalCheckError};
 use crate::config::FolderPath;
 
 /// The on-disk format that this build writes and reads.
-const FORMAT: u32 = 4;
-const MAGIC: &[u8; 8] = b"HEARTHMD";
+const FORMAT: u32 = 1;
+const MAGIC: &[u8; 8] = b"HEARTHRL";
 const IDENTITY_KEY: &[u8] = b"identity";
 /// The epoch since the cluster was recovered.
 pub(super) const EPOCH_KEY: &[u8] = b"epoch";
 /// The id of the key that encrypts the log and the votes, if one does.
 const DATA_KEY_KEY: &[u8] = b"data_key";
 const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4 + 4;
-/// A column family of format 1, which has a shorter identity record.
-const FORMAT_1_FAMILY: &str = "state";
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
@@ -46,11 +44,6 @@ pub(crate) struct Identity {
 pub(crate) enum OpenError {
     #[error("the metadata folder has format {found}, this build knows up to {supported}")]
     NewerFormat { found: u32, supported: u32 },
-    #[error(
-        "the metadata folder was written by a build from before the first release; start the node with an empty \
-         --data-dir and --join"
-    )]
-    OlderFormat,
     #[error("the metadata folder is damaged: {0}")]
     Damaged(String),
     #[error("the metadata folder belongs to node {}, not to node {}", found.node, expected.node)]
@@ -125,9 +118,6 @@ impl Database {
         let is_new = !path.join("CURRENT").exists();
         if is_new && has_snapshot(&snapshots).map_err(OpenError::Io)? {
             return Err(OpenError::Damaged("it has snapshots, but its log and votes are missing".into()));
-        }
-        if DB::list_cf(&options, &path).is_ok_and(|names| names.iter().any(|name| name == FORMAT_1_FAMILY)) {
-            return Err(OpenError::OlderFormat);
         }
         let db = DB::open_cf_descriptors(&options, path, families).map_err(open_error)?;
         let cipher = data_key.as_ref().map(|key| key.value_cipher("hearth raft log"));
@@ -258,9 +248,6 @@ fn decode(bytes: &[u8]) -> Result<Identity, OpenError> {
     if found > FORMAT {
         return Err(OpenError::NewerFormat { found, supported: FORMAT });
     }
-    if found < FORMAT {
-        return Err(OpenError::OlderFormat);
-    }
     let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(damaged)?;
     let (cluster, rest) = rest.split_first_chunk::<16>().ok_or_else(damaged)?;
     let (groups, crc) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
@@ -345,18 +332,6 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_of_a_prerelease_format_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.create_missing_column_families(true);
-        let families = ["log", "vote", FORMAT_1_FAMILY];
-        drop(DB::open_cf(&options, dir.path().join("rocksdb"), families).unwrap());
-        let error = Database::open(dir.path(), identity(1, 1)).unwrap_err();
-        assert!(matches!(error, OpenError::OlderFormat), "{error}");
-    }
-
-    #[test]
     fn a_newer_or_damaged_identity_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let bytes = encode(identity(1, 1));
@@ -371,14 +346,11 @@ mod tests {
             result
         };
         let mut newer = bytes.clone();
-        newer[8] = 5;
+        newer[8] = 2;
         let error = open_with(&newer).unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 5, supported: 4 }), "{error}");
-        assert!(error.to_string().contains("format 5") && error.to_string().contains("up to 4"), "{error}");
-        newer[8] = 3;
-        let error = open_with(&newer).unwrap_err();
-        assert!(matches!(error, OpenError::OlderFormat), "{error}");
-        for at in [0, 12, 20, IDENTITY_BYTES - 1] {
+        assert!(matches!(error, OpenError::NewerFormat { found: 2, supported: 1 }), "{error}");
+        assert!(error.to_string().contains("format 2") && error.to_string().contains("up to 1"), "{error}");
+        for at in [0, 8, 12, 20, IDENTITY_BYTES - 1] {
             let mut bad = bytes.clone();
             bad[at] ^= 1;
             let error = open_with(&bad).unwrap_err();

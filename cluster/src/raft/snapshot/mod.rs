@@ -2,7 +2,7 @@
 //!
 //! All integers are little-endian. A file consists of:
 //!
-//! - magic `HEARTHSN`, format (u32), group (u32), newest command version that contributed to the state (u32)
+//! - magic `HEARTHRS`, format (u32), group (u32), newest command version that contributed to the state (u32)
 //! - length (u32) and content of the metadata, encoded with postcard
 //! - for each record: length of the key (u32), length of the value (u32), key, value
 //! - end marker `u32::MAX`, number of records (u64), CRC-32 of all bytes before it (u32)
@@ -43,8 +43,8 @@ pub(in crate::raft) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < GRPC_MESSAGE_BYTES_MAX);
 
-const MAGIC: &[u8; 8] = b"HEARTHSN";
-const FORMAT: u32 = 4;
+const MAGIC: &[u8; 8] = b"HEARTHRS";
+const FORMAT: u32 = 1;
 const END_MARKER: u32 = u32::MAX;
 /// Largest key, value or metadata. A greater length is damage.
 const FIELD_BYTES_MAX: u32 = 16 << 20;
