@@ -21,7 +21,7 @@ use crate::buffer::BlockBuf;
 use crate::copy_crc32;
 pub use crate::transport::RequestOutcome;
 use crate::transport::{BlockMetadata, GetCompletion, GetItem, PutAck, PutCompletion, PutItem};
-pub(crate) use request::refused_put;
+use request::refused_put;
 use request::{AdmissionCriteria, ExpectedReply, OpenRequest, PendingBlock, PendingGet};
 
 /// Period over which a connection counts blocks to measure the rate at which it receives them.
@@ -323,7 +323,8 @@ impl<R: OutcomeSink> Session<R> {
     }
 
     /// Returns the number of requests that are not complete.
-    pub fn open_request_count(&self) -> usize {
+    #[cfg(test)]
+    fn open_request_count(&self) -> usize {
         self.requests.len()
     }
 

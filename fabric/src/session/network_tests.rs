@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::{BlockCodec, Body, GetBlock, Header, PutEntry};
+use hearth_proto::frame::{Body, GetBlock, Header, PutEntry};
 use hearth_proto::limits::FRAME_HEADER_BYTES;
 use hearth_seeds::commit_seeds;
 
@@ -101,7 +101,6 @@ fn serve(network: &mut Network, message: &[u8]) {
                     index,
                     status: BlockStatus::Ok,
                     tier: Some(Tier::Host),
-                    codec: BlockCodec::Raw,
                     generation: Generation(1),
                     incarnation: Incarnation(3),
                     key: entry.key,

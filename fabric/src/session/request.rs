@@ -138,7 +138,7 @@ pub(super) fn refused_get(items: Vec<GetItem>, status: BlockStatus) -> Vec<Reque
     (0..).zip(blocks).filter_map(|(index, pending)| unanswered_outcome(index, pending, status)).collect()
 }
 
-pub(crate) fn refused_put(count: usize, status: BlockStatus) -> Vec<RequestOutcome> {
+pub(super) fn refused_put(count: usize, status: BlockStatus) -> Vec<RequestOutcome> {
     (0..)
         .zip(0..count)
         .map(|(index, _)| RequestOutcome::Put(PutCompletion { index, result: Err(status) }))

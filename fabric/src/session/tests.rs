@@ -3,7 +3,7 @@ use std::collections::{HashMap, HashSet};
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::{BlockCodec, PutEntry};
+use hearth_proto::frame::PutEntry;
 use proptest::prelude::*;
 
 use super::RATE_WINDOW_MS;
@@ -59,7 +59,6 @@ fn answer(request: u64, index: u32) -> GetBlock {
         index,
         status: BlockStatus::Ok,
         tier: Some(Tier::Host),
-        codec: BlockCodec::Raw,
         generation: Generation(1),
         incarnation: Incarnation(3),
         key: key(request, index),

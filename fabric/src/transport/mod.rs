@@ -147,8 +147,7 @@ pub trait Transport: Send + Sync {
     /// Requests blocks.
     ///
     /// `expected` is the node's incarnation under which the caller learned where the blocks are, or zero for any. If
-    /// the node has another incarnation, every block completes with `Stale`. A node whose version does not know
-    /// `urgency` treats all gets alike.
+    /// the node has another incarnation, every block completes with `Stale`.
     ///
     /// *Cancel safety*: dropping the stream cancels the request at the node.
     fn get(
@@ -159,7 +158,7 @@ pub trait Transport: Send + Sync {
         deadline: Instant,
     ) -> GetStream;
 
-    /// Sends blocks. A request with a replica completes with `BadRequest` if the node's version does not know replicas.
+    /// Sends blocks.
     ///
     /// *Cancel safety*: dropping the stream cancels the blocks that were not yet sent. The others may be stored.
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream;
@@ -187,7 +186,7 @@ pub trait Transport: Send + Sync {
     /// Marks blocks of the node as no longer needed. Returns `Ok`, `Miss` or an error for each, in the order of `keys`.
     ///
     /// # Errors
-    /// As [`Transport::remove`]; `BadRequest` if the node's version cannot do it.
+    /// The [`BlockStatus`] of the whole request. Its kind states whether to retry, re-route, fix the request, or stop.
     fn demote(
         &self,
         keys: Vec<BlockKey>,

@@ -4,17 +4,15 @@
 
 #![no_main]
 
-use hearth_proto::frame::{Body, FrameKind, Header, VERSION, VERSION_MIN};
+use hearth_proto::frame::{Body, FrameKind, Header, VERSION};
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|input: &[u8]| {
     let Some((&[kind, a, b, c, d], bytes)) = input.split_first_chunk::<5>() else { return };
     let Some(kind) = FrameKind::from_wire(kind) else { return };
-    for version in VERSION_MIN..=VERSION {
-        let (body_len, payload_len) = (bytes.len() as u32, u32::from_le_bytes([a, b, c, d]));
-        let body_crc = crc32fast::hash(bytes);
-        check_decode(&Header { version, kind, request_id: 1, body_len, payload_len, body_crc }, bytes);
-    }
+    let (body_len, payload_len) = (bytes.len() as u32, u32::from_le_bytes([a, b, c, d]));
+    let body_crc = crc32fast::hash(bytes);
+    check_decode(&Header { version: VERSION, kind, request_id: 1, body_len, payload_len, body_crc }, bytes);
 });
 
 fn check_decode(header: &Header, bytes: &[u8]) {

@@ -1,6 +1,5 @@
 //! Bodies of gets and puts, and of their answers.
 
-use super::VERSION_MIN;
 use super::error::FrameError;
 use super::fields::{FieldReader, put_count};
 use super::status::BlockStatus;
@@ -9,15 +8,6 @@ use crate::ids::{Generation, Incarnation, NamespaceId};
 use crate::limits::BLOCK_BYTES_MAX;
 use crate::retention::{AckLevel, Priority, Retention, Tier};
 use crate::urgency::Urgency;
-
-/// Encoding of a payload. Raw bytes are the only encoding so far.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
-#[repr(u8)]
-pub enum BlockCodec {
-    /// The bytes as they were put.
-    #[default]
-    Raw = 0,
-}
 
 /// One block of a [`Get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +23,7 @@ pub struct GetEntry {
 pub struct Get {
     /// Milliseconds from receipt after which the caller no longer waits for an answer.
     pub deadline_ms: u32,
-    /// The urgency. Any value but [`Urgency::Normal`] requires version [`Get::URGENCY_SINCE`].
+    /// The rank of the get among the requests that wait at the node.
     pub urgency: Urgency,
     /// The incarnation of the node when the caller looked up the locations; zero accepts any.
     pub incarnation: Incarnation,
@@ -42,20 +32,10 @@ pub struct Get {
 }
 
 impl Get {
-    /// The first version in which a get has an urgency. In older versions its byte is a high byte of the count and
-    /// always zero, like [`Urgency::Normal`].
-    pub const URGENCY_SINCE: u16 = 2;
     /// Length of the fields before the entries.
     pub(super) const HEAD_BYTES: usize = 16;
     /// Length of one entry.
     pub(super) const ENTRY_BYTES: usize = 36;
-
-    pub(super) const fn version(&self) -> u16 {
-        match self.urgency {
-            Urgency::Normal => VERSION_MIN,
-            Urgency::Background | Urgency::Urgent => Self::URGENCY_SINCE,
-        }
-    }
 
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.deadline_ms.to_le_bytes());
@@ -105,8 +85,6 @@ pub struct GetBlock {
     pub status: BlockStatus,
     /// The tier from which the bytes were read; `None` unless the status is `Ok`.
     pub tier: Option<Tier>,
-    /// Encoding of the payload.
-    pub codec: BlockCodec,
     /// The generation under which the bytes were stored.
     pub generation: Generation,
     /// The node's incarnation when it read the bytes. A client that expects another incarnation refuses them.
@@ -126,7 +104,6 @@ impl GetBlock {
             index,
             status,
             tier: None,
-            codec: BlockCodec::Raw,
             generation: Generation(0),
             incarnation: Incarnation(0),
             key,
@@ -138,7 +115,7 @@ impl GetBlock {
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.index.to_le_bytes());
         let tier = self.tier.map_or(0, |tier| tier as u8);
-        out.extend_from_slice(&[self.status as u8, tier, self.codec as u8, 0]);
+        out.extend_from_slice(&[self.status as u8, tier, 0, 0]);
         out.extend_from_slice(&self.generation.0.to_le_bytes());
         out.extend_from_slice(&self.incarnation.0.to_le_bytes());
         out.extend_from_slice(&self.key.0);
@@ -174,10 +151,7 @@ impl GetBlock {
             0 => None,
             number => Some(Tier::from_wire(number).ok_or_else(|| fields.invalid("tier"))?),
         };
-        if fields.u8("codec")? != BlockCodec::Raw as u8 {
-            return Err(fields.invalid("codec"));
-        }
-        fields.zeros::<1>()?;
+        fields.zeros::<2>()?;
         let generation = Generation(fields.u64("generation")?);
         let incarnation = Incarnation(fields.u64("incarnation")?);
         let key = fields.key()?;
@@ -186,17 +160,7 @@ impl GetBlock {
         if tier.is_some() != (status == BlockStatus::Ok) {
             return Err(fields.invalid("tier"));
         }
-        Ok(Self {
-            index,
-            status,
-            tier,
-            codec: BlockCodec::Raw,
-            generation,
-            incarnation,
-            key,
-            crc32,
-            block_len,
-        })
+        Ok(Self { index, status, tier, generation, incarnation, key, crc32, block_len })
     }
 }
 
@@ -263,9 +227,6 @@ pub struct CopyBlock {
 }
 
 impl CopyBlock {
-    /// The first version with this frame.
-    pub const SINCE: u16 = 3;
-
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.namespace.0.to_le_bytes());
         self.block.write(out);

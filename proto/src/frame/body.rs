@@ -90,20 +90,6 @@ impl Body {
         }
     }
 
-    /// Returns the version for the header: the oldest that defines all content of the body.
-    const fn version(&self) -> u16 {
-        match self {
-            Self::Get(get) => get.version(),
-            Self::CopyBlock(_) => CopyBlock::SINCE,
-            Self::LeasedBlock(_) | Self::ReturnLeases(_) | Self::OfferBlock(_) => LeasedBlock::SINCE,
-            Self::GetInto(_) | Self::PlacedBlock(_) | Self::FetchBlock(_) => GetInto::SINCE,
-            Self::Received(_) => ReceivedBytes::SINCE,
-            Self::Demote(_) => KeysRequest::DEMOTE_SINCE,
-            Self::Trace(_) => RequestTrace::SINCE,
-            _ => VERSION_MIN,
-        }
-    }
-
     /// Appends header and body to `out`. The caller sends `payload_len` bytes of payload after them.
     ///
     /// # Panics
@@ -139,7 +125,8 @@ impl Body {
         assert!((body_min..=body_max).contains(&body.len()), "{kind:?} body of {} bytes", body.len());
         assert!(payload_len as usize <= kind.payload_bytes_max(), "{kind:?} payload of {payload_len} bytes");
         let header = Header {
-            version: self.version(),
+            // A frame states the oldest version that defines its content, and the first version defines all frames.
+            version: VERSION_MIN,
             kind,
             request_id,
             body_len: body.len() as u32,
@@ -189,9 +176,6 @@ impl Body {
             FrameKind::Trace => Self::Trace(RequestTrace::read(&mut fields)?),
         };
         fields.end()?;
-        if body.version() != header.version {
-            return Err(FrameError::Field { kind, field: "version" });
-        }
         Ok(body)
     }
 }

@@ -85,9 +85,6 @@ pub struct KeysRequest {
 }
 
 impl KeysRequest {
-    /// The first version in which blocks can be demoted.
-    pub const DEMOTE_SINCE: u16 = 7;
-
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.deadline_ms.to_le_bytes());
         put_count(out, self.keys.len());
@@ -158,9 +155,6 @@ pub struct ReceivedBytes {
 }
 
 impl ReceivedBytes {
-    /// The first version with this frame.
-    pub const SINCE: u16 = 6;
-
     pub(super) fn write(self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.bytes.to_le_bytes());
     }
@@ -192,9 +186,6 @@ pub struct RequestTrace {
 }
 
 impl RequestTrace {
-    /// The first version with this frame.
-    pub const SINCE: u16 = 8;
-
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         out.extend_from_slice(&self.parent.trace_id.0);
         out.extend_from_slice(&self.parent.span_id);

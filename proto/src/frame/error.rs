@@ -8,10 +8,13 @@ use crate::error::{Classified, ErrorKind};
 /// stream is no longer certain.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// The bytes do not start with the magic number: the peer is not a data plane of Hearth.
-    #[error("the bytes start with {0:#010x}, not with the magic number of a frame: check the port")]
+    /// The bytes do not start with the magic number: the peer is not a data plane of Hearth, or it is a build from
+    /// before version 0.1.0.
+    #[error(
+        "the bytes start with {0:#010x}, not with the magic number of a frame: check the port and the build of the peer"
+    )]
     BadMagic(u32),
-    /// The version was not agreed in the handshake, or is newer than this build.
+    /// This build does not support the version of the frame.
     #[error("frame version {given} is not supported, only {VERSION_MIN} to {VERSION}: upgrade the older end")]
     Version {
         /// The version in the header.
@@ -23,9 +26,6 @@ pub enum FrameError {
     /// The frame kind is not defined in this version.
     #[error("frame kind {0} is unknown")]
     UnknownKind(u8),
-    /// A flag is set that this version does not define.
-    #[error("frame flags {0:#04x} are unknown")]
-    UnknownFlags(u8),
     /// The length of the body is outside the bounds of its kind.
     #[error("a {kind:?} frame cannot have a body of {len} bytes")]
     BodyLength {
@@ -45,7 +45,7 @@ pub enum FrameError {
     /// The checksum of the body does not match.
     #[error("the checksum of the frame body does not match: reconnect")]
     BodyCrc,
-    /// A field of the body has a value that this version does not define.
+    /// A field has a value that this version does not define.
     #[error("a {kind:?} frame has an invalid value in the field {field}")]
     Field {
         /// The kind in the header.

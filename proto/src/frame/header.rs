@@ -35,28 +35,27 @@ pub enum FrameKind {
     Cancel = 11,
     /// Both directions, last frame: the reason why the connection ends.
     Goodbye = 12,
-    /// Node to node: a copy of one block to store. The answer is the same as for a put. Since version 3.
+    /// Node to node: a copy of one block to store. The answer is the same as for a put.
     CopyBlock = 13,
-    /// Server to client: the position of one block of a get in memory that both ends can access. Since version 4.
+    /// Server to client: the position of one block of a get in memory that both ends can access.
     LeasedBlock = 14,
-    /// Client to server: ends leases of such blocks. Since version 4.
+    /// Client to server: ends leases of such blocks.
     ReturnLeases = 15,
     /// Client to server: one block to store, at a position in memory that both ends can access. The answer is the
-    /// same as for a put. Since version 4.
+    /// same as for a put.
     OfferBlock = 16,
-    /// Client to server: requests blocks, which the node's RDMA device writes to the client's memory. Since version
-    /// 5.
+    /// Client to server: requests blocks, which the node's RDMA device writes to the client's memory.
     GetInto = 17,
-    /// Server to client: one block of such a get is in the client's memory. Since version 5.
+    /// Server to client: one block of such a get is in the client's memory.
     PlacedBlock = 18,
     /// Client to server: one block to store, which the node's RDMA device reads from the client's memory. The answer
-    /// is the same as for a put. Since version 5.
+    /// is the same as for a put.
     FetchBlock = 19,
-    /// Client to server: the number of payload bytes read since the last report. Since version 6.
+    /// Client to server: the number of payload bytes read since the last report.
     Received = 20,
-    /// Client to server: marks blocks as no longer needed. The answer is a [`FrameKind::RemoveReply`]. Since version 7.
+    /// Client to server: marks blocks as no longer needed. The answer is a [`FrameKind::RemoveReply`].
     Demote = 21,
-    /// Client to server: the trace of the get or put that follows with the same request id. Since version 8.
+    /// Client to server: the trace of the get or put that follows with the same request id.
     Trace = 22,
 }
 
@@ -188,7 +187,7 @@ impl Header {
         }
         let kind = FrameKind::from_wire(bytes[6]).ok_or(FrameError::UnknownKind(bytes[6]))?;
         if bytes[7] != 0 {
-            return Err(FrameError::UnknownFlags(bytes[7]));
+            return Err(FrameError::Field { kind, field: "padding" });
         }
         let (body_len, payload_len) = (u32_at(16), u32_at(20));
         let (body_min, body_max) = kind.body_bytes();

@@ -9,22 +9,12 @@
 //!
 //! ```text
 //! offset  0        4         6      7       8            16         20            24         28           32
-//!         magic    version   kind   flags   request_id   body_len   payload_len   body_crc   header_crc
+//!         magic    version   kind   zero    request_id   body_len   payload_len   body_crc   header_crc
 //! ```
 //!
 //! The position of magic and version never changes, and neither does the body of [`Hello`]. The handshake determines
 //! the newest version that both ends know. Each frame states the oldest version that defines all of its content, so
 //! that an older peer can read it. An end never sends content that needs a newer version than the peer's.
-//!
-//! | version | new in it |
-//! |---|---|
-//! | 2 | the urgency of a get |
-//! | 3 | a node sends a copy of a block to another node |
-//! | 4 | blocks stay in memory that both ends can access |
-//! | 5 | RDMA devices transfer blocks |
-//! | 6 | clients report how many bytes they have read |
-//! | 7 | clients mark blocks as no longer needed |
-//! | 8 | clients name the trace of a get or a put |
 
 mod blocks;
 mod body;
@@ -36,7 +26,7 @@ mod rdma;
 mod shared_memory;
 mod status;
 
-pub use blocks::{BlockCodec, CopyBlock, Get, GetBlock, GetEntry, PutBlock, PutDone, PutEntry};
+pub use blocks::{CopyBlock, Get, GetBlock, GetEntry, PutBlock, PutDone, PutEntry};
 pub use body::Body;
 pub use control::{
     Goodbye, GoodbyeReason, Hello, HelloAck, KeysRequest, ReceivedBytes, RemoveReply, RequestTrace, TierBits,
@@ -48,10 +38,10 @@ pub use rdma::{FetchBlock, GetInto, PlacedBlock, RemoteMemory};
 pub use shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 pub use status::BlockStatus;
 
-/// The first four bytes of every frame: `HRTH`.
-pub const MAGIC: u32 = u32::from_le_bytes(*b"HRTH");
+/// The first four bytes of every frame: `HRTF`.
+pub const MAGIC: u32 = u32::from_le_bytes(*b"HRTF");
 /// The newest frame version that this build supports.
-pub const VERSION: u16 = 8;
+pub const VERSION: u16 = 1;
 /// The oldest frame version that this build supports.
 pub const VERSION_MIN: u16 = 1;
 

@@ -40,9 +40,6 @@ pub struct GetInto {
 }
 
 impl GetInto {
-    /// The first version with transfers by RDMA devices.
-    pub const SINCE: u16 = 5;
-
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         assert_eq!(self.get.entries.len(), self.places.len(), "there is one place per block");
         self.get.write(out);

@@ -23,9 +23,6 @@ pub struct LeasedBlock {
 }
 
 impl LeasedBlock {
-    /// The first version with blocks in shared memory.
-    pub const SINCE: u16 = 4;
-
     pub(super) fn write(&self, out: &mut Vec<u8>) {
         self.block.write(out);
         out.extend_from_slice(&self.lease_id.to_le_bytes());

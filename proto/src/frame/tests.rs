@@ -18,7 +18,6 @@ fn samples() -> Vec<(Body, u32)> {
         index: 0x0102_0304,
         status: BlockStatus::Ok,
         tier: Some(Tier::Nvme),
-        codec: BlockCodec::Raw,
         generation: Generation(0x1112_1314_1516_1718),
         incarnation: Incarnation(0x4142_4344_4546_4748),
         key: key(0xaa),
@@ -154,44 +153,27 @@ fn frames_match_golden_bytes() {
     }
 }
 
-/// Returns the golden get with the highest urgency.
-fn urgent() -> Vec<u8> {
-    let (mut body, _) = samples().remove(2);
-    if let Body::Get(get) = &mut body {
-        get.urgency = Urgency::Urgent;
-    }
-    encode(1, &body, 0)
-}
-
 #[test]
-fn urgency_adds_one_byte_and_needs_a_newer_version() {
-    let (usual, urgent) = (encode(1, &samples()[2].0, 0), urgent());
-    assert_eq!((usual[4], urgent[4]), (1, 2), "the oldest version that defines the urgency");
-    let body = |frame: &[u8]| frame[FRAME_HEADER_BYTES..].to_vec();
-    let differ: Vec<_> =
-        (0..).zip(body(&usual).into_iter().zip(body(&urgent))).filter(|(_, (a, b))| a != b).collect();
-    assert_eq!(differ, [(6, (0, 1))]);
-    assert!(matches!(decode(&urgent), Ok((_, Body::Get(Get { urgency: Urgency::Urgent, .. })))));
-}
-
-#[test]
-fn fields_unknown_to_a_version_are_refused() {
-    let field = |field| Err(FrameError::Field { kind: FrameKind::Get, field });
-    for (at, value, refusal) in [
-        (4, 1, field("version")),
-        (FRAME_HEADER_BYTES + 6, 0, field("version")),
-        (FRAME_HEADER_BYTES + 6, 3, field("urgency")),
-        (FRAME_HEADER_BYTES + 7, 1, field("padding")),
-    ] {
-        let mut bytes = urgent();
-        bytes[at] = value;
+fn undefined_values_in_a_get_are_refused() {
+    for (at, value, field) in [(6, 3, "urgency"), (7, 1, "padding")] {
+        let mut bytes = encode(1, &samples()[2].0, 0);
+        bytes[FRAME_HEADER_BYTES + at] = value;
         reseal(&mut bytes);
-        assert_eq!(decode(&bytes), refusal, "byte {at} is {value}");
+        assert_eq!(decode(&bytes), Err(FrameError::Field { kind: FrameKind::Get, field }));
     }
-    let mut bytes = encode(1, &Body::Cancel, 0);
-    bytes[4] = 2;
-    reseal(&mut bytes);
-    assert_eq!(decode(&bytes), Err(FrameError::Field { kind: FrameKind::Cancel, field: "version" }));
+}
+
+/// Builds from before version 0.1.0 also stated version 1 in their hello.
+#[test]
+fn the_hello_of_an_earlier_build_is_refused() {
+    let hello: [u8; 52] = hex::decode_array(concat!(
+        "4852544801000100080706050403020114000000000000002f2ee030c8bae0ed",
+        "01000200c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1c1",
+    ))
+    .expect("a header and a body");
+    let error = decode(&hello).expect_err("it has another magic number");
+    assert_eq!(error, FrameError::BadMagic(u32::from_le_bytes(*b"HRTH")));
+    assert_eq!(error.kind(), ErrorKind::Stop);
 }
 
 #[test]
@@ -207,7 +189,7 @@ fn frames_of_newer_versions_are_refused() {
 }
 
 #[test]
-fn unknown_kinds_flags_and_padding_are_refused() {
+fn unknown_kinds_and_padding_are_refused() {
     let mut bytes = encode(1, &Body::Cancel, 0);
     for kind in [0, FrameKind::ALL.len() as u8 + 1, 255] {
         bytes[6] = kind;
@@ -217,7 +199,7 @@ fn unknown_kinds_flags_and_padding_are_refused() {
     bytes[6] = FrameKind::Cancel as u8;
     bytes[7] = 1;
     reseal(&mut bytes);
-    assert_eq!(decode(&bytes), Err(FrameError::UnknownFlags(1)));
+    assert_eq!(decode(&bytes), Err(FrameError::Field { kind: FrameKind::Cancel, field: "padding" }));
     let (body, payload_len) = &samples()[3];
     let mut bytes = encode(1, body, *payload_len);
     bytes[FRAME_HEADER_BYTES + 7] = 1;
@@ -323,7 +305,6 @@ fn any_get_block() -> impl Strategy<Value = (Body, u32)> {
                 index,
                 status,
                 tier: ok.then_some(tier),
-                codec: BlockCodec::Raw,
                 generation: Generation(generation),
                 incarnation: Incarnation(incarnation),
                 key,

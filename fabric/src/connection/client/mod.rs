@@ -10,8 +10,7 @@ use std::time::Instant;
 
 use bytes::Bytes;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, Get, GetInto, Hello, KeysRequest, RequestTrace, TierBits, TracedOperation,
-    VERSION, VERSION_MIN,
+    BlockStatus, Body, GetInto, Hello, RequestTrace, TierBits, TracedOperation, VERSION, VERSION_MIN,
 };
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{BlockKey, ClusterId, Incarnation, TraceParent, Urgency};
@@ -22,7 +21,6 @@ use super::frame_reader::FrameReader;
 use super::{ConnectError, ConnectionError, ConnectionTimeouts, ReadHalf, WriteBatch, WriteHalf};
 use crate::gpu::{Gpu, GpuError, ScatterList};
 use crate::rdma::ExposedMemory;
-use crate::session::refused_put;
 use crate::shm::{ShmClient, StagingBuf};
 use crate::topology::Locality;
 use crate::transport::{
@@ -156,7 +154,7 @@ impl Connection {
             version,
         } = ready.map_err(|_| ConnectError::DeadlineExceeded)??;
         let (commands, command_receiver) = mpsc::channel(CLIENT_QUEUE_MAX);
-        let state = Arc::new(SharedState::new(commands, shm, exposed_memory, version));
+        let state = Arc::new(SharedState::new(commands, shm, exposed_memory));
         tasks.spawn(run_reader(Arc::clone(&state), reader));
         tasks.spawn(run_writer(Arc::clone(&state), output, command_receiver, options.timeouts.stall));
         tasks.close();
@@ -166,16 +164,21 @@ impl Connection {
         })
     }
 
-    /// Returns a clone whose gets and puts name `trace`, if it is valid and the node's version knows traces.
+    /// Returns a clone whose gets and puts name `trace`, if it is valid.
     #[must_use]
     pub fn with_trace(&self, trace: Option<TraceParent>) -> Self {
-        let trace = trace.filter(|trace| self.inner.version >= RequestTrace::SINCE && trace.is_valid());
+        let trace = trace.filter(|trace| trace.is_valid());
         Self { inner: Arc::clone(&self.inner), trace }
     }
 
     fn request_trace(&self, operation: TracedOperation, block_count: usize) -> Option<RequestTrace> {
         let block_count = u16::try_from(block_count).ok().filter(|count| *count > 0)?;
         Some(RequestTrace { parent: self.trace?, operation, block_count })
+    }
+
+    /// Returns the newest frame version that both ends support. Frames of newer versions must not be sent (INV-WIRE).
+    pub fn frame_version(&self) -> u16 {
+        self.inner.version
     }
 
     /// Returns how blocks are transferred.
@@ -290,8 +293,6 @@ async fn handshake<I: ReadHalf, O: WriteHalf>(
         cluster_id: ack.cluster_id,
         block_bytes_max: ack.block_bytes_max as usize,
     };
-    // Older nodes do not know requests that name the memory of buffers.
-    let exposed_memory = exposed_memory.filter(|_| ack.version >= GetInto::SINCE);
     Ok(ReadyConnection {
         transport_kind,
         output,
@@ -319,7 +320,6 @@ impl Transport for Connection {
         urgency: Urgency,
         deadline: Instant,
     ) -> GetStream {
-        let urgency = if self.inner.version < Get::URGENCY_SINCE { Urgency::Normal } else { urgency };
         GetStream(self.call(items.len(), deadline, |state, sink| {
             let now = Instant::now();
             let places = if now < deadline { state.expose_buffers(&mut items) } else { Vec::new() };
@@ -339,9 +339,6 @@ impl Transport for Connection {
 
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream {
         PutStream(self.call(items.len(), deadline, |state, sink| {
-            if self.inner.version < CopyBlock::SINCE && items.iter().any(|item| item.copy_of.is_some()) {
-                return Err(refused_put(items.len(), BlockStatus::BadRequest));
-            }
             let longest = self.inner.peer.block_bytes_max;
             let request_id = state.session().open_put(&items, longest, Instant::now(), deadline, sink)?;
             let sent = items.iter().filter(|item| (1..=longest).contains(&item.payload.len()));
@@ -376,9 +373,6 @@ impl Transport for Connection {
     }
 
     async fn demote(&self, keys: Vec<BlockKey>, deadline: Instant) -> Result<Vec<BlockStatus>, BlockStatus> {
-        if self.inner.version < KeysRequest::DEMOTE_SINCE {
-            return Err(BlockStatus::BadRequest);
-        }
         let call = self.call(1, deadline, |state, sink| {
             let opened = state.session().open_demote(keys, Instant::now(), deadline, sink);
             opened

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::{BlockStatus, Body, ReceivedBytes, RemoteMemory, RequestTrace};
+use hearth_proto::frame::{BlockStatus, Body, RemoteMemory, RequestTrace};
 use hearth_proto::limits::CLIENT_RECEIVE_BYTES_MAX;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -48,8 +48,6 @@ pub(super) struct SharedState {
     pub(super) shm: Option<ShmClient>,
     /// Memory of this process that the node's RDMA device may access.
     pub(super) exposed_memory: Option<ExposedMemory>,
-    /// Whether the node's version knows reports of received bytes.
-    pub(super) reports_received: bool,
 }
 
 impl SharedState {
@@ -57,16 +55,14 @@ impl SharedState {
         commands: mpsc::Sender<ClientCommand>,
         shm: Option<ShmClient>,
         exposed_memory: Option<ExposedMemory>,
-        version: u16,
     ) -> Self {
-        let reports_received = version >= ReceivedBytes::SINCE;
         let return_commands = commands.clone();
         // If the queue has no space for the command, the connection is unusable: see `SharedState::send`.
         let returns = Arc::new(LeaseReturns::new(move || {
             return_commands.try_send(ClientCommand::ReturnLeases).is_ok()
         }));
         let ended = CancellationToken::new();
-        Self { session: Mutex::default(), commands, ended, returns, shm, exposed_memory, reports_received }
+        Self { session: Mutex::default(), commands, ended, returns, shm, exposed_memory }
     }
 
     pub(super) fn session(&self) -> MutexGuard<'_, Session<mpsc::Sender<RequestOutcome>>> {

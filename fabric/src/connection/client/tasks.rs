@@ -69,7 +69,7 @@ async fn read_answers(state: &Arc<SharedState>, reader: &mut FrameReader<impl Re
                 return error;
             }
         }
-        if unreported_bytes >= RECEIVED_BYTES_STEP && state.reports_received {
+        if unreported_bytes >= RECEIVED_BYTES_STEP {
             state.send(ClientCommand::ReportReceived(std::mem::take(&mut unreported_bytes)));
         }
     }

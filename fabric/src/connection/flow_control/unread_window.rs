@@ -5,7 +5,6 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::ReceivedBytes;
 use hearth_proto::limits::{CONNECTION_UNREAD_BYTES_MAX, RECEIVED_BYTES_STEP};
 
 /// Payload bytes that were sent and that the client has not reported as received.
@@ -14,7 +13,7 @@ pub(in crate::connection) struct UnreadWindow {
     /// Approximate number of blocks in these bytes.
     unread_blocks: u64,
     /// No block is started once `unread_bytes` has reached this limit; a block that was started is sent whole. `None`
-    /// for a client whose version does not report received bytes.
+    /// once the server reads no more reports.
     max: Option<u64>,
     /// When the window was last found open, or when the last block was written, if that was later.
     open_at: Instant,
@@ -23,9 +22,8 @@ pub(in crate::connection) struct UnreadWindow {
 }
 
 impl UnreadWindow {
-    /// Creates the window for a client that uses this frame version.
-    pub(in crate::connection) fn new(version: u16) -> Self {
-        let max = (version >= ReceivedBytes::SINCE).then_some(CONNECTION_UNREAD_BYTES_MAX);
+    pub(in crate::connection) fn new() -> Self {
+        let max = Some(CONNECTION_UNREAD_BYTES_MAX);
         Self { unread_bytes: 0, unread_blocks: 0, max, open_at: Instant::now(), is_writing: false }
     }
 
@@ -52,7 +50,7 @@ impl UnreadWindow {
         self.max.is_some() && self.unread_bytes >= RECEIVED_BYTES_STEP
     }
 
-    /// Returns the approximate number of blocks that are in flight or unread; zero for a client that reports nothing.
+    /// Returns the approximate number of blocks that are in flight or unread; zero once the limit is removed.
     pub(in crate::connection) fn unread_blocks(&self) -> usize {
         self.max.map_or(0, |_| usize::try_from(self.unread_blocks).unwrap_or(usize::MAX))
     }
@@ -94,7 +92,7 @@ mod tests {
     #[test]
     fn the_window_closes_until_the_client_reads() {
         let now = Instant::now();
-        let mut window = UnreadWindow::new(ReceivedBytes::SINCE);
+        let mut window = UnreadWindow::new();
         window.record_sent(CONNECTION_UNREAD_BYTES_MAX as usize - 1);
         assert!(window.is_open(now));
         window.record_sent(1 << 20);
@@ -111,7 +109,7 @@ mod tests {
     #[test]
     fn the_stall_timeout_restarts_after_a_long_write() {
         let (begun, stall) = (Instant::now(), Duration::from_secs(10));
-        let mut window = UnreadWindow::new(ReceivedBytes::SINCE);
+        let mut window = UnreadWindow::new();
         assert!(window.is_open(begun));
         window.record_sent(64 << 20);
         let written_at = begun + Duration::from_secs(13);
@@ -126,7 +124,7 @@ mod tests {
 
     #[test]
     fn unread_blocks_precede_the_next_request() {
-        let (now, mut window) = (Instant::now(), UnreadWindow::new(ReceivedBytes::SINCE));
+        let (now, mut window) = (Instant::now(), UnreadWindow::new());
         assert!(!window.is_behind() && window.unread_blocks() == 0);
         window.record_sent(RECEIVED_BYTES_STEP as usize);
         window.record_sent(1 << 20);
@@ -139,8 +137,9 @@ mod tests {
     }
 
     #[test]
-    fn old_clients_have_no_window() {
-        let mut window = UnreadWindow::new(ReceivedBytes::SINCE - 1);
+    fn a_window_without_a_limit_stays_open() {
+        let mut window = UnreadWindow::new();
+        window.remove_limit();
         window.record_sent(usize::MAX);
         assert!(window.is_open(Instant::now()) && !window.is_behind() && window.unread_blocks() == 0);
     }

@@ -21,7 +21,7 @@ use super::Admission;
 use super::get_queue::GetJob;
 use super::traces::TracedRequests;
 use super::writer::{OutOfBand, Reply, ReplyFuture, ResponseWriter, ServerCommand};
-use crate::connection::flow_control::{SlotWait, UnreadWindow};
+use crate::connection::flow_control::SlotWait;
 use crate::connection::frame_reader::FrameReader;
 use crate::connection::{
     ConnectionError, ConnectionSlot, ConnectionTimeouts, HeldBytes, ReadHalf, WriteBatch, WriteHalf,
@@ -61,7 +61,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             () = admission.slot.evicted() => return,
         };
         let refusal = match handshake {
-            Ok(Ok(version)) => return self.serve_requests(version, admission).await,
+            Ok(Ok(())) => return self.serve_requests(admission).await,
             Ok(Err(error)) => error.goodbye(),
             Err(_) => Some(Goodbye::new(GoodbyeReason::Idle, "no hello arrived in time")),
         };
@@ -76,18 +76,16 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         }
     }
 
-    /// Returns the frame version that both ends know.
-    async fn perform_handshake(&mut self) -> Result<u16, ConnectionError> {
+    async fn perform_handshake(&mut self) -> Result<(), ConnectionError> {
         let (_, body) = self.reader.read_frame(Some(self.timeouts.handshake)).await?;
         let Body::Hello(hello) = body else { return Err(ConnectionError::Unexpected) };
         let ack = answer_hello(&hello, &*self.service).map_err(ConnectionError::Refused)?;
         let mut batch = WriteBatch::<&[u8]>::new();
         batch.push(0, &Body::HelloAck(ack), None);
-        batch.write(&self.output, self.timeouts.stall).await?;
-        Ok(ack.version)
+        batch.write(&self.output, self.timeouts.stall).await
     }
 
-    async fn serve_requests(self, version: u16, admission: Admission) {
+    async fn serve_requests(self, admission: Admission) {
         let Self { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts } = self;
         let (client_staging, leases) = shm.map(|shm| (shm.client_staging, shm.leases)).unzip();
         let (commands, command_receiver) = mpsc::channel(WRITER_QUEUE_MAX);
@@ -97,16 +95,9 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
         let mut writer_task = tokio::task::JoinSet::new();
         let guard = writer_ended.clone().drop_guard();
         let out_of_band = OutOfBand { leases, rdma: rdma.clone() };
-        let window = UnreadWindow::new(version);
         let traces = Arc::new(TracedRequests::new(Arc::clone(&service), namespace));
-        let writer = ResponseWriter::new(
-            Arc::clone(&traces),
-            output,
-            out_of_band,
-            command_receiver,
-            window,
-            timeouts.stall,
-        );
+        let writer =
+            ResponseWriter::new(Arc::clone(&traces), output, out_of_band, command_receiver, timeouts.stall);
         writer_task.spawn(async move {
             let _guard = guard;
             writer.run().await

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hearth_proto::frame::{
-    BlockCodec, BlockStatus, Body, GetBlock, GetEntry, Goodbye, GoodbyeReason, LeasedBlock, PlacedBlock,
-    PutDone, PutEntry,
+    BlockStatus, Body, GetBlock, GetEntry, Goodbye, GoodbyeReason, LeasedBlock, PlacedBlock, PutDone,
+    PutEntry,
 };
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, CONNECTION_BLOCKS_REQUESTED_MAX,
@@ -96,7 +96,6 @@ impl RequestedBlock {
             index: self.index,
             status: BlockStatus::Ok,
             tier: Some(hit.tier),
-            codec: BlockCodec::Raw,
             generation: hit.generation,
             incarnation: Incarnation(0),
             key: self.entry.key,
@@ -150,7 +149,6 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         output: O,
         out_of_band: OutOfBand<S::Lease>,
         commands: mpsc::Receiver<ServerCommand<S::Lease>>,
-        window: UnreadWindow,
         stall: Duration,
     ) -> Self {
         Self {
@@ -165,7 +163,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             pending_replies: FuturesUnordered::new(),
             ready: VecDeque::new(),
             blocks: VecDeque::new(),
-            window,
+            window: UnreadWindow::new(),
             answer_rate: AnswerRate::default(),
             batch: WriteBatch::new(),
             budget: Arc::default(),

@@ -21,7 +21,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use super::raw::{RawPeer, Stream, TRICKLE, frame, frame_of_version, hello};
+use super::raw::{RawPeer, Stream, TRICKLE, frame, frame_of_version, hello, next_version};
 use crate::support::*;
 
 /// Short timeouts, so that tests need not wait long until the server ends a connection.
@@ -159,6 +159,23 @@ async fn an_invalid_handshake_is_refused_with_a_reason() {
     let refused = Connection::tcp(&server.addr, other, test_deadline()).await.err();
     assert!(matches!(refused, Some(ConnectError::Refused { reason: GoodbyeReason::WrongCluster, .. })));
     drop(any);
+    server.finish().await;
+}
+
+/// The rolling upgrade in which clients are upgraded before the nodes (INV-WIRE).
+#[tokio::test]
+async fn a_client_of_the_next_version_is_served_in_this_version() {
+    let server = Server::start(ConnectionTimeouts::default()).await;
+    let mut raw = RawPeer::connect(&server.addr).await;
+    raw.send(&frame(0, &next_version::hello(), &[])).await;
+    let (_, ack) = raw.receive().await.expect("an answer to the hello");
+    assert!(matches!(ack, Body::HelloAck(ack) if ack.version == VERSION), "{ack:?}");
+    raw.send(&frame(1, &put(7, &[1; 100]), &[1; 100])).await;
+    let (_, done) = raw.receive().await.expect("an answer to the put");
+    assert!(matches!(&done, Body::PutDone(done) if done.entries[0].status == BlockStatus::Ok), "{done:?}");
+    raw.send(&next_version::new_frame()).await;
+    assert_eq!(goodbye(&mut raw).await, GoodbyeReason::WrongVersion);
+    drop(raw);
     server.finish().await;
 }
 

@@ -25,9 +25,35 @@ pub(crate) fn frame(request_id: u64, body: &Body, payload: &[u8]) -> Vec<u8> {
 pub(crate) fn frame_of_version(version: u16, body: &Body) -> Vec<u8> {
     let mut bytes = frame(0, body, &[]);
     bytes[4..6].copy_from_slice(&version.to_le_bytes());
-    let crc = crc32fast::hash(&bytes[..28]);
-    bytes[28..32].copy_from_slice(&crc.to_le_bytes());
+    reseal_header(&mut bytes);
     bytes
+}
+
+fn reseal_header(frame: &mut [u8]) {
+    let crc = crc32fast::hash(&frame[..28]);
+    frame[28..32].copy_from_slice(&crc.to_le_bytes());
+}
+
+/// A version of the protocol that exists only in tests. It has all frames of this build, and one more kind.
+pub(crate) mod next_version {
+    use hearth_proto::frame::{self, Body, FrameKind, Hello};
+
+    use crate::support::CLUSTER;
+
+    pub(crate) const VERSION: u16 = frame::VERSION + 1;
+
+    /// The hello of a client that supports the next version and the version of this build.
+    pub(crate) fn hello() -> Body {
+        Body::Hello(Hello { version_min: frame::VERSION, version_max: VERSION, cluster_id: CLUSTER })
+    }
+
+    /// A frame of the kind that the next version adds.
+    pub(crate) fn new_frame() -> Vec<u8> {
+        let mut bytes = super::frame_of_version(VERSION, &Body::Cancel);
+        bytes[6] = FrameKind::ALL.len() as u8 + 1;
+        super::reseal_header(&mut bytes);
+        bytes
+    }
 }
 
 pub(crate) fn hello(cluster_id: ClusterId) -> Body {

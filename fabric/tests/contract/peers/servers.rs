@@ -8,13 +8,11 @@ use hearth_fabric::{
     BlockBuf, BlockStatus, ConnectError, Connection, ConnectionOptions, ConnectionTimeouts, EngineBuf,
     GetItem, Transport,
 };
-use hearth_proto::frame::{
-    BlockCodec, Body, CopyBlock, GetBlock, Goodbye, GoodbyeReason, PutDone, PutEntry, RequestTrace, VERSION,
-};
-use hearth_proto::{Classified, ClusterId, ErrorKind, Generation, Incarnation, NamespaceId, Tier, Urgency};
+use hearth_proto::frame::{Body, GetBlock, Goodbye, GoodbyeReason, PutDone, PutEntry, VERSION};
+use hearth_proto::{Classified, ClusterId, ErrorKind, Generation, Incarnation, Tier, Urgency};
 use tokio::net::TcpListener;
 
-use super::raw::{RawPeer, Stream, frame, frame_of_version, hello_ack, hello_ack_of};
+use super::raw::{RawPeer, Stream, frame, frame_of_version, hello_ack, hello_ack_of, next_version};
 use crate::ends_at_its_deadline;
 use crate::support::*;
 
@@ -48,7 +46,6 @@ pub(crate) fn block(index: u32) -> GetBlock {
         index,
         status: BlockStatus::Ok,
         tier: Some(Tier::Nvme),
-        codec: BlockCodec::Raw,
         generation: Generation(1),
         incarnation: INCARNATION,
         key: key(index),
@@ -131,51 +128,37 @@ async fn fail_handshake(answer: &[u8], timeout: Duration) -> ConnectError {
     tokio::join!(connect, script).0
 }
 
+/// The rolling upgrade in which the nodes are upgraded before their clients (INV-WIRE).
 #[tokio::test]
-async fn old_servers_get_requests_of_their_version() {
-    for (version, urgency) in [(1, Urgency::Normal), (RequestTrace::SINCE - 1, Urgency::Urgent)] {
-        let (listener, addr) = listener().await;
-        let script = async {
-            let mut raw = RawPeer(listener.accept().await.expect("a client connects").0);
-            let (header, body) = raw.receive().await.expect("a hello");
-            assert_eq!(header.version, 1, "every version knows this hello");
-            assert!(matches!(body, Body::Hello(hello) if hello.version_max == VERSION));
-            raw.send(&frame(0, &hello_ack_of(version, CLUSTER), &[])).await;
-            raw.receive().await.expect("a get")
-        };
-        let asked = async {
-            let connection = Connection::tcp(&addr, ConnectionOptions::default(), test_deadline()).await;
-            let connection = connection.expect("the handshake succeeds").with_trace(Some(crate::TRACE));
-            let stream = connection.get(get_items([1], 10), Incarnation(0), Urgency::Urgent, test_deadline());
-            (connection, stream)
-        };
-        let (_asked, (header, body)) = tokio::join!(asked, script);
-        assert!(header.version <= version);
-        assert!(matches!(body, Body::Get(get) if get.urgency == urgency), "version {version}");
-    }
+async fn a_node_of_the_next_version_serves_this_client() {
+    let (listener, addr) = listener().await;
+    let node = async {
+        let mut raw = RawPeer(listener.accept().await.expect("a client connects").0);
+        let Some((_, Body::Hello(hello))) = raw.receive().await else { panic!("a hello comes first") };
+        let common = hello.version_max.min(next_version::VERSION);
+        raw.send(&frame(0, &hello_ack_of(common, CLUSTER), &[])).await;
+        raw
+    };
+    let (connection, mut raw) =
+        tokio::join!(Connection::tcp(&addr, ConnectionOptions::default(), test_deadline()), node);
+    let connection = connection.expect("the handshake succeeds");
+    assert_eq!(connection.frame_version(), VERSION);
+    let completions = get_two_blocks(&connection, &mut raw, TEST_TIMEOUT, async |raw, request_id| {
+        raw.send(&frame(request_id, &Body::GetBlock(block(0)), &payload(0, LEN))).await;
+        // The client must refuse this frame, because the handshake did not agree on its version.
+        raw.send(&next_version::new_frame()).await;
+    })
+    .await;
+    assert_eq!(failures(&completions), [None, Some(BlockStatus::Disconnected)]);
+    assert_eq!(completions[0].buffer.as_slice(), payload(0, LEN));
+    close_connection(connection, raw).await;
 }
 
 #[tokio::test]
-async fn old_servers_get_no_replica_puts() {
-    let (listener, addr) = listener().await;
-    let script = async {
-        let mut raw = RawPeer(listener.accept().await.expect("a client connects").0);
-        raw.receive().await.expect("a hello");
-        raw.send(&frame(0, &hello_ack_of(CopyBlock::SINCE - 1, CLUSTER), &[])).await;
-        let (_, body) = raw.receive().await.expect("a put");
-        assert!(matches!(body, Body::PutBlock(block) if block.key == key(2)), "{body:?}");
-    };
-    let asked = async {
-        let connection = Connection::tcp(&addr, ConnectionOptions::default(), test_deadline()).await;
-        let connection = connection.expect("the handshake succeeds");
-        let mut copy = put_items([1], 10);
-        copy[0].copy_of = Some(NamespaceId::DEFAULT);
-        let refused = put_all(&connection, copy, test_deadline()).await;
-        assert_eq!(refused[0].result, Err(BlockStatus::BadRequest));
-        let put = connection.put(put_items([2], 10), test_deadline());
-        (connection, put)
-    };
-    let (_asked, ()) = tokio::join!(asked, script);
+async fn a_node_cannot_choose_a_version_that_was_not_offered() {
+    let answer = frame(0, &hello_ack_of(next_version::VERSION, CLUSTER), &[]);
+    let error = fail_handshake(&answer, TEST_TIMEOUT).await;
+    assert!(matches!(error, ConnectError::Handshake(_)), "{error:?}");
 }
 
 #[tokio::test]
