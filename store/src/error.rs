@@ -37,18 +37,16 @@ pub enum OpenError {
         /// The newest format that this build reads.
         supported: u32,
     },
-    /// An older version of Hearth wrote the folder, and this one does not read its format.
+    /// A build from before version 0.1.0 wrote the index or a slab. Nothing was changed.
     #[error(
-        "the store at {dir} has format {found}, this version reads formats from {supported} on: open it \
-         with the older version, or delete the folder, which holds nothing but cached blocks"
+        "{path} was written by an earlier build of Hearth, whose format this build does not read: empty the folder {dir}, and \
+         delete or wipe slabs outside of it; they hold nothing but cached blocks"
     )]
-    OlderFormat {
+    EarlierBuild {
+        /// The folder of the index, or the file or device of the slab.
+        path: PathBuf,
         /// The folder of the NVMe tier.
         dir: PathBuf,
-        /// The format found there.
-        found: u32,
-        /// The oldest format that this build reads.
-        supported: u32,
     },
     /// The store was created with extents of another size.
     #[error(
@@ -159,7 +157,7 @@ impl Classified for OpenError {
             Self::InUse { .. } => ErrorKind::Retry,
             Self::Device(error) => error.kind(),
             Self::NewerFormat { .. }
-            | Self::OlderFormat { .. }
+            | Self::EarlierBuild { .. }
             | Self::SlabMissing { .. }
             | Self::IndexDamaged { .. }
             | Self::Io { .. } => ErrorKind::Stop,

@@ -24,13 +24,13 @@ use superblock::{StoreId, Superblock};
 
 const MAGIC_AND_VERSION_BYTES: usize = 10;
 const CRC_BYTES: usize = 4;
-/// Maximum length of a decoded payload: two groups of the codecs and a part of a third.
+/// Maximum length of a decoded payload: four pieces of lz4 and a part of a fifth.
 const PAYLOAD_BYTES_MAX: usize = 300_000;
 
 /// Arbitrary 128 bytes are the only encoding of a footer, or a typed error.
 pub fn footer(bytes: &[u8]) {
     let bytes = padded::<FOOTER_BYTES>(bytes);
-    for bytes in [bytes, sealed(bytes, b"HRTHREC\n\x02\0")] {
+    for bytes in [bytes, sealed(bytes, b"HRTHFOOT\x01\0")] {
         if let Ok(footer) = Footer::decode(&bytes) {
             assert_eq!(footer.encode(), bytes, "a footer has one encoding");
         }
@@ -40,7 +40,7 @@ pub fn footer(bytes: &[u8]) {
 /// Arbitrary 4 KiB are the only encoding of a superblock, or a typed error.
 pub fn superblock(bytes: &[u8]) {
     let bytes = padded::<SUPERBLOCK_BYTES>(bytes);
-    for bytes in [bytes, sealed(bytes, b"HRTHSLB\n\x01\0")] {
+    for bytes in [bytes, sealed(bytes, b"HRTHSLAB\x01\0")] {
         if let Ok(superblock) = Superblock::decode(&bytes) {
             assert_eq!(superblock.encode(), bytes, "a superblock has one encoding");
         }

@@ -12,8 +12,8 @@ use crate::arena::{HostBlock, Lease, SlotMut};
 use crate::error::{GetError, ReserveError};
 use crate::index::{BlockVersion, EvictionReason, InFlightRead, LocalTier, NvmeReplica, Shard};
 use crate::nvme::device::{ReadCompletion, Request};
+use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
-use crate::nvme::format::{Footer, RecordTag};
 use crate::planted_bugs::PlantedBug;
 use crate::sync::lock;
 use crate::tiers::{Core, NvmeTier};
@@ -303,7 +303,7 @@ fn finish_read(
     promotion: Promotion,
     mut slot: SlotMut,
 ) -> Option<GetOutcome> {
-    match check_record(record, nvme.record_tag, &mut slot) {
+    match check_record(record, &mut slot) {
         RecordCheck::Valid => {
             let block = Arc::new(HostBlock::new(slot.into_slot(), record.version.generation, record.crc32));
             // Leased before the index names it, so that it cannot be evicted in between.
@@ -326,7 +326,7 @@ fn finish_read(
 }
 
 /// Compares a record with its index entry, and decompresses it if necessary (INV-BYTES, INV-FENCE).
-fn check_record(record: &StoredRecord, tag: RecordTag, slot: &mut SlotMut) -> RecordCheck {
+fn check_record(record: &StoredRecord, slot: &mut SlotMut) -> RecordCheck {
     let Ok(footer) = Footer::decode(slot.footer()) else { return RecordCheck::Corrupt };
     let expected = (record.version.id, record.version.generation);
     // Without planted bugs this is the checksum in the index.
@@ -346,9 +346,6 @@ fn check_record(record: &StoredRecord, tag: RecordTag, slot: &mut SlotMut) -> Re
         if !fills || !is_whole(stored) {
             return RecordCheck::Corrupt;
         }
-        if footer.tag != tag {
-            slot.seal(&Footer { tag, ..footer });
-        }
         return RecordCheck::Valid;
     }
     let stored = stored.to_vec();
@@ -357,7 +354,7 @@ fn check_record(record: &StoredRecord, tag: RecordTag, slot: &mut SlotMut) -> Re
         return RecordCheck::Corrupt;
     }
     // The slot may be written to NVMe again, so it must hold a raw record.
-    slot.seal(&Footer { codec: Codec::Raw, stored_len: footer.payload_len, tag, ..footer });
+    slot.seal(&Footer { codec: Codec::Raw, stored_len: footer.payload_len, ..footer });
     RecordCheck::Valid
 }
 

@@ -194,12 +194,12 @@ fn change_superblock(dir: &Path, change: impl Fn(&mut [u8])) {
 async fn a_slab_of_a_newer_version_is_refused() {
     let dir = create_store(1).await;
     change_superblock(dir.path(), |bytes| {
-        bytes[8] = 9;
+        bytes[8] = 2;
         let crc = crc32fast::hash(&bytes[..4_092]);
         bytes[4_092..].copy_from_slice(&crc.to_le_bytes());
     });
     let error = refusal(dir.path());
-    assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: 2, .. }), "{error}");
+    assert!(matches!(error, OpenError::NewerFormat { found: 2, supported: 1, .. }), "{error}");
 }
 
 #[tokio::test]
@@ -213,7 +213,7 @@ async fn only_the_folder_of_a_slab_continues_with_it() {
     assert_eq!(report.blocks, 3);
     store.close().await;
     drop(store);
-    std::fs::remove_dir_all(dir.path().join("index")).unwrap();
+    std::fs::remove_dir_all(dir.path().join("index.db")).unwrap();
     assert_eq!(open(Some(dir.path()), 1, 4).1.blocks, 0, "without its index, the store starts empty");
 }
 
@@ -234,7 +234,7 @@ async fn foreign_files_are_left_unchanged() {
 #[tokio::test]
 async fn a_damaged_index_is_set_aside() {
     let dir = create_store(3).await;
-    std::fs::write(dir.path().join("index/CURRENT"), b"nonsense\n").unwrap();
+    std::fs::write(dir.path().join("index.db/CURRENT"), b"nonsense\n").unwrap();
     let (store, report) = open(Some(dir.path()), 2, 4);
     let aside = report.index_set_aside.expect("the report has the new path of the index");
     assert!(aside.join("CURRENT").exists());

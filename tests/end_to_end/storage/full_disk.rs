@@ -270,7 +270,7 @@ async fn fill_disk_and_free_it(disk: &SmallDisk, node: &mut NodeProcess) -> anyh
     }
 
     node.pause()?;
-    truncate_preallocated_logs(&node.data_dir().join("blocks/index"))?;
+    truncate_preallocated_logs(&node.data_dir().join("blocks/index.db"))?;
     truncate_preallocated_logs(&node.data_dir().join("meta/rocksdb"))?;
     let filler_file = disk.fill()?;
     node.resume()?;

@@ -15,13 +15,14 @@ use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
 
 /// The format of folder, index and records that this build reads and writes.
-const FORMAT: u32 = 4;
-/// The oldest format that this build converts.
-const FORMAT_MIN: u32 = 3;
-const INDEX_FOLDER: &str = "index";
+const FORMAT: u32 = 1;
+const INDEX_FOLDER: &str = "index.db";
+/// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
+/// without opening it, which would change its files.
+const EARLIER_BUILD_FOLDER: &str = "index";
 const BLOCKS: &str = "blocks";
 const EXTENTS: &str = "extents";
-const PREALLOCATED_KEY: &[u8] = b"ready";
+const PREALLOCATED_KEY: &[u8] = b"preallocated";
 const FORMAT_KEY: &[u8] = b"format";
 const STORE_KEY: &[u8] = b"store";
 const EXTENT_BYTES_KEY: &[u8] = b"extent_bytes";
@@ -65,6 +66,10 @@ impl RocksCatalog {
         create_options: CreateOptions,
         data_key: Option<&DataKey>,
     ) -> Result<Self, OpenError> {
+        let path = dir.join(EARLIER_BUILD_FOLDER);
+        if path.exists() {
+            return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
+        }
         let mut catalog = Self {
             db: Some(Self::open_database(dir)?),
             must_reopen: false,
@@ -147,8 +152,8 @@ impl RocksCatalog {
         if found > FORMAT {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
         }
-        if found < FORMAT_MIN {
-            return Err(OpenError::OlderFormat { dir: self.dir.clone(), found, supported: FORMAT_MIN });
+        if found != FORMAT {
+            return Err(self.damaged("its format number is invalid"));
         }
         let found = self.db().get(DATA_KEY_KEY).map_err(|error| open_error(&self.dir, &error))?;
         if found.as_deref() != data_key.as_ref().map(|id| id.as_str().as_bytes()) {
@@ -159,27 +164,7 @@ impl RocksCatalog {
         if found != configured {
             return Err(OpenError::ExtentBytesChanged { dir: self.dir.clone(), found, configured });
         }
-        if format < u64::from(FORMAT) { self.convert() } else { Ok(()) }
-    }
-
-    /// Converts an index of format 3. The entries of blocks and extents stay valid.
-    fn convert(&self) -> Result<(), OpenError> {
-        let refuse = |error| open_error(&self.dir, &error);
-        let mut batch = WriteBatch::default();
-        if let Some(preallocated) = self.db().get(PREALLOCATED_KEY).map_err(refuse)? {
-            batch.put(PREALLOCATED_KEY, PreallocatedSlot::convert_3(&preallocated));
-        }
-        batch.put(FORMAT_KEY, u64::from(FORMAT).to_le_bytes());
-        self.db().write_opt(batch, &synced()).map_err(refuse)?;
-        tracing::info!(dir = %self.dir.display(), "the index of blocks on disk was converted to format {FORMAT}");
         Ok(())
-    }
-
-    /// Writes the format number of format 3, without preallocated slots.
-    #[cfg(test)]
-    pub(crate) fn set_format_3(&self) {
-        self.db().delete(PREALLOCATED_KEY).expect("the index is writable");
-        self.db().put(FORMAT_KEY, 3_u64.to_le_bytes()).expect("the index is writable");
     }
 
     fn extents(&self) -> Result<Vec<ExtentEntry>, OpenError> {
@@ -438,17 +423,7 @@ mod tests {
         drop(catalog);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
-        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 4"), "{error}");
-    }
-
-    #[test]
-    fn an_older_format_is_refused() {
-        let dir = tempfile::tempdir().unwrap();
-        let catalog = open(dir.path()).unwrap();
-        catalog.db().put(FORMAT_KEY, 2_u64.to_le_bytes()).unwrap();
-        drop(catalog);
-        let error = open(dir.path()).err().unwrap();
-        assert!(matches!(error, OpenError::OlderFormat { found: 2, supported: FORMAT_MIN, .. }), "{error}");
+        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 1"), "{error}");
     }
 
     #[test]
@@ -486,7 +461,7 @@ mod tests {
     fn a_damaged_index_is_reported() {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
-        std::fs::write(dir.path().join("index/CURRENT"), b"nonsense\n").unwrap();
+        std::fs::write(dir.path().join("index.db/CURRENT"), b"nonsense\n").unwrap();
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::IndexDamaged { .. }), "{error}");
     }

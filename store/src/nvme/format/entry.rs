@@ -5,25 +5,23 @@ use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 /// Length of a block's key: namespace, block key.
 const BLOCK_KEY_BYTES: usize = 36;
 /// Length of a block's value.
-const BLOCK_VALUE_BYTES: usize = 40;
-/// End of the fields in a block's value. Zeros follow.
-const FIELDS_END: usize = 35;
+const BLOCK_VALUE_BYTES: usize = 35;
 /// The value of `expires_at_ms` for a retention without an end.
 const NEVER: u64 = u64::MAX;
 /// Length of an extent's value.
-const EXTENT_VALUE_BYTES: usize = 11;
+const EXTENT_VALUE_BYTES: usize = 7;
 
 /// The place and the metadata of a block.
 ///
 /// ```text
-/// offset  0       4            8           16           20     24            32        33       35     40
-///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors  zeros
+/// offset  0       4            8           16           20     24            32        33       35
+///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockEntry {
     pub(crate) id: BlockId,
     pub(crate) sector: u32,
-    /// Length of the record in sectors. Zero in entries of format 3: the extent has it.
+    /// Length of the record in sectors.
     pub(crate) sectors: u32,
     pub(crate) payload_len: u32,
     pub(crate) generation: Generation,
@@ -63,9 +61,6 @@ impl BlockEntry {
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let key: &[u8; BLOCK_KEY_BYTES] = key.try_into().ok()?;
         let value: &[u8; BLOCK_VALUE_BYTES] = value.try_into().ok()?;
-        if value[FIELDS_END..].iter().any(|byte| *byte != 0) {
-            return None;
-        }
         let (namespace, block) = key.split_first_chunk()?;
         let u32_at = |at: usize| value[at..].first_chunk().copied().map(u32::from_le_bytes);
         let u64_at = |at: usize| value[at..].first_chunk().copied().map(u64::from_le_bytes);
@@ -98,14 +93,12 @@ pub(crate) struct ExtentLocation {
 /// The place of an extent, and whether it has failed.
 ///
 /// ```text
-/// offset  0               4      8     10      11
-///         record_sectors  local  slab  failed
+/// offset  0      4     6       7
+///         local  slab  failed
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct ExtentEntry {
     pub(crate) extent: u32,
-    /// Length of the records whose entries have none, because format 3 wrote them. Zero in other extents.
-    pub(crate) record_sectors: u32,
     pub(crate) failed: bool,
     /// The place of the extent.
     pub(crate) location: ExtentLocation,
@@ -118,20 +111,18 @@ impl ExtentEntry {
 
     pub(crate) fn value(&self) -> [u8; EXTENT_VALUE_BYTES] {
         let mut value = [0; EXTENT_VALUE_BYTES];
-        value[0..4].copy_from_slice(&self.record_sectors.to_le_bytes());
-        value[4..8].copy_from_slice(&self.location.local.to_le_bytes());
-        value[8..10].copy_from_slice(&self.location.slab.to_le_bytes());
-        value[10] = u8::from(self.failed);
+        value[0..4].copy_from_slice(&self.location.local.to_le_bytes());
+        value[4..6].copy_from_slice(&self.location.slab.to_le_bytes());
+        value[6] = u8::from(self.failed);
         value
     }
 
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let extent = u32::from_be_bytes(key.try_into().ok()?);
         let value: &[u8; EXTENT_VALUE_BYTES] = value.try_into().ok()?;
-        let [c0, c1, c2, c3, l0, l1, l2, l3, m0, m1, failed @ (0 | 1)] = *value else { return None };
+        let [l0, l1, l2, l3, m0, m1, failed @ (0 | 1)] = *value else { return None };
         let (slab, local) = (u16::from_le_bytes([m0, m1]), u32::from_le_bytes([l0, l1, l2, l3]));
-        let record_sectors = u32::from_le_bytes([c0, c1, c2, c3]);
-        Some(Self { extent, record_sectors, failed: failed == 1, location: ExtentLocation { slab, local } })
+        Some(Self { extent, failed: failed == 1, location: ExtentLocation { slab, local } })
     }
 }
 
@@ -142,14 +133,12 @@ pub(crate) struct PreallocatedSlot {
     pub(crate) sector: u32,
     /// The first valid generation. Older records in the slot were deleted.
     pub(crate) from: Generation,
-    /// Length in sectors. Zero if format 3 preallocated the slot: the extent has it.
+    /// Length in sectors.
     pub(crate) sectors: u32,
 }
 
 impl PreallocatedSlot {
     const BYTES: usize = 14;
-    /// The same in format 3, without the length.
-    const BYTES_3: usize = 12;
 
     /// Encodes all preallocated slots as one value.
     pub(crate) fn value(slots: impl Iterator<Item = Self>) -> Vec<u8> {
@@ -176,12 +165,6 @@ impl PreallocatedSlot {
             })
         };
         if rest.is_empty() { slots.iter().map(slot).collect() } else { None }
-    }
-
-    /// Converts the value of format 3.
-    pub(crate) fn convert_3(value: &[u8]) -> Vec<u8> {
-        let slots = value.chunks(Self::BYTES_3);
-        slots.flat_map(|slot| slot.iter().copied().chain(length_bytes(0))).collect()
     }
 }
 
@@ -214,14 +197,9 @@ mod tests {
         let mut golden = vec![0x0d, 0x0c, 0x0b, 0x0a, 7, 0, 0, 0, 8, 7, 6, 5, 4, 3, 2, 1];
         golden.extend([0x14, 0x13, 0x12, 0x11, 3, 0, 0, 0]);
         golden.extend([0xff; 8]);
-        golden.extend([80, 1, 2, 0, 0, 0, 0, 0]);
+        golden.extend([80, 1, 2]);
         assert_eq!(entry.value().to_vec(), golden);
         assert_eq!(BlockEntry::decode(&key, &golden), Some(entry));
-        for reserved in FIELDS_END..BLOCK_VALUE_BYTES {
-            let mut bytes = golden.clone();
-            bytes[reserved] = 1;
-            assert_eq!(BlockEntry::decode(&key, &bytes), None, "byte {reserved} is set");
-        }
     }
 
     #[test]
@@ -234,10 +212,6 @@ mod tests {
         let second = PreallocatedSlot { sector: 9, from: Generation(0), sectors: 1 };
         let value = PreallocatedSlot::value([first, second].into_iter());
         assert_eq!(value[..14], [4, 3, 2, 1, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11, 9, 8]);
-        let of_3: Vec<u8> = value.chunks(14).flat_map(|slot| slot[..12].to_vec()).collect();
-        let without_length = [first, second].map(|slot| PreallocatedSlot { sectors: 0, ..slot });
-        let converted = PreallocatedSlot::decode(&PreallocatedSlot::convert_3(&of_3));
-        assert_eq!(converted, Some(without_length.to_vec()));
         assert_eq!(PreallocatedSlot::decode(&value), Some(vec![first, second]));
         assert_eq!(
             (PreallocatedSlot::decode(&[]), PreallocatedSlot::decode(&value[1..])),
@@ -248,11 +222,11 @@ mod tests {
     #[test]
     fn extent_entries_round_trip() {
         let location = ExtentLocation { slab: 0x0304, local: 0x0a0b_0c0d };
-        let entry = ExtentEntry { extent: 5, record_sectors: 0x0102, failed: true, location };
+        let entry = ExtentEntry { extent: 5, failed: true, location };
         assert_eq!(entry.key(), [0, 0, 0, 5]);
-        assert_eq!(entry.value(), [2, 1, 0, 0, 0x0d, 0x0c, 0x0b, 0x0a, 4, 3, 1]);
+        assert_eq!(entry.value(), [0x0d, 0x0c, 0x0b, 0x0a, 4, 3, 1]);
         assert_eq!(ExtentEntry::decode(&entry.key(), &entry.value()), Some(entry));
-        assert_eq!(ExtentEntry::decode(&entry.key(), &[2, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2]), None);
+        assert_eq!(ExtentEntry::decode(&entry.key(), &[0, 0, 0, 0, 0, 0, 2]), None);
     }
 
     proptest! {
@@ -260,11 +234,9 @@ mod tests {
         fn every_entry_has_one_encoding(
             key in prop::collection::vec(any::<u8>(), 0..40),
             value in prop::collection::vec(any::<u8>(), 0..44),
-            block_key: [u8; BLOCK_KEY_BYTES], fields: [u8; FIELDS_END],
-            extent_key: [u8; 4], extent_value: [u8; 5],
+            block_key: [u8; BLOCK_KEY_BYTES], block_value: [u8; BLOCK_VALUE_BYTES],
+            extent_key: [u8; 4], extent_value: [u8; EXTENT_VALUE_BYTES],
         ) {
-            let mut block_value = [0; BLOCK_VALUE_BYTES];
-            block_value[..FIELDS_END].copy_from_slice(&fields);
             for (key, value) in [(&key[..], &value[..]), (&block_key, &block_value)] {
                 if let Some(entry) = BlockEntry::decode(key, value) {
                     prop_assert_eq!((&BlockEntry::key_of(&entry.id)[..], &entry.value()[..]), (key, value));

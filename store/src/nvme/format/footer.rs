@@ -8,7 +8,7 @@
 //! ```
 //!
 //! Numbers are little-endian. `footer_crc` is the crc32 of the 124 bytes before it, `payload_crc` that of the
-//! original payload, whatever the codec. `tag` is zero in version 2, and not in version 3. `priority`, `depth` and `expires_at_ms` are those of the put. The
+//! original payload, whatever the codec. `priority`, `depth` and `expires_at_ms` are those of the put. The
 //! record begins with the stored bytes and has as many whole sectors as they and the footer need. The footer
 //! is in its last 128 bytes. So the footer's crc detects a torn write of the last sector, and the payload's
 //! crc a torn write of any other.
@@ -21,9 +21,8 @@ use super::{BlockEntry, StoreId};
 
 /// Length of a footer.
 pub(crate) const FOOTER_BYTES: usize = RECORD_FOOTER_BYTES;
-const MAGIC: &[u8; 8] = b"HRTHREC\n";
-/// Versions without and with a tag.
-const VERSIONS: [u16; 2] = [2, 3];
+const MAGIC: &[u8; 8] = b"HRTHFOOT";
+const VERSION: u16 = 1;
 /// End of the fields. Zeros follow up to the crc.
 const FIELDS_END: usize = 88;
 /// The value of `expires_at_ms` for a retention without an end.
@@ -36,7 +35,7 @@ const CRC_AT: usize = FOOTER_BYTES - 4;
 pub(crate) struct RecordTag(u64);
 
 impl RecordTag {
-    /// Records of version 2, and of stores without an NVMe tier.
+    /// The tag in stores without an NVMe tier.
     pub(crate) const NONE: Self = Self(0);
 
     /// The tag of a store. Its id is random, and is only in its folder.
@@ -102,9 +101,7 @@ impl Footer {
         assert!(lengths_agree(self.codec, self.payload_len, self.stored_len), "{self:?} contradicts itself");
         let mut bytes = [0; FOOTER_BYTES];
         bytes[0..8].copy_from_slice(MAGIC);
-        let [without_tag, with_tag] = VERSIONS;
-        let version = if self.tag == RecordTag::NONE { without_tag } else { with_tag };
-        bytes[8..10].copy_from_slice(&version.to_le_bytes());
+        bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
         bytes[10] = self.codec.number();
         bytes[11] = self.priority.value();
         bytes[12..16].copy_from_slice(&self.id.namespace.0.to_le_bytes());
@@ -129,18 +126,16 @@ impl Footer {
             return Err(FooterError::Checksum);
         }
         let version = u16::from_le_bytes([bytes[8], bytes[9]]);
-        let Some(has_tag) = VERSIONS.iter().position(|known| *known == version) else {
+        if version != VERSION {
             return Err(FooterError::Version(version));
-        };
+        }
         let codec = Codec::from_number(bytes[10]).ok_or(FooterError::Codec(bytes[10]))?;
         let (payload_len, stored_len) = (le_u32(bytes, 48), le_u32(bytes, 52));
         if !lengths_agree(codec, payload_len, stored_len) {
             return Err(FooterError::Lengths);
         }
         let priority = Priority::new(bytes[11]).map_err(|_| FooterError::Priority(bytes[11]))?;
-        let tag = RecordTag(le_u64(bytes, 80));
-        let has_valid_tag = (tag != RecordTag::NONE) == (has_tag == 1);
-        if !has_valid_tag || bytes[FIELDS_END..CRC_AT].iter().any(|byte| *byte != 0) {
+        if bytes[FIELDS_END..CRC_AT].iter().any(|byte| *byte != 0) {
             return Err(FooterError::Reserved);
         }
         let mut key = [0; 32];
@@ -156,7 +151,7 @@ impl Footer {
             depth: le_u32(bytes, 68),
             priority,
             expires_at_ms: (expires_at_ms != NEVER).then_some(expires_at_ms),
-            tag,
+            tag: RecordTag(le_u64(bytes, 80)),
         })
     }
 }
@@ -165,7 +160,7 @@ impl Footer {
 fn lengths_agree(codec: Codec, payload_len: u32, stored_len: u32) -> bool {
     match codec {
         Codec::Raw => stored_len == payload_len,
-        Codec::Lz4 | Codec::PlanesLz4 => stored_len <= payload_len,
+        Codec::Lz4 => stored_len <= payload_len,
     }
 }
 
@@ -194,14 +189,14 @@ mod tests {
             depth: 0x0102_0304,
             priority: Priority::MAX,
             expires_at_ms: None,
-            tag: RecordTag::NONE,
+            tag: RecordTag(0xa1a2_a3a4_a5a6_a7a8),
         }
     }
 
     fn golden(codec: u8, stored_len: [u8; 4], crc: u32) -> Vec<u8> {
         let mut golden = Vec::new();
-        golden.extend(b"HRTHREC\n");
-        golden.extend([2, 0, codec, 100]);
+        golden.extend(b"HRTHFOOT");
+        golden.extend([1, 0, codec, 100]);
         golden.extend([4, 3, 2, 1]);
         golden.extend([0xab; 32]);
         golden.extend([0, 0x40, 0, 0]);
@@ -210,6 +205,7 @@ mod tests {
         golden.extend([0xef, 0xbe, 0xad, 0xde]);
         golden.extend([4, 3, 2, 1]);
         golden.extend([0xff; 8]);
+        golden.extend([0xa8, 0xa7, 0xa6, 0xa5, 0xa4, 0xa3, 0xa2, 0xa1]);
         golden.resize(CRC_AT, 0);
         golden.extend(crc.to_le_bytes());
         golden
@@ -218,9 +214,9 @@ mod tests {
     #[test]
     fn footer_bytes_are_stable() {
         // The checksums are from Python: `zlib.crc32` of the 124 bytes before them.
-        assert_eq!(footer().encode().to_vec(), golden(0, [0, 0x40, 0, 0], 0x000b_1c87));
-        let planes = Footer { codec: Codec::PlanesLz4, stored_len: 0x3039, ..footer() };
-        assert_eq!(planes.encode().to_vec(), golden(2, [0x39, 0x30, 0, 0], 0xdc0b_8942));
+        assert_eq!(footer().encode().to_vec(), golden(0, [0, 0x40, 0, 0], 0xfae7_6e1f));
+        let compressed = Footer { codec: Codec::Lz4, stored_len: 0x3039, ..footer() };
+        assert_eq!(compressed.encode().to_vec(), golden(1, [0x39, 0x30, 0, 0], 0xa4ee_8662));
     }
 
     fn resealed(mut bytes: [u8; FOOTER_BYTES]) -> [u8; FOOTER_BYTES] {
@@ -239,13 +235,12 @@ mod tests {
         };
         assert_eq!(Footer::decode(&[0; FOOTER_BYTES]), Err(FooterError::NoRecord));
         assert_eq!(Footer::decode(&changed(20)), Err(FooterError::Checksum));
-        assert_eq!(Footer::decode(&resealed(changed(8))), Err(FooterError::Version(0x42)));
+        assert_eq!(Footer::decode(&resealed(changed(8))), Err(FooterError::Version(0x41)));
         assert_eq!(Footer::decode(&resealed(changed(10))), Err(FooterError::Codec(0x40)));
         let mut beyond = good;
         beyond[11] = 101;
         assert_eq!(Footer::decode(&resealed(beyond)), Err(FooterError::Priority(101)));
-        // Version 2 has no tag.
-        for reserved in [80, 88, 123] {
+        for reserved in [88, 123] {
             assert_eq!(Footer::decode(&resealed(changed(reserved))), Err(FooterError::Reserved));
         }
     }
@@ -259,7 +254,7 @@ mod tests {
             (1, 0, false),
             (1, 16_384, false),
             (1, 16_385, true),
-            (2, u32::MAX, true),
+            (1, u32::MAX, true),
         ] {
             let mut bytes = footer().encode();
             bytes[10] = codec;
@@ -274,7 +269,7 @@ mod tests {
         let lengths = (prop::sample::select(&Codec::ALL[..]), any::<u32>(), any::<u32>());
         let lengths = lengths.prop_map(|(codec, a, b)| match codec {
             Codec::Raw => (codec, a, a),
-            Codec::Lz4 | Codec::PlanesLz4 => (codec, a.max(b), a.min(b)),
+            Codec::Lz4 => (codec, a.max(b), a.min(b)),
         });
         let rest = any::<(u32, [u8; 32], u64, u32, u32)>();
         let keep = (0..=100_u8, prop::option::of(0..NEVER), 0..3_u64);

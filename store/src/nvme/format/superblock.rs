@@ -5,8 +5,8 @@
 //!         magic  version  slab  encryption  zeros  store_id  extent_bytes  data_offset  created_with  zeros  crc
 //! ```
 //!
-//! `encryption` is 0 in version 1, and 1 for AES-256-XTS in version 2. Numbers are little-endian. `crc` is the crc32 of the 4,092 bytes before it, in every version, so that
-//! damage is not mistaken for a newer version. The superblock is written once, when the slab is created, and
+//! `encryption` is 0 for none and 1 for AES-256-XTS. Numbers are little-endian. `crc` is the crc32 of the 4,092 bytes before it, in
+//! every version, so that damage is not mistaken for a newer version. The superblock is written once, when the slab is created, and
 //! contains nothing that changes.
 
 use std::fmt;
@@ -16,9 +16,10 @@ use std::path::Path;
 use hearth_proto::hex;
 use hearth_proto::limits::{SECTOR_BYTES, SUPERBLOCK_BYTES};
 
-const MAGIC: &[u8; 8] = b"HRTHSLB\n";
-/// Versions of slabs without and with encryption. Earlier builds know only the first one.
-const VERSIONS: [u16; 2] = [1, 2];
+const MAGIC: &[u8; 8] = b"HRTHSLAB";
+/// The magic number of builds from before version 0.1.0, which also numbered their formats from 1.
+const EARLIER_BUILD_MAGIC: &[u8; 8] = b"HRTHSLB\n";
+const VERSION: u16 = 1;
 /// Maximum length of the name of the program that created a slab.
 const CREATED_WITH_BYTES: usize = 32;
 const CREATED_WITH_AT: usize = 48;
@@ -42,7 +43,7 @@ impl fmt::Debug for StoreId {
 }
 
 /// Name and version of the program that created a slab, and a hash of the folder that it used: at most 32 printable ASCII
-/// characters. Slabs of earlier builds lack the hash.
+/// characters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CreatedWith(String);
 
@@ -53,10 +54,10 @@ impl CreatedWith {
         Self::new(&format!(concat!("hearth ", env!("CARGO_PKG_VERSION"), " {:08x}"), folder))
     }
 
-    /// True if both programs used the same folder, or if that is unknown.
-    pub(crate) fn may_be_from_folder_of(&self, other: &Self) -> bool {
+    /// True if both programs used the same folder.
+    pub(crate) fn is_from_folder_of(&self, other: &Self) -> bool {
         let folder = |text: &Self| text.0.split(' ').nth(2).map(str::to_owned);
-        folder(self).is_none_or(|known| Some(known) == folder(other))
+        folder(self) == folder(other)
     }
 
     /// Takes the printable ASCII characters of a text, up to the maximum length.
@@ -108,6 +109,9 @@ pub(crate) enum SuperblockError {
     /// The file or device contains other data, and is left unchanged.
     #[error("there is no superblock, but other data")]
     NoSuperblock,
+    /// A build from before version 0.1.0 created the slab. It is left unchanged.
+    #[error("the slab has the format of an earlier build")]
+    EarlierBuild,
     /// The slab is damaged: it is renamed.
     #[error("the superblock's checksum is wrong")]
     Checksum,
@@ -130,7 +134,7 @@ impl Superblock {
         assert!(is_extent_size(self.extent_bytes) && is_data_offset(self.data_offset), "{self:?} is invalid");
         let mut bytes = [0; SUPERBLOCK_BYTES];
         bytes[0..8].copy_from_slice(MAGIC);
-        bytes[8..10].copy_from_slice(&VERSIONS[usize::from(self.is_encrypted)].to_le_bytes());
+        bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
         bytes[10..12].copy_from_slice(&self.slab.to_le_bytes());
         bytes[12..14].copy_from_slice(&u16::from(self.is_encrypted).to_le_bytes());
         bytes[16..32].copy_from_slice(&self.store_id.0);
@@ -144,6 +148,9 @@ impl Superblock {
     }
 
     pub(crate) fn decode(bytes: &[u8; SUPERBLOCK_BYTES]) -> Result<Self, SuperblockError> {
+        if bytes[0..8] == *EARLIER_BUILD_MAGIC {
+            return Err(SuperblockError::EarlierBuild);
+        }
         if bytes[0..8] != *MAGIC {
             let blank = bytes.iter().all(|byte| *byte == 0);
             return Err(if blank { SuperblockError::Blank } else { SuperblockError::NoSuperblock });
@@ -152,14 +159,13 @@ impl Superblock {
             return Err(SuperblockError::Checksum);
         }
         let version = u16::from_le_bytes(array(bytes, 8));
-        let [plain, encrypted] = VERSIONS;
-        if version > encrypted {
-            return Err(SuperblockError::Newer { found: version, supported: encrypted });
+        if version > VERSION {
+            return Err(SuperblockError::Newer { found: version, supported: VERSION });
         }
         let sound = |sound: bool, field| if sound { Ok(()) } else { Err(SuperblockError::Field(field)) };
-        sound(version >= plain, "version")?;
-        let is_encrypted = version == encrypted;
-        sound(u16::from_le_bytes(array(bytes, 12)) == u16::from(is_encrypted), "encryption")?;
+        sound(version == VERSION, "version")?;
+        let encryption = u16::from_le_bytes(array(bytes, 12));
+        sound(encryption <= 1, "encryption")?;
         let zeros = |range: &[u8]| range.iter().all(|byte| *byte == 0);
         sound(zeros(&bytes[14..16]) && zeros(&bytes[FIELDS_END..CRC_AT]), "reserved part")?;
         let extent_bytes = u64::from_le_bytes(array(bytes, 32));
@@ -173,7 +179,7 @@ impl Superblock {
             extent_bytes,
             data_offset,
             created_with: created_with.ok_or(SuperblockError::Field("creator"))?,
-            is_encrypted,
+            is_encrypted: encryption == 1,
         })
     }
 }
@@ -214,7 +220,7 @@ mod tests {
     #[test]
     fn superblock_bytes_are_stable() {
         let mut golden = Vec::new();
-        golden.extend(b"HRTHSLB\n");
+        golden.extend(b"HRTHSLAB");
         golden.extend([1, 0, 2, 1, 0, 0, 0, 0]);
         golden.extend([0xab; 16]);
         golden.extend([0, 0, 0, 8, 0, 0, 0, 0]);
@@ -222,11 +228,11 @@ mod tests {
         golden.extend(b"hearth 0.1.0");
         golden.resize(CRC_AT, 0);
         // Taken from Python: `zlib.crc32` of the 4,092 bytes above.
-        golden.extend(0x9dca_58ad_u32.to_le_bytes());
+        golden.extend(0x341e_63c1_u32.to_le_bytes());
         assert_eq!(superblock().encode().to_vec(), golden);
         golden.truncate(CRC_AT);
-        (golden[8], golden[12]) = (2, 1);
-        golden.extend(0x8fc9_0360_u32.to_le_bytes());
+        golden[12] = 1;
+        golden.extend(0x7241_689f_u32.to_le_bytes());
         assert_eq!(Superblock { is_encrypted: true, ..superblock() }.encode().to_vec(), golden);
     }
 
@@ -248,12 +254,11 @@ mod tests {
         assert_eq!(Superblock::decode(&changed(0, b'h')), Err(SuperblockError::NoSuperblock));
         assert_eq!(Superblock::decode(&changed(8, 3)), Err(SuperblockError::Checksum));
         assert_eq!(Superblock::decode(&changed(3_000, 1)), Err(SuperblockError::Checksum));
-        assert_eq!(resealed(8, 3), Err(SuperblockError::Newer { found: 3, supported: 2 }));
-        assert_eq!(resealed(9, 1), Err(SuperblockError::Newer { found: 257, supported: 2 }));
+        assert_eq!(resealed(8, 2), Err(SuperblockError::Newer { found: 2, supported: 1 }));
+        assert_eq!(resealed(9, 1), Err(SuperblockError::Newer { found: 257, supported: 1 }));
         for (at, byte, field) in [
             (8, 0, "version"),
-            (8, 2, "encryption"),
-            (12, 1, "encryption"),
+            (12, 2, "encryption"),
             (14, 1, "reserved part"),
             (80, 1, "reserved part"),
             (4_091, 1, "reserved part"),

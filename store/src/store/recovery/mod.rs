@@ -17,8 +17,7 @@ use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Generation};
-use rustc_hash::FxHashMap;
-use unindexed::{ScanResult, SlotToScan, WaitForRead};
+use unindexed::{ScanResult, WaitForRead};
 
 use super::StoreConfig;
 use crate::arena::Arena;
@@ -141,12 +140,12 @@ fn recover(
     let tag = RecordTag::of(metadata.store);
     // Before failed extents return to service, because their records must not be recovered.
     let slots_to_scan: VecDeque<_> =
-        metadata.preallocated.iter().filter_map(|slot| loader.slot_to_scan(*slot, tag)).collect();
+        metadata.preallocated.iter().copied().filter(|slot| loader.is_readable(slot)).collect();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
         loader.reuse_failed_extents(&metadata.extents);
     }
     let mut scan = |slots| {
-        let found = unindexed::scan_slots(&volume, &core.arena, &core.clock, slots, wait);
+        let found = unindexed::scan_slots(&volume, &core.arena, &core.clock, tag, slots, wait);
         found.map_err(OpenError::io("read the preallocated slots"))
     };
     let found = scan(slots_to_scan)?;
@@ -196,8 +195,6 @@ struct IndexLoader<'a> {
     space: SpaceMap,
     /// The stripe of each extent; `None` if it is missing.
     stripes: Vec<Option<u16>>,
-    /// Record sizes of the extents that format 3 filled.
-    record_sectors: FxHashMap<u32, u32>,
     generation: u64,
     changes: CatalogChanges,
     report: RecoveryReport,
@@ -220,39 +217,33 @@ impl<'a> IndexLoader<'a> {
         for entry in extents.iter().filter(|entry| entry.failed) {
             space.mark_failed(entry.extent);
         }
-        let record_sectors = extents.iter().map(|entry| (entry.extent, entry.record_sectors)).collect();
         let (changes, report) = (CatalogChanges::default(), RecoveryReport::default());
-        Self { core, space, stripes, record_sectors, generation, changes, report }
+        Self { core, space, stripes, generation, changes, report }
     }
 
-    /// The length of a record or slot, which entries of format 3 do not have. `None` if it is unknown, or if the place does
-    /// not exist now.
-    fn length_at(&self, sector: u32, sectors: u32) -> Option<u32> {
-        let extent = self.space.extents_of(sector..sector.checked_add(1)?).start;
-        let sectors = if sectors == 0 { *self.record_sectors.get(&extent)? } else { sectors };
-        let extents = self.space.extents_of(sector..sector.checked_add(sectors)?);
+    /// Whether a record or slot has a length, and all of its sectors exist now.
+    fn exists(&self, sector: u32, sectors: u32) -> bool {
+        let Some(end) = sector.checked_add(sectors) else { return false };
         let is_present = |extent| self.stripes.get(extent as usize).is_some_and(Option::is_some);
-        (sectors > 0 && extents.into_iter().all(is_present)).then_some(sectors)
+        sectors > 0 && self.space.extents_of(sector..end).all(is_present)
     }
 
-    /// A preallocated slot that may hold a record.
-    fn slot_to_scan(&self, slot: PreallocatedSlot, tag: RecordTag) -> Option<SlotToScan> {
-        let sectors = self.length_at(slot.sector, slot.sectors)?;
-        let mut extents = self.space.extents_of(slot.sector..slot.sector + sectors);
-        // Format 3 had no tags.
-        let tag = (slot.sectors > 0).then_some(tag);
-        let is_usable = !extents.any(|extent| self.space.is_failed(extent));
-        is_usable.then_some(SlotToScan { slot: PreallocatedSlot { sectors, ..slot }, tag })
+    /// Whether a preallocated slot exists, and none of its extents has failed.
+    fn is_readable(&self, slot: &PreallocatedSlot) -> bool {
+        self.exists(slot.sector, slot.sectors)
+            && !self
+                .space
+                .extents_of(slot.sector..slot.sector + slot.sectors)
+                .any(|extent| self.space.is_failed(extent))
     }
 
     /// The slot that the index already names for the same put, if it is another one.
-    fn find_duplicate(&self, entry: &BlockEntry) -> Option<SlotToScan> {
+    fn find_duplicate(&self, entry: &BlockEntry) -> Option<PreallocatedSlot> {
         let shard = self.core.index.shard(&entry.id);
         let indexed = shard.get(&entry.id).filter(|indexed| indexed.generation() == entry.generation)?;
         let NvmeReplica::Stored(sector) = indexed.nvme() else { return None };
         let sectors = self.space.record_at(sector)?.sectors;
-        let slot = PreallocatedSlot { sector, from: Generation(0), sectors };
-        (sector != entry.sector).then_some(SlotToScan { slot, tag: None })
+        (sector != entry.sector).then_some(PreallocatedSlot { sector, from: Generation(0), sectors })
     }
 
     /// Takes the extents of an unreadable slot out of service (INV-EIO).
@@ -269,7 +260,7 @@ impl<'a> IndexLoader<'a> {
             }
             self.space.mark_failed(extent);
             if let Some(location) = volume.location_of(extent) {
-                self.changes.put_extent(ExtentEntry { extent, record_sectors: 0, failed: true, location });
+                self.changes.put_extent(ExtentEntry { extent, failed: true, location });
             }
         }
     }
@@ -320,9 +311,8 @@ impl<'a> IndexLoader<'a> {
             true => record_sectors(entry.payload_len as usize),
             false => entry.sectors,
         };
-        let sectors = self.length_at(entry.sector, sectors);
-        let Some((payload_len, sectors)) = payload_len.zip(sectors) else { return self.drop_entry(entry) };
-        if sectors > record_sectors(payload_len.get() as usize) {
+        let Some(payload_len) = payload_len else { return self.drop_entry(entry) };
+        if !self.exists(entry.sector, sectors) || sectors > record_sectors(payload_len.get() as usize) {
             return self.drop_entry(entry);
         }
         let used_at = recovered_use(self.generation - entry.generation.0);
@@ -381,7 +371,7 @@ impl<'a> IndexLoader<'a> {
                 self.space.put_in_service(extent);
             }
             if !listed.contains(&extent) {
-                self.changes.put_extent(ExtentEntry { extent, record_sectors: 0, failed: false, location });
+                self.changes.put_extent(ExtentEntry { extent, failed: false, location });
             }
         }
     }
@@ -391,7 +381,7 @@ impl<'a> IndexLoader<'a> {
     fn reuse_failed_extents(&mut self, extents: &[ExtentEntry]) {
         for entry in extents.iter().filter(|entry| entry.failed) {
             self.space.reuse_failed(entry.extent);
-            self.changes.put_extent(ExtentEntry { record_sectors: 0, failed: false, ..*entry });
+            self.changes.put_extent(ExtentEntry { failed: false, ..*entry });
             self.report.reused_extents += 1;
         }
     }

@@ -35,7 +35,7 @@ impl ProbedSlabs {
     /// Reads the start of every slab; changes nothing.
     pub(crate) fn probe(nvme: &NvmeConfig) -> Result<Self, OpenError> {
         let contents: Vec<_> =
-            nvme.slabs.iter().map(|slab| probe_slab(&slab.path)).collect::<Result<_, _>>()?;
+            nvme.slabs.iter().map(|slab| probe_slab(&slab.path, &nvme.dir)).collect::<Result<_, _>>()?;
         for (slab, found) in nvme.slabs.iter().zip(&contents) {
             if let SlabContent::Slab(Superblock { is_encrypted, .. }) = *found
                 && is_encrypted != nvme.data_key.is_some()
@@ -51,7 +51,7 @@ impl ProbedSlabs {
     pub(crate) fn store_id(&self, dir: &Path) -> Option<StoreId> {
         let own = CreatedWith::hearth_in(dir);
         let mut superblocks = self.superblocks();
-        let continued = superblocks.find(|superblock| superblock.created_with.may_be_from_folder_of(&own));
+        let continued = superblocks.find(|superblock| superblock.created_with.is_from_folder_of(&own));
         continued.map(|superblock| superblock.store_id)
     }
 
@@ -179,8 +179,8 @@ enum SlabContent {
     Damaged,
 }
 
-/// Reads the start of a slab; changes nothing.
-fn probe_slab(path: &Path) -> Result<SlabContent, OpenError> {
+/// Reads the start of a slab of the store in `dir`; changes nothing.
+fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
     // Volume labels and superblocks of file systems can begin anywhere in this range.
     let mut probed = vec![0; SLAB_DATA_OFFSET_BYTES as usize + PROBED_BEYOND_DATA_OFFSET];
     let read = File::open(path).and_then(|file| read_up_to(file, &mut probed));
@@ -197,6 +197,9 @@ fn probe_slab(path: &Path) -> Result<SlabContent, OpenError> {
         // The creation of a file that ends within the superblock was interrupted.
         Err(_) if len < SUPERBLOCK_BYTES && Superblock::may_begin_with(&bytes[..len]) => {
             Ok(SlabContent::Damaged)
+        }
+        Err(SuperblockError::EarlierBuild) => {
+            Err(OpenError::EarlierBuild { path: path.into(), dir: dir.into() })
         }
         Err(SuperblockError::Newer { found, supported }) => Err(OpenError::NewerFormat {
             dir: path.into(),

@@ -27,14 +27,6 @@ const READ_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// Waits for a read. The simulation has no threads and runs its devices meanwhile.
 pub(crate) type WaitForRead = Box<dyn FnMut(ReadFuture) -> io::Result<SlotMut>>;
 
-/// A slot that may hold a record.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct SlotToScan {
-    pub(crate) slot: PreallocatedSlot,
-    /// The tag that its record must have, if any.
-    pub(crate) tag: Option<RecordTag>,
-}
-
 /// The result of scanning preallocated slots.
 #[derive(Debug, Default)]
 pub(crate) struct ScanResult {
@@ -43,7 +35,7 @@ pub(crate) struct ScanResult {
     pub(crate) unreadable: Vec<PreallocatedSlot>,
 }
 
-/// Reads the slots and returns the entries of the records that count.
+/// Reads the slots and returns the entries of the records that count. Only records with the store's `tag` do.
 ///
 /// # Errors
 /// The device stopped or did not answer. This does not mean that records are damaged.
@@ -51,7 +43,8 @@ pub(crate) fn scan_slots(
     volume: &Volume,
     arena: &Arc<Arena>,
     clock: &Clock,
-    mut slots: VecDeque<SlotToScan>,
+    tag: RecordTag,
+    mut slots: VecDeque<PreallocatedSlot>,
     wait: &mut WaitForRead,
 ) -> io::Result<ScanResult> {
     let mut result = ScanResult::default();
@@ -71,12 +64,12 @@ pub(crate) fn scan_slots(
             continue;
         };
         match wait(read) {
-            Ok(record) => result.entries.extend(check_record(target, &record)),
+            Ok(record) => result.entries.extend(check_record(target, tag, &record)),
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {}
             Err(error) if is_driver_error(&error) => return Err(error),
             Err(error) => {
-                tracing::error!(%error, sector = target.slot.sector, "a preallocated slot cannot be read");
-                result.unreadable.push(target.slot);
+                tracing::error!(%error, sector = target.sector, "a preallocated slot cannot be read");
+                result.unreadable.push(target);
             }
         }
     }
@@ -89,26 +82,31 @@ fn is_driver_error(error: &io::Error) -> bool {
 }
 
 /// Starts the read of a slot; `None` if the arena has no free slot now.
-fn start_read(volume: &Volume, arena: &Arc<Arena>, clock: &Clock, target: SlotToScan) -> Option<ReadFuture> {
-    let payload_len = target.slot.sectors as usize * SECTOR_BYTES - FOOTER_BYTES;
+fn start_read(
+    volume: &Volume,
+    arena: &Arc<Arena>,
+    clock: &Clock,
+    target: PreallocatedSlot,
+) -> Option<ReadFuture> {
+    let payload_len = target.sectors as usize * SECTOR_BYTES - FOOTER_BYTES;
     let slot = arena.allocate(payload_len)?;
     let (done, read) = ReadCompletion::new();
-    let (slab, offset) = volume.locate(target.slot.sector);
+    let (slab, offset) = volume.locate(target.sector);
     let deadline = clock.now() + READ_TIMEOUT;
     volume.device(slab).submit(Request::Read { offset, slot, urgency: Urgency::Normal, deadline, done });
     Some(read)
 }
 
 /// The index entry of a record, if the record is complete and counts.
-fn check_record(target: SlotToScan, record: &SlotMut) -> Option<BlockEntry> {
+fn check_record(target: PreallocatedSlot, tag: RecordTag, record: &SlotMut) -> Option<BlockEntry> {
     let footer = Footer::decode(record.footer()).ok()?;
-    let is_ours = target.tag.is_none_or(|tag| footer.tag == tag) || PlantedBug::ForgedRecordTaken.is_on();
-    let counts = is_ours && (footer.generation >= target.slot.from || PlantedBug::OldRecordTaken.is_on());
+    let is_ours = footer.tag == tag || PlantedBug::ForgedRecordTaken.is_on();
+    let counts = is_ours && (footer.generation >= target.from || PlantedBug::OldRecordTaken.is_on());
     let stored = record.stored(footer.stored_len).filter(|_| counts)?;
     if !is_whole(&footer, stored) {
         return None;
     }
-    Some(footer.entry(target.slot.sector, target.slot.sectors))
+    Some(footer.entry(target.sector, target.sectors))
 }
 
 fn is_whole(footer: &Footer, stored: &[u8]) -> bool {

@@ -22,7 +22,7 @@ use tempfile::{TempDir, tempdir};
 use super::recovery::{StoreParts, open};
 use crate::nvme::catalog::{Catalog, CatalogChanges, CreateOptions, RocksCatalog};
 use crate::nvme::device::Device;
-use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
+use crate::nvme::format::{BlockEntry, StoreId};
 use crate::nvme::growth::{GROWTH_RETRY_MS, reserve_bytes};
 use crate::sync::{Clock, SimulatedTime};
 use crate::tiers::nvme::write::WriterMessage;
@@ -239,47 +239,6 @@ async fn conflicting_entries_resolve_to_the_later_put() {
             );
         }
         store.close().await;
-    }
-}
-
-/// In format 3, the extents had the lengths of the records.
-#[tokio::test]
-async fn a_folder_of_format_3_opens_with_its_blocks() {
-    let dir = tempdir().unwrap();
-    let (store, _) = open(&dir, 1, 4);
-    for n in 0..BLOCKS_PER_EXTENT + 5 {
-        put(&store, n, AckLevel::Durable, soon()).await.unwrap();
-    }
-    store.close().await;
-    drop(store);
-    {
-        let mut catalog = RocksCatalog::open(dir.path(), CREATE_OPTIONS, None).unwrap();
-        let mut changes = CatalogChanges::default();
-        let mut sectors = 0;
-        catalog
-            .blocks(&mut |entry| {
-                sectors = entry.sectors;
-                changes.put_block(BlockEntry { sectors: 0, ..entry });
-            })
-            .unwrap();
-        for extent in catalog.metadata().unwrap().extents {
-            changes.put_extent(ExtentEntry { record_sectors: sectors, ..extent });
-        }
-        catalog.commit(&changes).unwrap();
-        catalog.set_format_3();
-    }
-    let (store, report) = Store::open(config(&dir, 1, 4)).unwrap();
-    assert_eq!((report.blocks, report.dropped), (BLOCKS_PER_EXTENT + 5, 0));
-    // New blocks share the extents with the old ones, also after a restart.
-    for n in 1_000..1_000 + BLOCKS_PER_EXTENT {
-        put(&store, n, AckLevel::Durable, soon()).await.unwrap();
-    }
-    store.close().await;
-    drop(store);
-    let (store, report) = Store::open(config(&dir, 1, 4)).unwrap();
-    assert_eq!((report.blocks, report.dropped), (BLOCKS_PER_EXTENT * 2 + 5, 0));
-    for n in (0..BLOCKS_PER_EXTENT + 5).chain(1_000..1_000 + BLOCKS_PER_EXTENT) {
-        assert!(matches!(get(&store, n).await, GetOutcome::Hit(lease) if *lease == *bytes(n)), "block {n}");
     }
 }
 

@@ -105,7 +105,7 @@ impl NvmeTier {
     /// The entry of an extent for the index on disk; `None` if the extent is on no slab.
     pub(crate) fn extent_entry(&self, extent: u32, failed: bool) -> Option<ExtentEntry> {
         let location = self.volume.location_of(extent)?;
-        Some(ExtentEntry { extent, record_sectors: 0, failed, location })
+        Some(ExtentEntry { extent, failed, location })
     }
 
     /// Takes a preallocated slot for the record of a put, if a valid one is left.

@@ -3,8 +3,6 @@
 //! ```text
 //! Raw        the payload
 //! Lz4        pieces of 64 KiB of the payload, the last one shorter
-//! PlanesLz4  groups of 128 KiB of the payload, the last one shorter; of each group its even bytes as a piece,
-//!            then its odd bytes as a piece, which is left out if it is empty
 //!
 //! piece      u32, little-endian: the stored length, with the top bit set if the piece is stored as it is;
 //!            then that number of bytes: the piece itself, or an lz4 block, which is shorter
@@ -53,14 +51,11 @@ pub(crate) enum Codec {
     Raw = 0,
     /// Pieces of the payload, each compressed with lz4 if that makes it shorter.
     Lz4 = 1,
-    /// The same for the even and the odd bytes separately. Earlier versions wrote it, and this one only reads
-    /// it: it saved 13% to 19% of a record of bf16 numbers, but cost 1.7 CPU seconds per GB.
-    PlanesLz4 = 2,
 }
 
 impl Codec {
     /// All codecs, in the order of their numbers.
-    pub(crate) const ALL: [Self; 3] = [Self::Raw, Self::Lz4, Self::PlanesLz4];
+    pub(crate) const ALL: [Self; 2] = [Self::Raw, Self::Lz4];
 
     /// The number that stands for the codec in a record.
     pub(crate) const fn number(self) -> u8 {
@@ -147,19 +142,6 @@ pub(crate) fn decode(codec: Codec, stored: &[u8], payload: &mut [u8]) -> Result<
         Codec::Lz4 => {
             for piece in payload.chunks_mut(PIECE_BYTES) {
                 rest = decode_piece(rest, piece)?;
-            }
-        }
-        Codec::PlanesLz4 => {
-            let mut plane = vec![0; PIECE_BYTES];
-            for group in payload.chunks_mut(2 * PIECE_BYTES) {
-                // The even bytes, then the odd ones, of which a group of one byte has none.
-                for first in 0..group.len().min(2) {
-                    let plane = &mut plane[..(group.len() - first).div_ceil(2)];
-                    rest = decode_piece(rest, plane)?;
-                    for (to, byte) in group.iter_mut().skip(first).step_by(2).zip(&*plane) {
-                        *to = *byte;
-                    }
-                }
             }
         }
     }

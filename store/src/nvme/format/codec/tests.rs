@@ -8,18 +8,9 @@ use super::*;
 
 /// Encodes without a limit.
 fn encoded(codec: Codec, payload: &[u8]) -> Vec<u8> {
-    let mut encoder = Lz4Encoder::new();
-    let mut encode = |bytes: &[u8]| encoder.encode(bytes, usize::MAX).expect("there is no limit").to_vec();
     match codec {
         Codec::Raw => payload.to_vec(),
-        Codec::Lz4 => encode(payload),
-        // The encoder of earlier versions: each plane is one piece, or none if it is empty.
-        Codec::PlanesLz4 => {
-            let planes = payload.chunks(2 * PIECE_BYTES).flat_map(|group| {
-                [0, 1].map(|first| group.iter().copied().skip(first).step_by(2).collect::<Vec<_>>())
-            });
-            planes.flat_map(|plane| encode(&plane)).collect()
-        }
+        Codec::Lz4 => Lz4Encoder::new().encode(payload, usize::MAX).expect("there is no limit").to_vec(),
     }
 }
 
@@ -113,10 +104,10 @@ proptest! {
 #[test]
 fn codec_numbers_are_stable() {
     let numbers: Vec<u8> = Codec::ALL.into_iter().map(Codec::number).collect();
-    assert_eq!(numbers, [0, 1, 2]);
+    assert_eq!(numbers, [0, 1]);
     for number in 0..=u8::MAX {
         let known = Codec::from_number(number);
-        assert_eq!(known.map(Codec::number), (number < 3).then_some(number));
+        assert_eq!(known.map(Codec::number), (number < 2).then_some(number));
     }
 }
 
@@ -134,15 +125,12 @@ fn lengths_near_piece_boundaries_round_trip() {
 }
 
 #[test]
-fn stored_bytes_of_earlier_versions_decode() {
+fn golden_bytes_decode() {
     // Sixteen times the bf16 numbers 1.0 and -2.0, and an odd byte.
     let payload = [&[0x80, 0x3f, 0x00, 0xc0].repeat(16)[..], &[9]].concat();
     let lz4 = [&[14, 0, 0, 0][..], &LZ4_BLOCK].concat();
-    let planes = [&[12, 0, 0, 0][..], &LOW_PLANE, &[12, 0, 0, 0], &HIGH_PLANE].concat();
     let plain = [&[65, 0, 0, 0x80][..], &payload].concat();
-    for (codec, stored) in
-        [(Codec::Raw, &payload), (Codec::Lz4, &lz4), (Codec::Lz4, &plain), (Codec::PlanesLz4, &planes)]
-    {
+    for (codec, stored) in [(Codec::Raw, &payload), (Codec::Lz4, &lz4), (Codec::Lz4, &plain)] {
         assert_eq!(decoded(codec, stored, payload.len()).unwrap(), payload);
     }
 }
@@ -150,28 +138,19 @@ fn stored_bytes_of_earlier_versions_decode() {
 /// Derived by hand from the lz4 block format: four literals, a match of 56 bytes at distance 4, and five
 /// literals.
 const LZ4_BLOCK: [u8; 14] = [0x4f, 0x80, 0x3f, 0x00, 0xc0, 4, 0, 37, 0x50, 0x80, 0x3f, 0x00, 0xc0, 9];
-/// Two literals, a match of 26 bytes at distance 2, and five literals.
-const LOW_PLANE: [u8; 12] = [0x2f, 0x80, 0x00, 2, 0, 7, 0x50, 0x80, 0x00, 0x80, 0x00, 9];
-/// Two literals, a match of 25 bytes at distance 2, and five literals.
-const HIGH_PLANE: [u8; 12] = [0x2f, 0x3f, 0xc0, 2, 0, 6, 0x50, 0xc0, 0x3f, 0xc0, 0x3f, 0xc0];
 
 #[test]
 fn incompressible_pieces_are_stored_plain() {
     let payload = [1, 2, 3, 4, 5, 6, 7, 8, 9];
     let lz4 = [&[9, 0, 0, 0x80][..], &payload].concat();
     assert_eq!(encoded(Codec::Lz4, &payload), lz4);
-    let planes = [5, 0, 0, 0x80, 1, 3, 5, 7, 9, 4, 0, 0, 0x80, 2, 4, 6, 8];
-    assert_eq!(decoded(Codec::PlanesLz4, &planes, 9).unwrap(), payload);
-    assert_eq!(decoded(Codec::PlanesLz4, &[1, 0, 0, 0x80, 7], 1).unwrap(), [7]);
 }
 
 #[test]
 fn an_lz4_block_is_not_mistaken_for_a_plain_piece() {
-    for codec in [Codec::Lz4, Codec::PlanesLz4] {
-        let stored = encoded(codec, &[0; 1_000]);
-        for len in 0..1_000 {
-            assert!(decoded(codec, &stored, len).is_err(), "{codec:?} {len}");
-        }
+    let stored = encoded(Codec::Lz4, &[0; 1_000]);
+    for len in 0..1_000 {
+        assert!(decoded(Codec::Lz4, &stored, len).is_err(), "{len}");
     }
 }
 
@@ -197,7 +176,6 @@ fn each_fault_has_its_own_error() {
         DecodeError::DecodedLength { decoded: 1, expected: 20 }
     ));
     assert!(matches!(fault(Codec::Lz4, &[2, 0, 0, 0x80, 8, 9, 1], 2), DecodeError::Trailing(1)));
-    assert!(matches!(fault(Codec::PlanesLz4, &[1, 0, 0, 0x80, 8], 2), DecodeError::Truncated));
     // A match that reaches back before the beginning.
     assert!(matches!(fault(Codec::Lz4, &[4, 0, 0, 0, 0x10, 7, 9, 0], 20), DecodeError::Lz4(_)));
 }
