@@ -188,8 +188,7 @@ impl Client {
     /// Use it when a session has ended, or for blocks that no later prompt contains, such as reasoning tokens. Blocks
     /// before `first_block`, which other sessions share, keep their rank. Any later use of a block cancels its demotion.
     ///
-    /// Returns one result for each block from `first_block` on. A node with an older version makes it
-    /// [`ChangeResult::Unknown`].
+    /// Returns one result for each block from `first_block` on.
     ///
     /// *Cancel safety*: a dropped call may have demoted some blocks.
     pub async fn demote(

@@ -256,15 +256,10 @@ pub(crate) async fn locate(
                 json!({"hash": hash.to_string(), "replicas": replicas})
             })
             .collect();
-        // Kept for scripts from before the directory could have several groups.
-        let applied_index = match source.applied.as_slice() {
-            [(_, index)] => Some(index),
-            _ => None,
-        };
         let applied: Vec<_> =
             source.applied.iter().map(|(group, index)| json!({"group_id": group, "index": index})).collect();
         output::print_json(&json!({
-            "answered_by": source.node, "applied": applied, "applied_index": applied_index,
+            "answered_by": source.node, "applied": applied,
             "staleness_ms": source.staleness.map(|staleness| staleness.as_millis() as u64),
             "held_prefix": lookup.held_prefix(), "blocks": blocks,
         }))?;

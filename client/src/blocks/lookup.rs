@@ -223,12 +223,7 @@ async fn request_lookup(
 }
 
 fn parse_lookup(chain: &Chain, answer: v1::LookupResponse) -> LookupResult {
-    let mut applied: Vec<_> =
-        answer.applied.iter().map(|of| (GroupId(of.group_id), LogIndex(of.index))).collect();
-    if applied.is_empty() {
-        // The node is older than directories with several groups.
-        applied.push((GroupId::DIRECTORY, LogIndex(answer.applied_index)));
-    }
+    let applied = answer.applied.iter().map(|of| (GroupId(of.group_id), LogIndex(of.index))).collect();
     let source = LookupSource {
         node: NodeId(answer.node_id),
         applied,

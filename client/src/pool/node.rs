@@ -77,9 +77,9 @@ impl DataPeer {
         Self { node, address, breaker, late_blocks, rails, pool, connecting: tokio::sync::Mutex::default() }
     }
 
-    /// Updates the RDMA addresses that the node reports. `is_new` marks the first report of a registration.
-    pub(crate) fn set_rdma_addresses(&self, addresses: &str, is_new: bool) {
-        lock(&self.rails).update_addresses(addresses, is_new);
+    /// Updates the RDMA addresses that the node reports.
+    pub(crate) fn set_rdma_addresses(&self, addresses: &str) {
+        lock(&self.rails).update_addresses(addresses);
     }
 
     pub(crate) fn admits(&self, now: Instant) -> bool {
@@ -351,7 +351,7 @@ mod tests {
     #[test]
     fn an_rdma_failure_does_not_pause_the_node() {
         let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into());
-        peer.set_rdma_addresses("127.0.0.1:2", true);
+        peer.set_rdma_addresses("127.0.0.1:2");
         let started = Instant::now();
         peer.record_call(
             &TransportEndpoint::Rdma("127.0.0.1:2".into()),

@@ -44,12 +44,9 @@ pub(crate) fn parse_addresses(addresses: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Rails {
-    /// Updates the addresses. Old nodes omit them, so an empty list removes addresses only if it belongs to
-    /// a new registration.
-    pub(crate) fn update_addresses(&mut self, addresses: &str, is_new: bool) {
-        if addresses.is_empty() && !is_new
-            || parse_addresses(addresses).eq(self.0.iter().map(|rail| &*rail.address))
-        {
+    /// Replaces the addresses. Devices that keep their address keep their state.
+    pub(crate) fn update_addresses(&mut self, addresses: &str) {
+        if parse_addresses(addresses).eq(self.0.iter().map(|rail| &*rail.address)) {
             return;
         }
         let mut known = std::mem::take(&mut self.0);
@@ -117,7 +114,7 @@ mod tests {
 
     fn rails(addresses: &str) -> Rails {
         let mut rails = Rails::default();
-        rails.update_addresses(addresses, true);
+        rails.update_addresses(addresses);
         rails
     }
 
@@ -161,14 +158,14 @@ mod tests {
         rails.finish_connecting(ADDRESS);
         rails.finish_connecting("10.9.0.2:7403");
         assert_eq!(connect_addresses(&mut rails, now), ["10.9.0.2:7403"], "the failed device is paused");
-        rails.update_addresses("10.9.0.2:7403,10.8.0.2:7403,10.7.0.2:7403", false);
+        rails.update_addresses("10.9.0.2:7403,10.8.0.2:7403,10.7.0.2:7403");
         assert_eq!(
             connect_addresses(&mut rails, now),
             ["10.7.0.2:7403"],
             "the state of known devices is kept"
         );
         let many: Vec<String> = (0..100).map(|host| format!("10.8.0.{host}:7403")).collect();
-        rails.update_addresses(&many.join(","), true);
+        rails.update_addresses(&many.join(","));
         assert_eq!(connect_addresses(&mut rails, now + PAUSE_MAX * 2).len(), RAILS_MAX);
     }
 
@@ -193,16 +190,15 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_registration_removes_addresses() {
+    fn addresses_are_kept_replaced_and_removed() {
         let (now, mut rails) = (Instant::now(), rails(ADDRESS));
         rails.record_failure(ADDRESS, now);
-        rails.update_addresses("", false);
-        rails.update_addresses(ADDRESS, true);
+        rails.update_addresses(ADDRESS);
         assert!(connect_addresses(&mut rails, now).is_empty(), "a known address does not end the pause");
-        rails.update_addresses("10.8.0.3:7403", false);
+        rails.update_addresses("10.8.0.3:7403");
         assert_eq!(connect_addresses(&mut rails, now), ["10.8.0.3:7403"]);
         rails.finish_connecting("10.8.0.3:7403");
-        rails.update_addresses("", true);
+        rails.update_addresses("");
         assert!(connect_addresses(&mut rails, now).is_empty());
     }
 }

@@ -67,7 +67,7 @@ impl Topology {
                         && old.is_control_peer_at(&node.control_address) =>
                 {
                     (old.is_up, old.is_draining, old.capacity_bytes) = (is_up, is_draining, capacity_bytes);
-                    old.data_peer.set_rdma_addresses(&node.rdma_address, incarnation > old.incarnation);
+                    old.data_peer.set_rdma_addresses(&node.rdma_address);
                     old.incarnation = incarnation;
                 }
                 old => {
@@ -77,7 +77,7 @@ impl Topology {
                     }
                     let control_peer = self.control_peer_for(&node.control_address);
                     let data_peer = Arc::new(DataPeer::new(id, node.data_address.clone()));
-                    data_peer.set_rdma_addresses(&node.rdma_address, true);
+                    data_peer.set_rdma_addresses(&node.rdma_address);
                     let new = KnownNode {
                         incarnation,
                         is_up,

@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_proto::v1;
 use hearth_proto::v1::events_client::EventsClient;
-use tonic::Code;
 
 use super::ClientState;
 use crate::pool::ControlPeer;
@@ -52,8 +51,6 @@ impl ClientState {
                 let pause_ms = match tokio::time::timeout_at(deadline.into(), publishes).await {
                     Ok(Ok(true)) => return,
                     Ok(Ok(false)) => KV_EVENTS_DISABLED_PAUSE_MS,
-                    // The node is older than this call.
-                    Ok(Err(status)) if status.code() == Code::Unimplemented => KV_EVENTS_DISABLED_PAUSE_MS,
                     Ok(Err(status)) => {
                         tracing::debug!(address = control_peer.address, %status, "a node rejected block names");
                         KV_EVENTS_FAILED_PAUSE_MS

@@ -243,7 +243,7 @@ pub(crate) async fn call_peer<Q, A, T>(
     }
 }
 
-/// Whether a working node refused the request, as opposed to a failed connection or an old version.
+/// Whether a working node refused the request, as opposed to a failed connection.
 pub(crate) fn is_refusal(status: &Status) -> bool {
     status.metadata().contains_key(REFUSAL_HEADER)
 }

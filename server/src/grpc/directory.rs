@@ -6,7 +6,7 @@ use hearth_cluster::{Cluster, Freshness, Member, ReadError};
 use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
-use hearth_proto::{BlockId, BlockKey, DirectoryGroups, GroupId, LogIndex, NamespaceId, v1};
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, v1};
 use hearth_server_common::grpc::request::{deadline_of, keys_of};
 use hearth_server_common::peers::is_serving;
 use hearth_store::Store;
@@ -77,14 +77,9 @@ impl Directory for DirectoryService {
         if crate::process::records_metrics() {
             self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
         }
-        let applied: Vec<_> = answer.applied.iter().map(group_index).collect();
         Ok(Response::new(v1::LookupResponse {
             blocks,
-            applied_index: match applied.as_slice() {
-                [only] if self.member.directory_groups == DirectoryGroups::ONE => only.index,
-                _ => 0,
-            },
-            applied,
+            applied: answer.applied.iter().map(group_index).collect(),
             staleness_ms: answer.staleness.map_or(u64::MAX, |staleness| staleness.as_millis() as u64),
             node_id: self.member.node_id.0,
             nodes,

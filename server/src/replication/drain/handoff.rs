@@ -9,7 +9,7 @@ use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_server_common::peers::open_channel;
 use hearth_store::Store;
-use tonic::{Code, Request};
+use tonic::Request;
 
 use super::{BlockTotals, PutAdmission};
 
@@ -62,8 +62,6 @@ impl HandoffCheck {
                 let v1::UnreportedResponse { blocks, bytes } = answer.into_inner();
                 Ok(BlockTotals { blocks, bytes })
             }
-            // The node has an older version without this call. Rely on the directory.
-            Ok(Err(status)) if status.code() == Code::Unimplemented => Ok(BlockTotals::default()),
             Ok(Err(status)) => Err(no_answer(status.message())),
             Err(_) => Err(no_answer("the deadline has passed")),
         }
