@@ -40,7 +40,6 @@ pub(super) fn encode_reservation(
         new_tokens: reservation.new_tokens,
         cached_tokens: reservation.cached_tokens,
         blocks: reservation.blocks,
-        expires_ms: reservation.expires_ms,
         remaining_ms: reservation.expires_ms.saturating_sub(now_ms),
         session,
         is_prefilled,
@@ -55,10 +54,7 @@ pub(super) fn decode_reservation(reserved: &Reserved, now_ms: u64) -> Option<Res
         new_tokens: reserved.new_tokens,
         cached_tokens: reserved.cached_tokens,
         blocks: reserved.blocks,
-        expires_ms: match reserved.remaining_ms {
-            0 => reserved.expires_ms,
-            remaining_ms => now_ms.saturating_add(remaining_ms),
-        },
+        expires_ms: now_ms.saturating_add(reserved.remaining_ms),
     })
 }
 
@@ -94,8 +90,6 @@ mod tests {
         );
         let hour_ahead = decode_reservation(&update, 3_601_000).expect("a valid reservation");
         assert_eq!(hour_ahead.expires_ms, 3_601_004, "the clocks of routers may differ");
-        let from_older_router = Reserved { remaining_ms: 0, ..update };
-        assert_eq!(decode_reservation(&from_older_router, 1_000), Some(reservation));
     }
 
     #[test]
