@@ -37,10 +37,8 @@ pub(crate) async fn run(plan: &FailurePlan, case: FailureCase) -> anyhow::Result
     }
     match case {
         FailureCase::NodeKilled { replicas } => {
-            if replicas > 1
-                && let Err(why) = set_replicas(&cluster, replicas).await?
-            {
-                return Ok(Err(why));
+            if replicas > 1 {
+                set_replicas(&cluster, replicas).await?;
             }
             let victim =
                 (0..NODES).rev().find(|node| !leaders.contains(node)).context("every node is a leader")?;
@@ -107,19 +105,14 @@ pub(crate) async fn run(plan: &FailurePlan, case: FailureCase) -> anyhow::Result
     }
 }
 
-/// Sets the number of replicas of each block. The inner error is the reason why the node does not support it.
-async fn set_replicas(cluster: &TestCluster, replicas: u32) -> anyhow::Result<Result<(), String>> {
+/// Sets the number of replicas of each block.
+async fn set_replicas(cluster: &TestCluster, replicas: u32) -> anyhow::Result<()> {
     let address = format!("http://{}", cluster.nodes[0].control_address());
     let mut operate = OperateClient::connect(address).await?;
     let policy = v1::ClusterPolicy { replicas, ..v1::ClusterPolicy::default() };
     let request = v1::PutPolicyRequest { policy: Some(policy) };
-    match tokio::time::timeout(TIMEOUT, operate.put_policy(request)).await? {
-        Ok(_) => Ok(Ok(())),
-        Err(status) if status.code() == tonic::Code::Unimplemented => {
-            Ok(Err("not supported: this build of hearthd has no policies".to_owned()))
-        }
-        Err(status) => Err(status.into()),
-    }
+    tokio::time::timeout(TIMEOUT, operate.put_policy(request)).await??;
+    Ok(())
 }
 
 /// Puts all keys durably, in equal parts through each of the nodes `homes`.
