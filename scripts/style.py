@@ -69,7 +69,6 @@ BANNED = [
 
 # Path prefix, rules that are not checked there (words, types, entries, cycles, links, readme), and the reason.
 EXEMPTIONS = [
-    ("CHANGELOG.md", "words", "lists names that were replaced"),
     ("chaos/src/linearizability/history.rs", "words", "the format of stored histories has a field `said`"),
     ("server/common/src/zmtp.rs", "words", "the ZMTP specification calls its handshake a greeting"),
 ]
@@ -287,7 +286,7 @@ def broken_links(files):
     folders = {path[:at.start()] for path in files for at in re.finditer("/", path)} | {"."}
     top = {path.partition("/")[0] for path in files if "/" in path}
     for path, text in files.items():
-        for match in CODE_PATH.finditer(text) if path.endswith(".md") and path != "CHANGELOG.md" else ():
+        for match in CODE_PATH.finditer(text) if path.endswith(".md") else ():
             target, folder = match[1].rstrip("/"), posixpath.dirname(path)
             places = {posixpath.join(place, target) for place in ("", folder, f"{folder}/src")}
             if target.partition("/")[0] in top and not places & (files.keys() | folders):
