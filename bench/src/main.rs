@@ -1,24 +1,25 @@
 //! `hearth-bench`: benchmarks of Hearth, each with a peer or a physical limit in the same run.
 //!
 //! ```text
-//! hearth-bench store device --quick --check --json store.json
+//! hearth-bench store --quick --check --json store.json
 //! ```
 //!
 //! Every benchmark verifies the answers that it gets. Its result is a
 //! [`BenchReport`](hearth_workload::BenchReport): a table on standard output and, with `--json`, a file. The
 //! exit status is 5 if an answer was wrong or, with `--check`, if a goal was missed.
 //!
-//! | Where | What |
-//! |---|---|
-//! | `demo/` | a workload replayed through a cluster, and the first commands of a newcomer |
-//! | `fabric/` | transfers between a node and an engine |
-//! | `store/` | the tiers of one node, and its restart after a crash |
-//! | `eviction/` | hit rates of eviction policies, simulated |
-//! | `metadata/`, `failover/` | the metadata plane: throughput, latency, memory, loss of a leader |
-//! | `failures/` | consequences of failures for clients |
-//! | `serve/` | real engines with the requests of agents |
-//! | `router/` | prefix index, placement, and a simulated fleet of engines |
-//! | `measure/`, `workloads.rs` | processor time, memory and traces, for all benchmarks |
+//! | Where | Subcommands | What |
+//! |---|---|---|
+//! | `demo/` | `demo`, `replay`, `quickstart` | a workload replayed through a cluster, and the first commands of a newcomer |
+//! | `fabric/` | `fabric`, `resp` | transfers between a node and an engine, a GPU or a Redis client |
+//! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
+//! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
+//! | `metadata/` | `metadata`, `directory` | throughput, latency and memory of the metadata plane |
+//! | `failover/` | `failover` | loss of a Raft leader |
+//! | `failures/` | `failures` | consequences of failures for clients |
+//! | `serve/` | `serve`, `agents` | real engines with the requests of agents |
+//! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
+//! | `measure/`, `workloads.rs` | | processor time, memory and traces, for all benchmarks |
 
 mod demo;
 mod fabric;
@@ -39,12 +40,12 @@ use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use tokio::signal::unix::{SignalKind, signal};
 
-use router::{index, placement, simulation};
+use router::{index, simulation};
 use store::recovery;
 
 /// The allocator of hearthd, because some benchmarks run parts of hearthd in their own processes.
 #[global_allocator]
-static ALLOCATOR: measure::CountingAllocator = measure::CountingAllocator;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Measures Hearth, compares it with peers and physical limits, and verifies every answer.
 #[derive(Debug, Parser)]
@@ -62,27 +63,25 @@ enum Command {
     Replay(Box<demo::ReplayClusterArgs>),
     /// Time and commands from the wheel to a node that has stored and read a block.
     Quickstart(demo::quickstart::QuickstartArgs),
-    /// Transfers between a node and an engine, compared with bare copies, Redis and Mooncake.
+    /// Transfers between a node and an engine, compared with bare copies and Redis.
     Fabric(fabric::FabricArgs),
     /// Consequences of a killed node, a killed leader, a restart and damaged disks, compared with Mooncake.
     Failures(failures::FailuresArgs),
     /// Memory, snapshot and restart of a directory with ten million blocks, each with three replicas.
     Directory(metadata::DirectoryArgs),
-    /// The prefix index of the router, compared with those of Dynamo (built with `--features peers`).
+    /// Lookups and updates of the router's prefix index.
     RouterIndex(index::IndexArgs),
     /// Time without metadata writes after a Raft leader is killed or stopped.
     Failover(failover::FailoverArgs),
     /// Rate and latency of metadata changes on three nodes, compared with etcd, and latency of lookups.
     Metadata(metadata::MetadataArgs),
-    /// Hit rate of the eviction policy on traces and loops, compared with LRU, S3-FIFO, ARC and Belady.
+    /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
     Policy(policy::PolicyArgs),
-    /// Time to place a request of 1,000 blocks on one of 64 workers.
-    RouterPlacement(placement::PlacementArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
     Recovery(recovery::RecoveryArgs),
     /// The Redis protocol of a node, compared with redis-server.
     Resp(fabric::RespArgs),
-    /// The router with a simulated fleet, compared with round robin, least loaded, sticky sessions, prefix
+    /// The router with a simulated fleet, compared with round robin, sticky sessions, prefix
     /// overlap, and the rules of SMG and Dynamo.
     RouterSimulation(simulation::SimulationArgs),
     /// Conversations of agents through Hearth's gateway with real vLLM engines, compared with round robin, sticky sessions,
@@ -90,14 +89,8 @@ enum Command {
     Agents(Box<serve::gateways::GatewaysArgs>),
     /// Real vLLM engines with agents, compared with no store and with LMCache.
     Serve(Box<serve::ServeArgs>),
-    /// The tiers of one node: NVMe compared with fio, memory with a map, a trace with foyer, and a large
-    /// index.
+    /// Gets from NVMe and durable puts, compared with fio.
     Store(Box<store::StoreArgs>),
-    /// Processor time that metrics, logs and trace ids add to a get, in pairs of runs.
-    Telemetry(fabric::telemetry::TelemetryArgs),
-    /// The process that `store` starts for each engine.
-    #[command(hide = true)]
-    StoreTrial(Box<store::TrialArgs>),
     /// The node that `metadata` starts three times.
     #[command(hide = true)]
     MetadataNode(metadata::MetadataNodeArgs),
@@ -169,7 +162,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::RouterIndex(args) => index::run(args).await,
         Command::Metadata(args) => metadata::run(args).await,
         Command::MetadataNode(args) => metadata::run_node(args).await,
-        Command::RouterPlacement(args) => placement::run(&args).await,
         Command::Policy(args) => policy::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Agents(args) => serve::gateways::run(*args).await,
@@ -177,8 +169,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Resp(args) => fabric::run_resp(args).await,
         Command::RouterSimulation(args) => simulation::run(args).await,
         Command::Store(args) => store::run(*args).await,
-        Command::StoreTrial(args) => store::run_trial(*args).await,
-        Command::Telemetry(args) => fabric::telemetry::run(args).await,
         Command::TcpPeer(_) => Ok(true),
     }
 }

@@ -1,21 +1,14 @@
-//! `fabric`: transfers of blocks between a node and an engine, compared with physical limits and with other
-//! stores.
+//! `fabric`: transfers of blocks between a node and an engine, compared with physical limits and with Redis.
 //!
 //! The limit of shared memory is `memcpy` in one process. The limit of TCP is a bare stream between two
 //! processes. All systems transfer the same blocks, from one working set into reused buffers, and take turns
 //! within one run.
 
 mod compare;
-mod connections;
 mod gpu;
-mod overload;
-mod plot;
 mod resp;
-mod scattered;
-pub(crate) mod telemetry;
 mod transports;
 
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -29,11 +22,9 @@ use serde_json::json;
 use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
 pub(crate) use self::resp::{RespArgs, run as run_resp};
 use self::transports::hearth::HearthTransport;
-use self::transports::mooncake::MooncakeTransport;
 pub(crate) use self::transports::tcp_peer;
 use self::transports::{BlockTransport, TestBlocks, limits, redis};
 use crate::ReportArgs;
-use crate::failures::mooncake::MooncakeEnvironment;
 
 /// Size of the blocks that are read repeatedly. It exceeds the caches of the processor.
 const WORKING_SET_BYTES: usize = 128 << 20;
@@ -50,7 +41,7 @@ const SHM_GOAL: f64 = 0.8;
 /// Goal for TCP, as a share of the rate of a bare stream, and the smallest block size that it applies to.
 const TCP_GOAL: f64 = 0.8;
 const TCP_GOAL_BYTES: usize = 256 << 10;
-/// Goal for the bytes that TCP transfers per CPU second, as a multiple of the best peer.
+/// Goal for the bytes that TCP transfers per CPU second, as a multiple of Redis.
 const CPU_GOAL: f64 = 2.0;
 
 #[derive(Debug, Args)]
@@ -65,11 +56,8 @@ pub(crate) struct FabricArgs {
     #[arg(long, default_value_t = 9)]
     rounds: usize,
     /// Part to measure; can be repeated.
-    #[arg(long, value_enum, default_values = ["shm", "tcp", "scattered", "overload"])]
+    #[arg(long, value_enum, default_values = ["shm", "tcp"])]
     part: Vec<FabricPart>,
-    /// Writes charts to this file as SVG.
-    #[arg(long, value_name = "FILE")]
-    plot: Option<PathBuf>,
     #[command(flatten)]
     report: ReportArgs,
 }
@@ -78,14 +66,8 @@ pub(crate) struct FabricArgs {
 enum FabricPart {
     /// Shared memory, compared with `memcpy`.
     Shm,
-    /// TCP, compared with a bare stream, Redis and Mooncake.
+    /// TCP, compared with a bare stream and Redis.
     Tcp,
-    /// Gets of blocks that are spread over three nodes.
-    Scattered,
-    /// Concurrent calls of one client, over several connections and over one.
-    Connections,
-    /// Requests for ten times the throughput of a node.
-    Overload,
     /// Transfers to and from a GPU, compared with a single copy.
     Gpu,
 }
@@ -108,33 +90,15 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<bool> {
     if args.part.contains(&FabricPart::Tcp) {
         measure_tcp(&args, &start_node().await?, &mut results).await?;
     }
-    if args.part.contains(&FabricPart::Scattered) {
-        results.add(scattered::measure(args.rounds()).await?);
-    }
-    if args.part.contains(&FabricPart::Connections) {
-        results.add(connections::measure(args.rounds()).await?);
-    }
-    if args.part.contains(&FabricPart::Overload) {
-        results.add(overload::measure(args.report.quick).await?);
-    }
     if args.part.contains(&FabricPart::Gpu) {
-        results.add(gpu::measure(args.rounds()).await?);
+        let (figures, wrong) = gpu::measure(args.rounds()).await?;
+        results.figures.extend(figures);
+        results.wrong += wrong;
     }
     let mut report = BenchReport::new("hearth-bench fabric", results.figures, results.wrong);
     report.detail = Some(json!({ "shm": results.shm, "tcp": results.tcp }));
-    if let Some(file) = &args.plot {
-        let plot = plot::render(&results.shm, &results.tcp, &report.machine);
-        std::fs::write(file, plot).with_context(|| format!("cannot write {}", file.display()))?;
-    }
     args.report.publish(&report)?;
     Ok(report.wrong == 0 && (!args.report.check || report.passes()))
-}
-
-impl FabricResults {
-    fn add(&mut self, (figures, wrong): (Vec<Figure>, u64)) {
-        self.figures.extend(figures);
-        self.wrong += wrong;
-    }
 }
 
 async fn start_node() -> anyhow::Result<TestCluster> {
@@ -231,15 +195,6 @@ async fn measure_tcp(
     let shm = connect_shm(cluster).await?;
     let peer = tcp_peer::TcpPeer::start(WORKING_SET_BYTES)?;
     let redis = redis::RedisServer::start().map_err(|error| format!("{error:#}"));
-    let (mut mooncakes, mut no_mooncake) = (Vec::new(), None);
-    match MooncakeEnvironment::open().await {
-        Ok(environment) => {
-            for own_segment in [false, true] {
-                mooncakes.push(MooncakeTransport::start(&environment, own_segment).await?);
-            }
-        }
-        Err(why) => no_mooncake = Some(("Mooncake", why)),
-    }
     for (seed, plan) in (0..).zip(args.plans()?) {
         let len = plan.block_bytes;
         let stored = TestBlocks::new(200 + 10 * seed, plan.stored_blocks, len);
@@ -255,19 +210,13 @@ async fn measure_tcp(
             Box::new(ours),
             Box::new(default),
         ];
-        let mut absent = Vec::from_iter(no_mooncake.clone());
-        match &redis {
-            Ok(server) => sides.push(Box::new(redis::RedisTransport::fill(server.flush()?, stored, new)?)),
-            Err(why) => absent.push(("Redis", why.clone())),
-        }
-        for mooncake in &mut mooncakes {
-            mooncake.fill(plan.stored_blocks, len).await?;
-            sides.push(Box::new(mooncake));
+        if let Ok(server) = &redis {
+            sides.push(Box::new(redis::RedisTransport::fill(server.flush()?, stored, new)?));
         }
         let measured = compare(&mut sides, &plan).await?;
         results.wrong += sides.iter_mut().map(|side| side.take_wrong_blocks()).sum::<u64>();
         for direction in [TransferDirection::Get, TransferDirection::Put] {
-            results.figures.extend(tcp_figures(&measured, direction, &absent)?);
+            results.figures.extend(tcp_figures(&measured, direction, redis.as_ref().err())?);
         }
         results.tcp.extend(measured);
     }
@@ -278,7 +227,7 @@ async fn measure_tcp(
 fn tcp_figures(
     measured: &[TransferResult],
     direction: TransferDirection,
-    absent: &[(&str, String)],
+    redis_error: Option<&String>,
 ) -> anyhow::Result<Vec<Figure>> {
     let ours = find_result(measured, TCP, direction)?;
     let by_memory = find_result(measured, SHM, direction)?;
@@ -291,20 +240,17 @@ fn tcp_figures(
         false => rate,
     }];
     let unit = "GB per CPU second";
-    // Mooncake with its own segment transfers nothing between processes.
-    let is_peer =
-        |result: &&TransferResult| result.side.starts_with("Redis") || result.side.ends_with("remote node");
-    let best = (measured.iter().filter(|result| result.direction == direction).filter(is_peer))
-        .max_by(|a, b| a.gb_per_cpu_s.total_cmp(&b.gb_per_cpu_s));
     let cost = |what| Figure::new(name(what), unit, ours.gb_per_cpu_s);
-    figures.extend(best.map(|best| {
-        cost(", best peer").with_peer(&best.side, best.gb_per_cpu_s).with_goal(Goal::RatioAtLeast(CPU_GOAL))
-    }));
-    figures.extend(best.map(|best| {
-        let name = name(" through shared memory on one host, best peer");
-        Figure::new(name, unit, by_memory.gb_per_cpu_s).with_peer(&best.side, best.gb_per_cpu_s)
-    }));
-    figures.extend(absent.iter().map(|(peer, why)| cost("").with_absent_peer(peer, why)));
+    let redis =
+        measured.iter().find(|result| result.direction == direction && result.side.starts_with("Redis"));
+    if let Some(redis) = redis {
+        let same_host = Figure::new(name(" through shared memory on one host"), unit, by_memory.gb_per_cpu_s);
+        figures.push(
+            cost("").with_peer(&redis.side, redis.gb_per_cpu_s).with_goal(Goal::RatioAtLeast(CPU_GOAL)),
+        );
+        figures.push(same_host.with_peer(&redis.side, redis.gb_per_cpu_s));
+    }
+    figures.extend(redis_error.map(|why| cost("").with_absent_peer("Redis", why)));
     figures.push(cost(", limit").with_peer(&bare.side, bare.gb_per_cpu_s));
     for (what, value) in [
         (" of one block, p50", (|result| result.single_p50_us) as fn(&TransferResult) -> f64),

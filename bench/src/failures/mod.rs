@@ -7,7 +7,7 @@
 
 mod figures;
 mod hearth;
-pub(crate) mod mooncake;
+mod mooncake;
 mod payload;
 mod probes;
 mod timeline;

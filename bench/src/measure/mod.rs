@@ -1,15 +1,12 @@
 //! Measurement of transfer rates, processor time and memory, and percentiles of the results.
 
-mod allocations;
 mod process;
 
 use std::time::{Duration, Instant};
 
-use anyhow::Context;
 use rustix::time::{ClockId, clock_gettime};
 
-pub(crate) use self::allocations::{AllocationCounter, CountingAllocator};
-pub(crate) use self::process::{ThreadsClock, process_cpu_s, process_cpu_ticks, process_resident_bytes};
+pub(crate) use self::process::{process_cpu_s, process_cpu_ticks, process_resident_bytes};
 
 /// Bytes, time and processor time of one measurement.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
@@ -56,18 +53,6 @@ fn cpu_time() -> Duration {
     Duration::new(now.tv_sec.try_into().unwrap_or(0), now.tv_nsec.try_into().unwrap_or(0))
 }
 
-/// Returns the anonymous memory of this process in bytes. The arena of a store is shared memory and not
-/// included.
-pub(crate) fn anonymous_bytes() -> anyhow::Result<u64> {
-    let status = std::fs::read_to_string("/proc/self/status").context("cannot read /proc/self/status")?;
-    parse_anonymous_bytes(&status).context("/proc/self/status has no RssAnon")
-}
-
-fn parse_anonymous_bytes(status: &str) -> Option<u64> {
-    let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-    line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
-}
-
 /// Returns a percentile by the nearest-rank method, or `None` without values.
 pub(crate) fn percentile(values: &[f64], share: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
@@ -112,16 +97,6 @@ mod tests {
         // Of two middle values, the lower one is used, so that no figure looks better than it is.
         assert_eq!(median_pair(&pairs[..2], |value| *value), Some((1.0, 2.0)));
         assert_eq!(median_pair(&[], |value: &f64| *value), None);
-    }
-
-    #[test]
-    fn anonymous_memory_is_parsed_from_proc_status() {
-        assert_eq!(
-            parse_anonymous_bytes("VmRSS:\t  9 kB\nRssAnon:\t     112 kB\nRssFile:\t1 kB\n"),
-            Some(114_688)
-        );
-        assert_eq!(parse_anonymous_bytes("VmRSS:\t  9 kB\n"), None);
-        assert!(anonymous_bytes().unwrap() > 0);
     }
 
     #[test]

@@ -1,9 +1,5 @@
 //! Processor time and memory of other processes, from `/proc`.
 
-use std::fs::File;
-use std::os::unix::fs::FileExt;
-use std::time::Duration;
-
 use anyhow::{Context, bail};
 
 /// Returns the processor time of a process in user and kernel mode, in seconds.
@@ -11,31 +7,9 @@ pub(crate) fn process_cpu_s(id: u32) -> anyhow::Result<f64> {
     Ok(process_cpu_ticks(id)? as f64 / rustix::param::clock_ticks_per_second() as f64)
 }
 
-/// Returns the same in clock ticks of the kernel.
+/// Returns the processor time of a process in clock ticks of the kernel.
 pub(crate) fn process_cpu_ticks(id: u32) -> anyhow::Result<u64> {
     parse_cpu_ticks(&std::fs::read_to_string(format!("/proc/{id}/stat"))?)
-}
-
-/// The processor time of the present threads of a process. It is exact while they are not running.
-pub(crate) struct ThreadsClock(Vec<File>);
-
-impl ThreadsClock {
-    pub(crate) fn open(id: u32) -> anyhow::Result<Self> {
-        let threads = std::fs::read_dir(format!("/proc/{id}/task"))?.flatten();
-        let clock = Self(threads.flat_map(|thread| File::open(thread.path().join("schedstat"))).collect());
-        anyhow::ensure!(!clock.read().is_zero(), "this kernel has no /proc/PID/schedstat");
-        Ok(clock)
-    }
-
-    /// Threads that have ended no longer count.
-    pub(crate) fn read(&self) -> Duration {
-        let cpu_ns = |file: &File| {
-            let mut text = [0; 64];
-            let len = file.read_at(&mut text, 0).ok()?;
-            str::from_utf8(&text[..len]).ok()?.split(' ').next()?.parse::<u64>().ok()
-        };
-        Duration::from_nanos(self.0.iter().filter_map(cpu_ns).sum())
-    }
 }
 
 /// Returns the resident memory of a process in bytes.

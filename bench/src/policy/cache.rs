@@ -1,4 +1,4 @@
-//! Interfaces of simulated caches, and the measurement of their hit rates.
+//! Interface of simulated caches, and the measurement of their hit rates.
 
 use super::trace::{BlockTrace, CacheRequest};
 
@@ -7,28 +7,6 @@ pub(super) trait SimulatedCache {
     fn holds(&self, block: u32) -> bool;
     /// Serves a request: uses the blocks that are cached, and inserts the others.
     fn serve(&mut self, request: &CacheRequest, chain: &[u32]);
-}
-
-/// A policy that only processes accesses to single blocks, as the published policies do.
-pub(super) trait BlockPolicy {
-    fn holds(&self, block: u32) -> bool;
-    /// Records a hit of the block, or inserts it.
-    fn access(&mut self, block: u32);
-}
-
-/// Passes the blocks of a request to a policy from the deepest to the first, so that the deepest one counts
-/// as the oldest. In the opposite order, the peers would evict the starts of chains first and have lower hit
-/// rates.
-pub(super) struct DeepestFirst<P>(pub(super) P);
-
-impl<P: BlockPolicy> SimulatedCache for DeepestFirst<P> {
-    fn holds(&self, block: u32) -> bool {
-        self.0.holds(block)
-    }
-
-    fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
-        chain.iter().rev().for_each(|block| self.0.access(*block));
-    }
 }
 
 /// Returns the hit rate in percent. A block is a hit if it is cached together with all blocks before it in
@@ -47,13 +25,13 @@ pub(super) fn hit_percent(trace: &BlockTrace, cache: &mut dyn SimulatedCache) ->
 /// Returns the hit rate of an infinite cache in percent.
 pub(super) fn bound_percent(trace: &BlockTrace) -> f64 {
     struct Infinite(Vec<bool>);
-    impl BlockPolicy for Infinite {
+    impl SimulatedCache for Infinite {
         fn holds(&self, block: u32) -> bool {
             self.0[block as usize]
         }
-        fn access(&mut self, block: u32) {
-            self.0[block as usize] = true;
+        fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
+            chain.iter().for_each(|block| self.0[*block as usize] = true);
         }
     }
-    hit_percent(trace, &mut DeepestFirst(Infinite(vec![false; trace.parents.len()])))
+    hit_percent(trace, &mut Infinite(vec![false; trace.parents.len()]))
 }

@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, HashSet};
 use hearth_workload::Figure;
 
 use super::LRU;
-use super::cache::{DeepestFirst, SimulatedCache, bound_percent, hit_percent};
+use super::cache::{SimulatedCache, bound_percent, hit_percent};
 use super::hearth::{AgentHints, HearthPolicy};
-use super::peers::Lru;
+use super::lru::Lru;
 use super::trace::{BlockTrace, CacheRequest, SessionGaps};
 
 /// Sizes of the cache, in percent of the different blocks of the trace.
@@ -50,7 +50,7 @@ pub(super) fn figures(name: &str, trace: &BlockTrace) -> Vec<Figure> {
     for percent in SIZES_PERCENT {
         let size = (trace.block_count() * percent / 100).max(1);
         let ours = |hints| HearthPolicy::new(trace, size, hints);
-        let lru = || DeepestFirst(Lru::new(trace.parents.len(), size));
+        let lru = || Lru::new(trace.parents.len(), size);
         let mut compare = |what: String, rate: f64, [plain, lru]: [f64; 2]| {
             eprintln!("{name}: {what}: {rate:.2}%");
             let figure = Figure::new(format!("{name}: {what}"), "%", rate);
@@ -88,8 +88,7 @@ fn memory_hit_percent(
     memory: &mut dyn SimulatedCache,
     hint: Option<PrefetchHint>,
 ) -> f64 {
-    let mut engines: [_; ENGINES] =
-        std::array::from_fn(|_| DeepestFirst(Lru::new(trace.parents.len(), engine_blocks)));
+    let mut engines: [_; ENGINES] = std::array::from_fn(|_| Lru::new(trace.parents.len(), engine_blocks));
     let (mut gaps, mut started) = (SessionGaps::default(), HashSet::new());
     // The requests whose prompts will be prefetched, by the time of that and the time of the request.
     let mut prefetches: BTreeMap<(u64, u64), &CacheRequest> = BTreeMap::new();
@@ -138,7 +137,7 @@ mod tests {
             is_last: false,
             setup_blocks: 1,
         }));
-        let percent = memory_hit_percent(&trace, 1, &mut DeepestFirst(Lru::new(10, 1)), hint);
+        let percent = memory_hit_percent(&trace, 1, &mut Lru::new(10, 1), hint);
         (percent * requests.len() as f64 / 100.0).round()
     }
 

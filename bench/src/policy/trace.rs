@@ -63,15 +63,8 @@ impl BlockTrace {
         trace
     }
 
-    /// Creates a trace in which `prompts` of `blocks` are requested in turn, `rounds` times. They share no block.
-    pub(super) fn prompts_in_turn(prompts: u32, blocks: u32, rounds: u32) -> Self {
-        let parents =
-            (0..=prompts * blocks).map(|block| if block % blocks == 1 { 0 } else { block.max(1) - 1 });
-        let tips: Vec<_> = (0..rounds).flat_map(|_| (1..=prompts).map(|prompt| prompt * blocks)).collect();
-        Self::from_chains(parents.collect(), &tips)
-    }
-
     /// Creates a trace with a request for each of `tips`, one per second and each in its own session.
+    #[cfg(test)]
     pub(super) fn from_chains(parents: Vec<u32>, tips: &[u32]) -> Self {
         let request = |(index, &tip)| CacheRequest {
             at_us: index as u64 * 1_000_000,

@@ -29,7 +29,7 @@ pub(crate) fn deadline() -> Instant {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct NumberedBlock {
     pub(crate) id: BlockId,
-    pub(crate) first: u64,
+    first: u64,
     last: u64,
     crc32: u32,
 }
@@ -60,7 +60,7 @@ pub(crate) fn block_id(number: u64) -> BlockId {
     BlockId { namespace: NamespaceId(1), key: BlockKey::derive(LayoutId([0xbe; 32]), &prefix) }
 }
 
-pub(crate) fn first_word(bytes: &[u8]) -> u64 {
+fn first_word(bytes: &[u8]) -> u64 {
     bytes.first_chunk().map_or(0, |word| u64::from_le_bytes(*word))
 }
 
@@ -68,22 +68,10 @@ fn last_word(bytes: &[u8]) -> u64 {
     bytes.last_chunk().map_or(0, |word| u64::from_le_bytes(*word))
 }
 
-/// Opens a store in `dir` with an arena and an NVMe tier of these sizes. This takes time and therefore runs
-/// on a blocking thread.
-pub(crate) async fn open(dir: &Path, arena_bytes: u64, capacity_bytes: u64) -> anyhow::Result<Store> {
-    open_with(arena_bytes, NvmeConfig::one_file(dir, capacity_bytes)).await
-}
-
-/// Opens a store like [`open`], with other settings of its NVMe tier.
-pub(crate) async fn open_with(arena_bytes: u64, nvme: NvmeConfig) -> anyhow::Result<Store> {
+/// Opens a store with an arena and an NVMe tier. This takes time and therefore runs on a blocking thread.
+pub(crate) async fn open(arena_bytes: u64, nvme: NvmeConfig) -> anyhow::Result<Store> {
     let config = StoreConfig { nvme: Some(nvme), ..StoreConfig::in_memory(whole_extents(arena_bytes)) };
     let opened = tokio::task::spawn_blocking(move || Store::open(config)).await?;
-    Ok(opened.context("cannot open the store")?.0)
-}
-
-/// Opens a store without an NVMe tier.
-pub(crate) fn in_memory(arena_bytes: u64) -> anyhow::Result<Store> {
-    let opened = Store::open(StoreConfig::in_memory(whole_extents(arena_bytes)));
     Ok(opened.context("cannot open the store")?.0)
 }
 
@@ -223,7 +211,7 @@ mod tests {
     async fn stored_blocks_are_read_back_and_others_are_missing() {
         let dir = tempfile::tempdir().unwrap();
         let extent = EXTENT_BYTES as u64;
-        let store = open(dir.path(), extent, extent).await.unwrap();
+        let store = open(extent, NvmeConfig::one_file(dir.path(), extent)).await.unwrap();
         put_all(&store, 0..40, 10_000, 4).await.unwrap();
         let ids = (0..50).map(block_id).collect();
         let counts = read_back(&store, ids, 10_000).await.unwrap();
@@ -234,7 +222,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_lease_matches_only_its_own_block() {
-        let store = in_memory(1).unwrap();
+        let (store, _) = Store::open(StoreConfig::in_memory(whole_extents(1))).unwrap();
         let (block, slot) = prepare(&store, 7, 5_000).await.unwrap();
         let other = NumberedBlock::generate(8, &mut vec![0; 5_000]);
         store.put(block.id, slot, block.meta(), AckLevel::Host, deadline()).await.unwrap();
@@ -251,10 +239,10 @@ mod tests {
         let extent = EXTENT_BYTES as u64;
         let mut blocks: Vec<NumberedBlock> =
             (0..4).map(|n| NumberedBlock::generate(n, &mut [0; 4_096])).collect();
-        let store = open(dir.path(), extent, extent).await.unwrap();
+        let store = open(extent, NvmeConfig::one_file(dir.path(), extent)).await.unwrap();
         put_all(&store, 0..4, 4_096, 1).await.unwrap();
         store.close().await;
-        let store = open(dir.path(), extent, extent).await.unwrap();
+        let store = open(extent, NvmeConfig::one_file(dir.path(), extent)).await.unwrap();
         let held = blocks.pop().unwrap();
         blocks.push(held);
         assert_eq!(read_back(&store, vec![held.id], 4_096).await.unwrap().correct, 1);

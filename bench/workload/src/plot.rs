@@ -1,4 +1,4 @@
-//! Charts of measurements as SVG text, for the reports of this crate and of `hearth-bench`.
+//! Charts of measurements as SVG text, for the report of a replay.
 
 use std::io;
 use std::iter;

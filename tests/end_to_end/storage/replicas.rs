@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
-use hearth_tests::blocks::{blocks, chain, get_all, put_all};
+use hearth_tests::blocks::{blocks, chain, get_all};
 use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, http_get};
 
 use crate::support::{start_nodes_with, wait_until};
@@ -242,32 +242,4 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
     assert!(
         replica_nodes(&reader, &durable).await.iter().all(|nodes| nodes.iter().any(|node| *node != drained))
     );
-}
-
-/// `cargo test --release -p hearth-tests --test end_to_end replicas:: -- --ignored --nocapture`
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "a measurement"]
-async fn measure_the_bandwidth_of_drains_and_replication() {
-    const COUNT: usize = 2_000;
-    const LARGE: usize = 256 << 10;
-    let mut cluster = start(3, 200).await;
-    let all = chain(1, COUNT);
-    let client = cluster.client(2).await.expect("node 2 answers");
-    put_all(&client, &all, LARGE, AckLevel::Durable).await.expect("stored");
-    let unbounded = v1::ClusterPolicy { repair_bytes_per_second: 1 << 40, ..Default::default() };
-    cluster.set_policy(unbounded).await.expect("the policy is committed");
-    let bytes = (COUNT * LARGE) as f64 / f64::from(1 << 20);
-    let begun = std::time::Instant::now();
-    cluster.set_draining(2, true).await.expect("the drain begins");
-    wait_drained(&cluster).await;
-    println!("a drain of {bytes} MiB: {:.0} MiB/s", bytes / begun.elapsed().as_secs_f64());
-    let reader = cluster.client(0).await.expect("node 0 answers");
-    let begun = std::time::Instant::now();
-    cluster
-        .set_policy(v1::ClusterPolicy { replicas: 2, ..unbounded })
-        .await
-        .expect("the policy is committed");
-    let drained = cluster.node_id(2).await.expect("the node has an id");
-    wait_replicas(&reader, &[all], 2, Some(drained)).await;
-    println!("a second copy of {bytes} MiB: {:.0} MiB/s", bytes / begun.elapsed().as_secs_f64());
 }

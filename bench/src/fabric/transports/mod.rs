@@ -2,7 +2,6 @@
 
 pub(super) mod hearth;
 pub(super) mod limits;
-pub(super) mod mooncake;
 pub(super) mod redis;
 pub(crate) mod tcp_peer;
 
@@ -100,30 +99,4 @@ pub(super) trait BlockTransport {
 
     /// Returns the number of blocks with wrong bytes since the last call.
     fn take_wrong_blocks(&mut self) -> u64;
-}
-
-impl<S: BlockTransport> BlockTransport for &mut S {
-    fn name(&self) -> &str {
-        (**self).name()
-    }
-
-    fn server_process_ids(&self) -> Vec<u32> {
-        (**self).server_process_ids()
-    }
-
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>> {
-        (**self).get(numbers)
-    }
-
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>> {
-        (**self).put(numbers)
-    }
-
-    fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
-        (**self).verify_puts()
-    }
-
-    fn take_wrong_blocks(&mut self) -> u64 {
-        (**self).take_wrong_blocks()
-    }
 }

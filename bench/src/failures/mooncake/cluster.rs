@@ -162,17 +162,6 @@ impl MooncakeCluster {
         .await
     }
 
-    /// Starts a client with its own segment. In a cluster without nodes, it stores all blocks.
-    pub(crate) async fn storing_client(&self) -> anyhow::Result<MooncakeWorker> {
-        let log = self.folder.path().join("storing-client.log");
-        MooncakeWorker::start(&self.environment, &self.setup(&self.master_entry(), None), &log).await
-    }
-
-    /// Returns the process ids of the storage nodes.
-    pub(crate) fn node_ids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(MooncakeWorker::process_id).collect()
-    }
-
     pub(crate) async fn kill_node(&mut self) -> anyhow::Result<()> {
         self.nodes.pop().context("there are no nodes")?.kill().await
     }

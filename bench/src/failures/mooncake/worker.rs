@@ -2,13 +2,11 @@
 //! request and response.
 
 use std::fs::File;
-use std::ops::Range;
 use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout};
@@ -44,15 +42,6 @@ pub(crate) struct MooncakeWorker {
 pub(crate) struct ReplicaCounts {
     pub(crate) memory: u32,
     pub(crate) disk: u32,
-}
-
-/// Result of one transfer, measured by the client.
-#[derive(Clone, Copy, Debug, Deserialize)]
-pub(crate) struct TransferTimes {
-    pub(crate) wall_s: f64,
-    pub(crate) cpu_s: f64,
-    /// Number of blocks with wrong bytes.
-    pub(crate) wrong: u64,
 }
 
 impl MooncakeWorker {
@@ -112,32 +101,6 @@ impl MooncakeWorker {
 
     pub(crate) async fn copies(&self, keys: &[KeyNumber]) -> anyhow::Result<Vec<ReplicaCounts>> {
         parse_copies(&self.call(&json!({"operation": "copies", "keys": keys})).await?, keys.len())
-    }
-
-    /// Replaces the stored blocks by `count` new ones, and keeps a copy of their bytes for comparisons.
-    pub(crate) async fn fill(&self, count: usize, block_bytes: usize) -> anyhow::Result<()> {
-        let answer =
-            self.call(&json!({"operation": "fill", "count": count, "block_bytes": block_bytes})).await?;
-        ensure!(answer["stored"] == count, "not all blocks were stored: {answer}");
-        Ok(())
-    }
-
-    /// Transfers all `keys` at the same time. Gets read blocks that [`MooncakeWorker::fill`] stored into
-    /// registered memory; puts write new blocks from there.
-    pub(crate) async fn transfer(&self, keys: Range<usize>, gets: bool) -> anyhow::Result<TransferTimes> {
-        let request = json!({"operation": "transfer", "first": keys.start, "end": keys.end, "gets": gets});
-        let answer = self.call(&request).await?;
-        serde_json::from_value(answer.clone()).with_context(|| format!("a transfer failed: {answer}"))
-    }
-
-    /// Reads all blocks that transfers have put, verifies and removes them. Returns how many were wrong.
-    pub(crate) async fn verify_puts(&self) -> anyhow::Result<u64> {
-        let answer = self.call(&json!({"operation": "verify_puts"})).await?;
-        answer["wrong"].as_u64().with_context(|| format!("the verification failed: {answer}"))
-    }
-
-    pub(crate) fn process_id(&self) -> Option<u32> {
-        self.child.id()
     }
 
     /// Kills the process and waits for its end.

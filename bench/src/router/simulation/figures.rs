@@ -25,7 +25,7 @@ pub(super) const MODEL: [&str; 12] = [
     "blocks are written to host memory and to the store after the prefill; writes use no bandwidth",
     "with every router, engines load stored blocks if the exact models predict that this is faster than computing them",
     "a connection serves one transfer after another; workers share the bandwidth of the store",
-    "routers receive events about blocks, transfers and prefills immediately; Hearth derives queue lengths from its own reservations, least loaded, overlap only and Dynamo's rule know the exact lengths",
+    "routers receive events about blocks, transfers and prefills immediately; Hearth derives queue lengths from its own reservations, overlap only and Dynamo's rule know the exact lengths",
     "Hearth starts with wrong priors for prefill, connections and decoding, and learns the first two from reports; it does not know the length of answers",
     "answers leave no blocks in the cache, because traces do not record them",
     "a session sends its next request after the answer and the recorded think time, up to the maximum; when a session ends, the next one starts",

@@ -1,5 +1,5 @@
-//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin, least
-//! loaded, sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
+//! `router-simulation`: Hearth's router with a simulated fleet of engines, compared with round robin,
+//! sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
 //!
 //! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real index,
 //! placement, models and reservations. Engines, connections and the store are models with documented

@@ -26,9 +26,6 @@ pub(crate) struct FioJob<'a> {
 pub(crate) enum FioWork {
     /// Random reads.
     Read(Duration),
-    /// Random reads with verification of a checksum in each block, which every store needs that never returns
-    /// wrong bytes. The file must have been written by [`FioWork::LayOutVerified`].
-    ReadVerified(Duration),
     /// Sequential writes in groups of `depth`, each made durable by an fdatasync before the next group
     /// starts.
     ///
@@ -39,8 +36,6 @@ pub(crate) enum FioWork {
     Write(Duration),
     /// Writes the whole file once, so that it has no holes.
     LayOut,
-    /// Writes the whole file once, with a checksum in each block.
-    LayOutVerified,
 }
 
 /// An installation of fio.
@@ -96,28 +91,19 @@ fn arguments(job: &FioJob<'_>) -> Vec<String> {
     let mut add = |more: &[&str]| arguments.extend(more.iter().map(|&text| text.to_owned()));
     add(&["--direct=1"]);
     match job.work {
-        FioWork::Read(_) | FioWork::ReadVerified(_) => {
+        FioWork::Read(_) => {
             add(&["--readonly", "--rw=randread", "--norandommap", "--randrepeat=0"]);
         }
         FioWork::WriteGroups(_) => add(&["--rw=write", "--ioengine=libaio"]),
-        FioWork::Write(_) | FioWork::LayOut | FioWork::LayOutVerified => {
+        FioWork::Write(_) | FioWork::LayOut => {
             add(&["--rw=write", "--end_fsync=1"]);
         }
-    }
-    match job.work {
-        FioWork::ReadVerified(_) => add(&["--verify=crc32c", "--verify_fatal=1", "--verify_state_save=0"]),
-        FioWork::LayOutVerified => add(&["--verify=crc32c", "--do_verify=0", "--verify_state_save=0"]),
-        _ => {}
     }
     match job.work {
         FioWork::WriteGroups(_) => arguments.push(format!("--fdatasync={}", job.depth)),
         _ => add(&["--ioengine=io_uring", "--fixedbufs=1", "--registerfiles=1"]),
     }
-    if let FioWork::Read(time)
-    | FioWork::ReadVerified(time)
-    | FioWork::WriteGroups(time)
-    | FioWork::Write(time) = job.work
-    {
+    if let FioWork::Read(time) | FioWork::WriteGroups(time) | FioWork::Write(time) = job.work {
         arguments.push("--time_based".to_owned());
         arguments.push(format!("--runtime={}ms", time.as_millis()));
     }
@@ -156,8 +142,8 @@ fn parse(json: &str, work: FioWork) -> anyhow::Result<TransferSample> {
     let [job] = output.jobs.as_slice() else { bail!("fio ran {} jobs instead of one", output.jobs.len()) };
     ensure!(job.error == 0, "fio failed with error {}", job.error);
     let direction = match work {
-        FioWork::Read(_) | FioWork::ReadVerified(_) => &job.read,
-        FioWork::WriteGroups(_) | FioWork::Write(_) | FioWork::LayOut | FioWork::LayOutVerified => &job.write,
+        FioWork::Read(_) => &job.read,
+        FioWork::WriteGroups(_) | FioWork::Write(_) | FioWork::LayOut => &job.write,
     };
     let busy = (job.usr_cpu + job.sys_cpu) / 100.0;
     Ok(TransferSample {
@@ -217,11 +203,6 @@ mod tests {
         ] {
             assert!(read.iter().any(|argument| argument == wanted), "{wanted} is not in {read:?}");
         }
-        let verified = arguments(&job(FioWork::ReadVerified(time)));
-        assert!(
-            verified.contains(&"--verify=crc32c".to_owned()) && !read.contains(&"--verify=crc32c".to_owned())
-        );
-        assert!(read.iter().all(|argument| verified.contains(argument)), "otherwise the arguments are equal");
         let groups = arguments(&job(FioWork::WriteGroups(time)));
         assert!(groups.contains(&"--fdatasync=8".to_owned()) && !groups.contains(&"--readonly".to_owned()));
         assert!(

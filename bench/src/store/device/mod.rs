@@ -1,8 +1,7 @@
-//! Part `device`: gets from NVMe and durable puts, compared with fio on the same file system.
+//! Gets from NVMe and durable puts, compared with fio on the same file system.
 //!
-//! *Gets*: fio reads the slab of the store while the store is idle. A second fio job reads another file and
-//! compares checksums, as the store does for every block. It shows the maximum rate of verified reads, which
-//! is much lower on machines where accessing the bytes from the disk is expensive.
+//! *Gets*: fio reads the slab of the store while the store is idle. Unlike the store, it verifies no
+//! checksums.
 //!
 //! *Puts*: fio writes to a file of the same size. Like the slab, it is preallocated and already written,
 //! because a full cache only overwrites. A put is acknowledged when it is durable. With `depth` puts in
@@ -16,9 +15,7 @@
 //! *Processor time*: for Hearth, that of the whole process; for fio, that of its one thread, as fio reports
 //! it.
 
-pub(super) mod encryption;
 pub(super) mod fio;
-pub(super) mod plot;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -29,7 +26,7 @@ use anyhow::{Context, ensure};
 use hearth_encryption::DataKey;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, Tier};
-use hearth_store::{DiskDriver, GetOutcome, NvmeConfig, SlotMut, Store};
+use hearth_store::{GetOutcome, NvmeConfig, SlotMut, Store};
 use tokio::task::JoinSet;
 
 use self::fio::{Fio, FioJob, FioWork};
@@ -59,7 +56,6 @@ pub(crate) struct DevicePlan {
     pub(crate) round_time: Duration,
     /// Payload that is prepared in the arena before each round of puts, and the maximum that a round writes.
     pub(crate) put_bytes: u64,
-    pub(crate) driver: DiskDriver,
     /// Encrypts the store.
     pub(crate) data_key: Option<DataKey>,
 }
@@ -84,8 +80,6 @@ pub(crate) struct DeviceCell {
     pub(crate) ours: Vec<TransferSample>,
     /// Measurements of fio, as many as in `ours`; empty without fio.
     pub(crate) fio: Vec<TransferSample>,
-    /// Measurements of fio with verification, for gets only.
-    pub(crate) fio_verified: Vec<TransferSample>,
 }
 
 /// All cells, and the results of verification.
@@ -165,11 +159,10 @@ impl DeviceBench<'_> {
 
     async fn open(&self, arena_bytes: u64) -> anyhow::Result<Store> {
         let nvme = NvmeConfig {
-            driver: self.plan.driver,
             data_key: self.plan.data_key.clone(),
             ..NvmeConfig::one_file(self.dir, self.plan.file_bytes)
         };
-        blocks::open_with(arena_bytes, nvme).await
+        blocks::open(arena_bytes, nvme).await
     }
 
     /// Verifies every byte of all blocks that the store has on NVMe.
@@ -195,16 +188,12 @@ impl DeviceBench<'_> {
         let store = self.open(GET_ARENA_BYTES).await?;
         let (slab, slab_bytes) = blocks::find_slab(self.dir)?;
         let shuffled_blocks = Arc::new(ShuffledBlocks::shuffled(held));
-        if let Some(fio) = self.fio {
-            fio.run(self.job(self.fio_file, 8, FioWork::LayOutVerified)).await?;
-        }
         let warm_up = self.plan.round_time.min(Duration::from_millis(200));
         self.get_round(&store, &shuffled_blocks, 8, warm_up, &mut results.wrong).await?;
         for &depth in &self.plan.depths {
             let mut cell = self.cell(DeviceOperation::Get, depth);
             for round in 0..self.plan.rounds {
-                // The order alternates, so that a change of the disk's speed favours neither system. fio with
-                // verification is always last.
+                // The order alternates, so that a change of the disk's speed favours neither system.
                 for ours in [round % 2 == 0, round % 2 != 0] {
                     if ours {
                         let sample = self
@@ -223,10 +212,6 @@ impl DeviceBench<'_> {
                         let job = FioJob { file_bytes, ..self.job(&slab, depth, work) };
                         cell.fio.push(fio.run(job).await?);
                     }
-                }
-                if let Some(fio) = self.fio {
-                    let work = FioWork::ReadVerified(self.plan.round_time);
-                    cell.fio_verified.push(fio.run(self.job(self.fio_file, depth, work)).await?);
                 }
             }
             cell.print_rates();
@@ -353,8 +338,7 @@ impl DeviceBench<'_> {
 
     fn cell(&self, operation: DeviceOperation, depth: usize) -> DeviceCell {
         let (block_bytes, record_bytes) = (self.len, self.record_bytes);
-        let [ours, fio, fio_verified] = [Vec::new(), Vec::new(), Vec::new()];
-        DeviceCell { operation, block_bytes, record_bytes, depth, ours, fio, fio_verified }
+        DeviceCell { operation, block_bytes, record_bytes, depth, ours: Vec::new(), fio: Vec::new() }
     }
 }
 
@@ -368,13 +352,8 @@ impl DeviceCell {
         self.ours.iter().copied().zip(self.fio.iter().copied()).collect()
     }
 
-    /// Returns the measurements of Hearth and of fio with verification in pairs.
-    pub(crate) fn pairs_verified(&self) -> Vec<(TransferSample, TransferSample)> {
-        self.ours.iter().copied().zip(self.fio_verified.iter().copied()).collect()
-    }
-
     /// Returns a name such as `get, 64 KiB`.
-    pub(crate) fn kind(&self) -> String {
+    fn kind(&self) -> String {
         let operation = match self.operation {
             DeviceOperation::Get => "get",
             DeviceOperation::Put => "durable put",
@@ -395,17 +374,12 @@ impl DeviceCell {
         let rates = |samples: &[TransferSample]| {
             samples.iter().map(|sample| format!("{:.2}", sample.gb_per_s())).collect::<Vec<_>>().join(" ")
         };
-        let peer_rates = |name: &str, samples: &[TransferSample]| match samples {
-            [] => String::new(),
-            samples => format!(", {name} {}", rates(samples)),
-        };
-        let (fio, verified) = (peer_rates("fio", &self.fio), peer_rates("verifying", &self.fio_verified));
-        eprintln!("device: {}: {} GB/s{fio}{verified}", self.name(), rates(&self.ours));
+        eprintln!("device: {}: {} GB/s, fio: {}", self.name(), rates(&self.ours), rates(&self.fio));
     }
 }
 
 /// Formats a block size with its unit.
-pub(crate) fn format_size(bytes: usize) -> String {
+fn format_size(bytes: usize) -> String {
     let mib = bytes as f64 / f64::from(1 << 20);
     if mib >= 1.0 { format!("{} MiB", (mib * 10.0).round() / 10.0) } else { format!("{} KiB", bytes >> 10) }
 }
@@ -432,14 +406,8 @@ mod tests {
             rounds: 1,
             round_time: Duration::from_millis(20),
             put_bytes: 16 << 20,
-            driver: DiskDriver::default(),
             data_key: None,
         };
-        let (figures, wrong) = encryption::measure(&plan).await.unwrap();
-        let names: Vec<_> = figures.iter().map(|figure| figure.name.as_str()).collect();
-        assert_eq!(names[2], "get, 1 MiB, depth 1");
-        assert!(names.len() == 10 && figures.iter().all(|figure| figure.ours > Some(0.0)), "{figures:?}");
-        assert_eq!(wrong, 0);
         let results = measure(&plan, None).await.unwrap();
         let cells: Vec<String> = results.cells.iter().map(DeviceCell::name).collect();
         assert_eq!(

@@ -11,9 +11,9 @@ use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output::{self, format_bytes};
 
-/// Part of a tier that holds live blocks. `hearth-bench store mix` measures 93% to 99%.
+/// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (ADR 31).
 const FILL_RATIO: f64 = 0.93;
-/// Memory for each block in the store of its node (`hearth-bench store index`).
+/// Memory for each block in the store of its node (ADR 37).
 const INDEX_BLOCK_BYTES: f64 = 117.0;
 /// Memory on every node for each block of the cluster (`hearth-bench directory`).
 const DIRECTORY_BLOCK_BYTES: f64 = 96.0;

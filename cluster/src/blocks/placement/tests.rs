@@ -251,29 +251,3 @@ fn no_shortage_without_a_node_that_accepts_the_block() {
     let avoided = ReplicaPlacement::new(&[storage_node(1, ""), storage_node(2, "")], 0);
     assert_eq!(avoided.choose(&block(1), &ids(&[1]), 2, &ids(&[2]))[..], ids(&[1])[..]);
 }
-
-/// `cargo test --release -p hearth-cluster --lib -- --ignored --nocapture placement_cost`
-#[test]
-#[ignore = "a measurement"]
-fn placement_cost() {
-    const BLOCKS: u64 = 1_000_000;
-    for nodes in [3, 100] {
-        let storage_nodes: Vec<_> =
-            (1..=nodes).map(|n| storage_node(n, ["a", "b", "c"][n as usize % 3])).collect();
-        let placement = ReplicaPlacement::new(&storage_nodes, 0);
-        let started = std::time::Instant::now();
-        let held = |n: u64| [on(n % nodes + 1, true, true), on((n + 1) % nodes + 1, false, true)];
-        let short =
-            (0..BLOCKS).filter(|n| placement.find_shortage(&block(*n), &held(*n), 2).is_some()).count();
-        assert_eq!(short, 0);
-        let search_time = started.elapsed();
-        let started = std::time::Instant::now();
-        let chosen: usize = (0..BLOCKS / 10)
-            .map(|n| placement.choose(&block(n), &[NodeId(n % nodes + 1)], 2, &[]).len())
-            .sum();
-        assert_eq!(chosen as u64, BLOCKS / 5);
-        let per = |elapsed: std::time::Duration, count| elapsed.as_nanos() / u128::from(count);
-        let (search, choose) = (per(search_time, BLOCKS), per(started.elapsed(), BLOCKS / 10));
-        println!("{nodes} nodes: {search} ns to find a shortage, {choose} ns to choose nodes");
-    }
-}

@@ -37,12 +37,7 @@ pub(crate) struct HearthRouter {
 }
 
 impl HearthRouter {
-    pub(crate) fn new(
-        workers: usize,
-        hardware: &Hardware,
-        block_tokens: u32,
-        settings: PlacementSettings,
-    ) -> anyhow::Result<Self> {
+    pub(crate) fn new(workers: usize, hardware: &Hardware, block_tokens: u32) -> anyhow::Result<Self> {
         let mut links = LinkModels::default();
         for worker in 0..workers {
             for (tier, link) in [(Tier::Host, hardware.host_link), (Tier::Nvme, hardware.store_link)] {
@@ -56,7 +51,7 @@ impl HearthRouter {
             links,
             decode: Hardware::decode(hardware.decode_prior_s, block_tokens)?,
             reservations: ReservationTable::default(),
-            settings,
+            settings: PlacementSettings::default(),
             last_workers: BTreeMap::new(),
             working_sets: WorkingSets::default(),
             block_bytes: hardware.token_bytes * u64::from(block_tokens),

@@ -7,8 +7,6 @@ mod prefix_index;
 
 use hearth_proto::Urgency;
 
-use hearth_router::placement::PlacementSettings;
-
 use super::arrivals::{Arrivals, BlockNumber, Job};
 use super::fleet::{Fleet, FleetNotification};
 use super::hardware::Hardware;
@@ -44,44 +42,35 @@ pub(super) trait RequestRouter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RouterKind {
     RoundRobin,
-    LeastLoaded,
     Sticky,
     Overlap,
     Smg,
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
-    /// Hearth, but only with the cost of the request itself. It ignores its effects on other
-    /// requests, and it does not exceed the memory of a worker while others have capacity.
-    HearthOwnCost,
-    /// Hearth with its default settings.
     Hearth,
 }
 
 impl RouterKind {
     /// All routers, Hearth last.
-    pub(super) const ALL: [Self; 9] = [
+    pub(super) const ALL: [Self; 7] = [
         Self::RoundRobin,
-        Self::LeastLoaded,
         Self::Sticky,
         Self::Overlap,
         Self::Smg,
         Self::SmgTuned,
         Self::Dynamo,
-        Self::HearthOwnCost,
         Self::Hearth,
     ];
 
     pub(super) const fn name(self) -> &'static str {
         match self {
             Self::RoundRobin => "round robin",
-            Self::LeastLoaded => "least loaded",
             Self::Sticky => "session sticky",
             Self::Overlap => "overlap only",
             Self::Smg => "SMG's rule",
             Self::SmgTuned => "SMG's rule, tuned",
             Self::Dynamo => "Dynamo's rule",
-            Self::HearthOwnCost => "Hearth, own cost alone",
             Self::Hearth => "Hearth",
         }
     }
@@ -95,28 +84,12 @@ impl RouterKind {
     ) -> anyhow::Result<Box<dyn RequestRouter>> {
         Ok(match self {
             Self::RoundRobin => Box::new(peers::RoundRobin::default()),
-            Self::LeastLoaded => Box::new(peers::LeastLoaded),
             Self::Sticky => Box::new(peers::StickySession),
             Self::Overlap => Box::new(peers::Overlap::new(fleet.workers)),
             Self::Smg => Box::new(cache_aware::SmgCacheAware::new(fleet.workers, 64.0)),
             Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(fleet.workers, 1.0)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(fleet.workers)),
-            Self::HearthOwnCost => {
-                let settings = PlacementSettings {
-                    affinity_s: 0.05,
-                    move_percent: 0,
-                    eviction_percent: 0,
-                    memory_percent: 100,
-                    ..PlacementSettings::default()
-                };
-                Box::new(HearthRouter::new(fleet.workers, hardware, block_tokens, settings)?)
-            }
-            Self::Hearth => Box::new(HearthRouter::new(
-                fleet.workers,
-                hardware,
-                block_tokens,
-                PlacementSettings::default(),
-            )?),
+            Self::Hearth => Box::new(HearthRouter::new(fleet.workers, hardware, block_tokens)?),
         })
     }
 }

@@ -17,16 +17,6 @@ impl RequestRouter for RoundRobin {
     }
 }
 
-/// Chooses the worker with the fewest tokens to compute, and among equal ones the next in turn.
-#[derive(Debug)]
-pub(super) struct LeastLoaded;
-
-impl RequestRouter for LeastLoaded {
-    fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, _: &Arrivals) -> usize {
-        least_loaded(incoming, 0..incoming.queued_tokens.len())
-    }
-}
-
 /// Always chooses the same worker for a session, by rendezvous hashing.
 #[derive(Debug)]
 pub(super) struct StickySession;

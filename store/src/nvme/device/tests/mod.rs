@@ -2,7 +2,6 @@
 
 mod block_device;
 mod drivers;
-mod measure;
 mod transfer_table;
 
 use std::path::Path;

@@ -1,0 +1,80 @@
+//! LRU, the policy that the store's own is compared with.
+
+use super::cache::SimulatedCache;
+use super::trace::CacheRequest;
+
+/// A cache that evicts the least recently used block.
+///
+/// The cached blocks form a circular list. Block 0 does not exist and joins the ends of the list.
+pub(super) struct Lru {
+    capacity: usize,
+    len: usize,
+    held: Vec<bool>,
+    newer: Vec<u32>,
+    older: Vec<u32>,
+}
+
+impl Lru {
+    /// Creates a cache with space for `capacity` blocks, at least one. The numbers of blocks are below `blocks`.
+    pub(super) fn new(blocks: usize, capacity: usize) -> Self {
+        Self { capacity, len: 0, held: vec![false; blocks], newer: vec![0; blocks], older: vec![0; blocks] }
+    }
+
+    /// Makes `block` the newest one, and evicts the oldest if there is no free space for it.
+    fn access(&mut self, block: u32) {
+        if self.holds(block) {
+            self.remove(block);
+        } else if self.len == self.capacity {
+            self.remove(self.newer[0]);
+        }
+        let newest = self.older[0];
+        (self.older[block as usize], self.newer[block as usize]) = (newest, 0);
+        (self.newer[newest as usize], self.older[0]) = (block, block);
+        self.held[block as usize] = true;
+        self.len += 1;
+    }
+
+    fn remove(&mut self, block: u32) {
+        let (newer, older) = (self.newer[block as usize], self.older[block as usize]);
+        (self.older[newer as usize], self.newer[older as usize]) = (older, newer);
+        self.held[block as usize] = false;
+        self.len -= 1;
+    }
+}
+
+impl SimulatedCache for Lru {
+    fn holds(&self, block: u32) -> bool {
+        self.held[block as usize]
+    }
+
+    /// Uses the deepest block first, so that it counts as the oldest. In the opposite order, LRU would evict the
+    /// starts of chains first and have a lower hit rate.
+    fn serve(&mut self, _request: &CacheRequest, chain: &[u32]) {
+        chain.iter().rev().for_each(|block| self.access(*block));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::policy::cache::{bound_percent, hit_percent};
+    use crate::policy::trace::BlockTrace;
+
+    #[test]
+    fn lru_evicts_the_least_recently_used_block() {
+        let (mut lru, mut outcome) = (Lru::new(9, 2), String::new());
+        for block in [1, 2, 1, 3, 2, 1, 2] {
+            outcome.push(if lru.holds(block) { 'h' } else { '.' });
+            lru.access(block);
+        }
+        assert_eq!(outcome, "..h...h");
+    }
+
+    #[test]
+    fn the_start_of_a_chain_outlives_its_end() {
+        // The chains 1-2, 1-3 and 1-4, twice. A cache of two blocks finds only block 1.
+        let trace = BlockTrace::from_chains(vec![0, 0, 1, 1, 1], &[2, 3, 4, 2, 3, 4]);
+        assert_eq!(hit_percent(&trace, &mut Lru::new(5, 2)), 100.0 * 5.0 / 12.0);
+        assert_eq!(bound_percent(&trace), 100.0 * 8.0 / 12.0);
+    }
+}
