@@ -5,7 +5,7 @@
 //! ```
 //!
 //! Every benchmark verifies the answers that it gets. Its result is a
-//! [`BenchReport`](hearth_workload::BenchReport): a table on standard output and, with `--json`, a file. The
+//! [`BenchReport`]: a table on standard output and, with `--json`, a file. The
 //! exit status is 5 if an answer was wrong or, with `--check`, if a goal was missed.
 //!
 //! | Where | Subcommands | What |
@@ -33,11 +33,13 @@ mod serve;
 mod store;
 mod workloads;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
+use hearth_workload::{BenchReport, Figure};
+use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use router::{index, simulation};
@@ -114,15 +116,38 @@ struct ReportArgs {
 }
 
 impl ReportArgs {
-    /// Prints the table and writes the requested file.
+    /// Prints the figures and writes the requested file, which also has `detail`. Returns false if there were `wrong`
+    /// answers or, with `--check`, a goal was missed.
     #[allow(clippy::print_stdout)]
-    fn publish(&self, report: &hearth_workload::BenchReport) -> anyhow::Result<()> {
+    fn conclude(
+        &self,
+        figures: Vec<Figure>,
+        wrong: u64,
+        detail: Option<serde_json::Value>,
+    ) -> anyhow::Result<bool> {
+        let arguments = std::env::args_os().map(|argument| argument.to_string_lossy().into_owned());
+        let report = BenchReport { detail, ..BenchReport::new(command_line(arguments), figures, wrong) };
         println!("{}", report.table());
         if let Some(file) = &self.json {
             report.write_json(file).with_context(|| format!("cannot write {}", file.display()))?;
         }
-        Ok(())
+        Ok(wrong == 0 && (!self.check || report.passes()))
     }
+}
+
+/// Returns the command for a report. Absolute paths are reduced to file names, because reports are published.
+fn command_line(arguments: impl Iterator<Item = String>) -> String {
+    let file_name = |word: &str| match word.rsplit_once('/') {
+        Some((_, name)) if word.starts_with('/') => name.to_owned(),
+        _ => word.to_owned(),
+    };
+    let shorten = |argument: String| argument.split('=').map(file_name).collect::<Vec<_>>().join("=");
+    arguments.map(shorten).collect::<Vec<_>>().join(" ")
+}
+
+/// Creates a temporary folder in `parent`, or else in the system's folder for them.
+fn temporary_folder(parent: Option<&Path>) -> anyhow::Result<TempDir> {
+    parent.map_or_else(tempfile::tempdir, tempfile::tempdir_in).context("cannot create a temporary folder")
 }
 
 fn main() -> ExitCode {
@@ -197,5 +222,17 @@ fn exit(outcome: anyhow::Result<bool>) -> ExitCode {
             eprintln!("hearth-bench: {error:#}");
             ExitCode::FAILURE
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_reported_command_has_all_options_and_no_absolute_paths() {
+        let given = "/opt/hearth-bench agents --trace /home/a/t.xz --smg=/bin/smg --model org/name";
+        let reported = command_line(given.split(' ').map(str::to_owned));
+        assert_eq!(reported, "hearth-bench agents --trace t.xz --smg=smg --model org/name");
     }
 }

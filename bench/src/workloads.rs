@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use hearth_workload::sessions::agents::{AgentShape, generate};
 use hearth_workload::sessions::{Workload, WorkloadSlice, read_trace};
 
@@ -36,13 +36,5 @@ impl WorkloadArgs {
         }
         let slice = WorkloadSlice { sessions: sessions_max, ..WorkloadSlice::default() };
         self.trace.iter().map(|file| Ok(read_trace(file, slice)?.1)).collect()
-    }
-
-    /// Returns these options for the command in a report, each after a space, without paths of this machine.
-    pub(crate) fn options(&self) -> String {
-        let names = self.trace.iter().filter_map(|file| file.file_name());
-        let traces = names.map(|name| format!(" --trace {}", name.to_string_lossy()));
-        let shape = self.shape.to_possible_value().filter(|_| self.trace.is_empty());
-        traces.chain(shape.map(|shape| format!(" --shape {}", shape.get_name()))).collect()
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_tests::{TestCluster, free_port, http_get};
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 use tokio::process::Command;
 
 use crate::ReportArgs;
@@ -102,7 +102,5 @@ pub(crate) async fn run(args: QuickstartArgs) -> anyhow::Result<bool> {
     ];
     node.kill().await?;
     let is_equal = std::fs::read(home.join("copy"))? == block;
-    let report = BenchReport::new("hearth-bench quickstart", figures, u64::from(!is_equal));
-    args.report.publish(&report)?;
-    Ok(is_equal && (!args.report.check || report.passes()))
+    args.report.conclude(figures, u64::from(!is_equal), None)
 }

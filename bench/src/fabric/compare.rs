@@ -4,8 +4,8 @@ use std::ops::Range;
 
 use serde::Serialize;
 
-use super::transports::{BlockTransport, ClientTime};
-use crate::measure::process_cpu_s;
+use super::transports::BlockTransport;
+use crate::measure::{TransferSample, percentile, process_cpu_s};
 
 /// Number and size of the transfers.
 #[derive(Clone, Copy, Debug)]
@@ -57,7 +57,7 @@ struct SideSamples {
 
 impl SideSamples {
     fn summarize(
-        mut self,
+        self,
         side: &dyn BlockTransport,
         direction: TransferDirection,
         plan: &TransferPlan,
@@ -66,11 +66,11 @@ impl SideSamples {
             side: side.name().to_owned(),
             direction,
             block_bytes: plan.block_bytes,
-            gb_per_s: quantile(&mut self.rates, 0.5)?,
+            gb_per_s: percentile(&self.rates, 0.5)?,
             gb_per_cpu_s: self.bytes / 1e9 / self.cpu_s,
             server_cpu_s_per_gb: self.server_cpu_s / (self.bytes / 1e9),
-            single_p50_us: quantile(&mut self.singles_us, 0.5)?,
-            single_p99_us: quantile(&mut self.singles_us, 0.99)?,
+            single_p50_us: percentile(&self.singles_us, 0.5)?,
+            single_p99_us: percentile(&self.singles_us, 0.99)?,
         })
     }
 }
@@ -90,13 +90,13 @@ pub(super) async fn compare(
                 [TransferDirection::Get, TransferDirection::Put].into_iter().zip(&mut side_samples[position])
             {
                 let before = servers_cpu_s(side)?;
-                let Some((bytes, client_time)) = run_round(side, direction, plan).await? else { continue };
+                let Some(sample) = run_round(side, direction, plan).await? else { continue };
                 let server_cpu_s = servers_cpu_s(side)? - before;
                 // The first round only fills buffers and opens connections.
                 if round > 0 {
-                    samples.rates.push(bytes / 1e9 / client_time.wall_s);
-                    samples.bytes += bytes;
-                    samples.cpu_s += client_time.cpu_s + server_cpu_s;
+                    samples.rates.push(sample.gb_per_s());
+                    samples.bytes += sample.bytes as f64;
+                    samples.cpu_s += sample.cpu.as_secs_f64() + server_cpu_s;
                     samples.server_cpu_s += server_cpu_s;
                 }
             }
@@ -106,12 +106,12 @@ pub(super) async fn compare(
     for single in 0..plan.single_gets {
         for (side, side_samples) in sides.iter_mut().zip(&mut side_samples) {
             let number = single % plan.stored_blocks;
-            side_samples[0].singles_us.push(side.get(number..number + 1).await?.wall_s * 1e6);
+            side_samples[0].singles_us.push(side.get(number..number + 1).await?.elapsed.as_secs_f64() * 1e6);
             let number = (single / 2) % plan.new_blocks;
             if single % 2 == 0
                 && let Some(client_time) = side.put(number..number + 1).await?
             {
-                side_samples[1].singles_us.push(client_time.wall_s * 1e6);
+                side_samples[1].singles_us.push(client_time.elapsed.as_secs_f64() * 1e6);
             }
             if number + 1 == plan.new_blocks || single + 1 == plan.single_gets {
                 side.verify_puts().await?;
@@ -132,19 +132,19 @@ async fn run_round(
     side: &mut dyn BlockTransport,
     direction: TransferDirection,
     plan: &TransferPlan,
-) -> anyhow::Result<Option<(f64, ClientTime)>> {
+) -> anyhow::Result<Option<TransferSample>> {
     let count = if direction == TransferDirection::Get { plan.stored_blocks } else { plan.new_blocks };
-    let mut total = ClientTime::default();
+    let mut total = TransferSample { bytes: (count * plan.block_bytes) as u64, ..TransferSample::default() };
     for numbers in batches(count, plan.batch_blocks) {
         let client_time = match direction {
             TransferDirection::Get => Some(side.get(numbers).await?),
             TransferDirection::Put => side.put(numbers).await?,
         };
         let Some(client_time) = client_time else { return Ok(None) };
-        total.wall_s += client_time.wall_s;
-        total.cpu_s += client_time.cpu_s;
+        total.elapsed += client_time.elapsed;
+        total.cpu += client_time.cpu;
     }
-    Ok(Some(((count * plan.block_bytes) as f64, total)))
+    Ok(Some(total))
 }
 
 fn servers_cpu_s(side: &dyn BlockTransport) -> anyhow::Result<f64> {
@@ -153,11 +153,4 @@ fn servers_cpu_s(side: &dyn BlockTransport) -> anyhow::Result<f64> {
 
 fn batches(count: usize, batch_blocks: usize) -> impl Iterator<Item = Range<usize>> {
     (0..count).step_by(batch_blocks).map(move |first| first..(first + batch_blocks).min(count))
-}
-
-/// Returns a quantile, or `None` without values.
-pub(super) fn quantile(values: &mut [f64], share: f64) -> Option<f64> {
-    values.sort_by(f64::total_cmp);
-    let last = values.len().checked_sub(1)?;
-    Some(values[(last as f64 * share).round() as usize])
 }

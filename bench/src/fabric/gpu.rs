@@ -7,8 +7,7 @@ use hearth_fabric::{DeviceMemory, Gpu, GpuError, ScatterList, StagingBuf};
 use hearth_proto::BlockKey;
 use hearth_workload::{Figure, Goal, content};
 
-use super::compare::quantile;
-use super::transports::ClientTimer;
+use crate::measure::{Stopwatch, percentile};
 
 /// Bytes that are copied in one round: a multiple of every block size.
 const ROUND_BYTES: usize = 40 << 20;
@@ -110,7 +109,7 @@ async fn compare(
     for side in sides {
         *wrong += side.count_wrong(gpu).await?;
     }
-    Ok(rates.map(|mut rates| quantile(&mut rates, 0.5).unwrap_or(f64::NAN)))
+    Ok(rates.map(|rates| percentile(&rates, 0.5).unwrap_or(f64::NAN)))
 }
 
 /// Returns a different key for each buffer, so that all have different contents.
@@ -135,12 +134,12 @@ impl GpuBuffers {
     async fn copy(&mut self, gpu: &Gpu, direction: CopyDirection) -> Result<f64, GpuError> {
         let blocks: Vec<_> = self.host_buffers.drain(..).zip(self.places.iter().cloned()).collect();
         let bytes: usize = self.places.iter().map(ScatterList::len).sum();
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         self.host_buffers = match direction {
             CopyDirection::ToGpu => gpu.write(blocks).await?,
             CopyDirection::FromGpu => gpu.read(blocks).await?,
         };
-        Ok(bytes as f64 / 1e9 / clock.stop().wall_s)
+        Ok(clock.stop(bytes as u64).gb_per_s())
     }
 
     /// Copies all buffers to the GPU and back. Returns how many have wrong bytes.

@@ -16,7 +16,7 @@ use clap::{Args, ValueEnum};
 use hearth_fabric::{BlockBuf, Connection, ConnectionOptions, default_socket_dir, socket_path};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 use serde_json::json;
 
 use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
@@ -95,10 +95,11 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<bool> {
         results.figures.extend(figures);
         results.wrong += wrong;
     }
-    let mut report = BenchReport::new("hearth-bench fabric", results.figures, results.wrong);
-    report.detail = Some(json!({ "shm": results.shm, "tcp": results.tcp }));
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(
+        results.figures,
+        results.wrong,
+        Some(json!({ "shm": results.shm, "tcp": results.tcp })),
+    )
 }
 
 async fn start_node() -> anyhow::Result<TestCluster> {

@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::Args;
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 use serde_json::json;
 
 use super::compare::{TransferDirection, TransferPlan, TransferResult, compare};
@@ -69,10 +69,7 @@ pub(crate) async fn run(args: RespArgs) -> anyhow::Result<bool> {
         );
         results.extend(measured);
     }
-    let mut report = BenchReport::new("hearth-bench resp", figures, wrong);
-    report.detail = Some(json!({ "measured": results }));
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(figures, wrong, Some(json!({ "measured": results })))
 }
 
 async fn start_cluster(nvme_capacity: &str) -> anyhow::Result<TestCluster> {

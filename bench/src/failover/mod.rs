@@ -19,7 +19,7 @@ use hearth_proto::AckLevel;
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_tests::blocks::{chain, put_all};
 use hearth_tests::{ClusterOptions, TestCluster};
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
@@ -135,9 +135,7 @@ pub(crate) async fn run(args: FailoverArgs) -> anyhow::Result<bool> {
         &claims_and_pins.claim_ms,
     ));
     let lost = lost_writes + claims_and_pins.claims_lost + pins_lost;
-    let report = BenchReport::new("hearth-bench failover", figures, lost);
-    args.report.publish(&report)?;
-    Ok(lost == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(figures, lost, None)
 }
 
 /// Injects one fault into a leader, measures the time until the next write, and repairs the node.

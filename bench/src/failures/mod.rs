@@ -15,7 +15,6 @@ mod timeline;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum};
-use hearth_workload::BenchReport;
 use serde::Serialize;
 
 use self::figures::{PeerResult, figures};
@@ -127,10 +126,7 @@ pub(crate) async fn run(args: FailuresArgs) -> anyhow::Result<bool> {
         .collect();
     let ours = compared.iter().filter_map(|compared| compared.ours.as_ref().ok()).flatten();
     let wrong = ours.map(|(_, result)| result.outcome.wrong as u64).sum();
-    let mut report = BenchReport::new(args.command(), figures, wrong);
-    report.detail = Some(figures::detail(&compared));
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(figures, wrong, Some(figures::detail(&compared)))
 }
 
 /// Runs a case with all systems, one after another or, with `quick`, at the same time.
@@ -279,15 +275,6 @@ impl FailuresArgs {
         let asked = self.parts.is_empty() || self.parts.contains(&case.part());
         asked && (!self.report.quick || case.replicas() == 1)
     }
-
-    /// Returns the command that repeats the measurement.
-    fn command(&self) -> String {
-        let parts = self.parts.iter().filter_map(ValueEnum::to_possible_value);
-        let parts: String = parts.map(|part| format!(" {}", part.get_name())).collect();
-        let quick = if self.report.quick { " --quick" } else { "" };
-        let (keys, block_bytes) = (self.keys, self.block_bytes);
-        format!("hearth-bench failures{parts} --keys {keys} --block-bytes {block_bytes}{quick}")
-    }
 }
 
 #[cfg(test)]
@@ -316,15 +303,6 @@ mod tests {
         assert_eq!(compared(&["node"]), [true, true, false, false]);
         assert_eq!(compared(&["leader", "disk", "--quick"]), [false, false, true, true]);
         assert!(parse(&["--keys", "10"]).is_err() && parse(&["roof"]).is_err());
-    }
-
-    #[test]
-    fn the_reported_command_parses_to_the_same_options() {
-        let args = parse(&["disk", "--block-bytes", "64KiB", "--quick"]).unwrap();
-        assert_eq!(args.command(), "hearth-bench failures disk --keys 900 --block-bytes 65536 --quick");
-        let words = args.command();
-        let again = parse(&words.split(' ').skip(2).collect::<Vec<_>>()).unwrap();
-        assert_eq!(again.command(), args.command());
     }
 
     #[test]

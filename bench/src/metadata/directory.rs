@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use anyhow::Context;
 use clap::Args;
-use hearth_workload::{BenchReport, Figure};
+use hearth_workload::Figure;
 
 use super::node::{MetadataNode, NodeCommand, NodeStartOptions};
 use super::{NODES, run_on_all};
-use crate::ReportArgs;
+use crate::{ReportArgs, temporary_folder};
 
 /// Number of blocks that are looked up to check whether the replicas of a node are known.
 const CHAIN_BLOCKS: u64 = 4_096;
@@ -28,11 +28,7 @@ pub(crate) struct DirectoryArgs {
 
 /// Runs the benchmark.
 pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
-    let dir = match &args.dir {
-        Some(dir) => tempfile::tempdir_in(dir),
-        None => tempfile::tempdir(),
-    };
-    let dir = dir.context("cannot create a temporary folder")?;
+    let dir = temporary_folder(args.dir.as_deref())?;
     let blocks = if args.report.quick { 500_000 } else { args.blocks };
     let mut nodes: Vec<MetadataNode> = Vec::new();
     let mut starts = Vec::new();
@@ -84,10 +80,7 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
         figure("after kill -9: time until the whole directory is in memory", "s", loaded_s),
         figure("time until its own replicas are valid again, compared by digests", "s", replicas_counted_s),
     ];
-    let quick = if args.report.quick { " --quick".into() } else { format!(" --blocks {blocks}") };
-    let report = BenchReport::new(format!("hearth-bench directory{quick}"), figures, 0);
-    args.report.publish(&report)?;
-    Ok(!args.report.check || report.passes())
+    args.report.conclude(figures, 0, None)
 }
 
 fn resident_bytes(nodes: &[MetadataNode]) -> anyhow::Result<Vec<u64>> {

@@ -15,16 +15,15 @@ mod node;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::Context;
 use clap::Args;
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 
 pub(crate) use self::directory::{DirectoryArgs, run as run_directory};
 use self::etcd::{Etcd, EtcdRun};
 use self::node::{CommandResult, MetadataNode, NodeCommand, NodeStartOptions};
 pub(crate) use self::node::{MetadataNodeArgs, run as run_node};
-use crate::ReportArgs;
 use crate::measure::percentile;
+use crate::{ReportArgs, temporary_folder};
 
 const NODES: usize = 3;
 /// Goal for the rate of changes, as a multiple of etcd's.
@@ -71,11 +70,7 @@ struct ChangeRate {
 
 /// Runs the benchmark. Returns false if a lookup was wrong or, with `--check`, a goal was missed.
 pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<bool> {
-    let dir = match &args.dir {
-        Some(dir) => tempfile::tempdir_in(dir),
-        None => tempfile::tempdir(),
-    };
-    let dir = dir.context("cannot create a temporary folder")?;
+    let dir = temporary_folder(args.dir.as_deref())?;
     let (blocks, rounds) = if args.report.quick { (50_000, 1) } else { (args.blocks, args.rounds) };
     let etcd = Etcd::start(dir.path()).await;
     if let Err(why) = &etcd {
@@ -161,26 +156,7 @@ pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<bool> {
         figures.push(figure("the same chain, linearizable, from a follower", &linearizable.latencies_us));
     }
     let wrong = linearizable.wrong + measured.iter().map(|(_, result)| result.wrong).sum::<u64>();
-    let report = BenchReport::new(args.command(), figures, wrong);
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
-}
-
-impl MetadataArgs {
-    /// Returns the command that repeats the measurement.
-    fn command(&self) -> String {
-        let quick = if self.report.quick { " --quick" } else { "" };
-        let groups = match self.directory_groups {
-            1 => String::new(),
-            groups => format!(" --directory-groups {groups}"),
-        };
-        let work = if self.report.quick {
-            String::new()
-        } else {
-            format!(" --blocks {} --rounds {}", self.blocks, self.rounds)
-        };
-        format!("hearth-bench metadata{work}{groups}{quick}")
-    }
+    args.report.conclude(figures, wrong, None)
 }
 
 async fn start_nodes(dir: &Path, groups: u32) -> anyhow::Result<Vec<MetadataNode>> {

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use clap::Args;
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 
 use crate::ReportArgs;
 use crate::workloads::WorkloadArgs;
@@ -60,9 +60,7 @@ fn simulate(args: &PolicyArgs) -> anyhow::Result<bool> {
         eprintln!("{name}: {} requests, {} blocks", trace.requests.len(), trace.block_count());
         figures.extend(if args.hints { hints::figures(&name, &trace) } else { hit_rates(&name, &trace) });
     }
-    let report = BenchReport::new("hearth-bench policy", figures, 0);
-    args.report.publish(&report)?;
-    Ok(!args.report.check || report.passes())
+    args.report.conclude(figures, 0, None)
 }
 
 fn traces(args: &PolicyArgs) -> anyhow::Result<Vec<(String, BlockTrace)>> {

@@ -11,7 +11,6 @@ mod sharing;
 use std::path::PathBuf;
 
 use clap::{Args, ValueEnum};
-use hearth_workload::BenchReport;
 
 use self::engines::EngineOptions;
 use crate::ReportArgs;
@@ -70,7 +69,5 @@ pub(crate) async fn run(mut args: ServeArgs) -> anyhow::Result<bool> {
             ServePart::Prefetch => sharing::measure_prefetch(&options).await?,
         });
     }
-    let report = BenchReport::new("hearth-bench serve", figures, 0);
-    args.report.publish(&report)?;
-    Ok(!args.report.check || report.passes())
+    args.report.conclude(figures, 0, None)
 }

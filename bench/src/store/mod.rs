@@ -7,15 +7,15 @@ pub(crate) mod recovery;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use clap::Args;
 use hearth_encryption::DataKey;
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 
 use self::device::fio::Fio;
 use self::device::{DeviceCell, DeviceOperation};
-use crate::ReportArgs;
 use crate::measure::{TransferSample, median_pair};
+use crate::{ReportArgs, temporary_folder};
 
 /// Goal for gets, as a share of fio's read rate.
 const GET_GOAL: f64 = 0.95;
@@ -51,11 +51,7 @@ pub(crate) struct StoreArgs {
 /// Runs the benchmark. Returns false if a block was wrong or, with `--check`, a goal was missed.
 pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<bool> {
     ensure!(args.size >= SIZE_MIN, "--size must be at least 1GiB");
-    let dir = match &args.dir {
-        Some(dir) => tempfile::tempdir_in(dir),
-        None => tempfile::tempdir(),
-    };
-    let dir = dir.context("cannot create a temporary folder")?;
+    let dir = temporary_folder(args.dir.as_deref())?;
     let fio = Fio::find().await;
     if let Err(why) = &fio {
         eprintln!("device: {why}");
@@ -63,10 +59,7 @@ pub(crate) async fn run(args: StoreArgs) -> anyhow::Result<bool> {
     let measured = device::measure(&args.device_plan(dir.path())?, fio.as_ref().ok()).await?;
     let mut figures = vec![Figure::new("blocks compared byte by byte", "blocks", measured.compared as f64)];
     figures.extend(measured.cells.iter().flat_map(|cell| cell_figures(cell, &fio)));
-    let mut report = BenchReport::new("hearth-bench store", figures, measured.wrong);
-    report.detail = Some(detail(&measured.cells));
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(figures, measured.wrong, Some(detail(&measured.cells)))
 }
 
 impl StoreArgs {

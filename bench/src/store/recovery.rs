@@ -8,7 +8,7 @@ use hearth_client::{BlockBuf, Client, GetOptions, GetResult, PutOptions, PutResu
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{blocks, chain};
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
-use hearth_workload::{BenchReport, Figure, content};
+use hearth_workload::{Figure, content};
 
 use crate::ReportArgs;
 
@@ -94,14 +94,12 @@ pub(crate) async fn run(args: RecoveryArgs) -> anyhow::Result<bool> {
         Figure::new("time from process start to ready", "ms", to_ready.as_secs_f64() * 1e3),
         Figure::new("full read-back from NVMe", "GB/s", bytes / read.as_secs_f64() / 1e9),
     ];
-    let report =
-        BenchReport::new("hearth-bench recovery", figures, acknowledged.wrong + unacknowledged.wrong);
-    args.report.publish(&report)?;
-    let passed = report.wrong == 0 && acknowledged.missing == 0;
+    let wrong = acknowledged.wrong + unacknowledged.wrong;
+    let passed = args.report.conclude(figures, wrong, None)? && acknowledged.missing == 0;
     if !passed {
         eprintln!(
             "INV-ACK or INV-BYTES is violated: {} acknowledged blocks missing, {} blocks wrong",
-            acknowledged.missing, report.wrong
+            acknowledged.missing, wrong
         );
     }
     Ok(passed)

@@ -11,7 +11,8 @@ use hearth_fabric::{BlockBuf, Connection, GetItem, PutItem, Transport};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{Incarnation, Urgency};
 
-use super::{BlockTransport, ClientTime, ClientTimer, TestBlocks};
+use super::{BlockTransport, TestBlocks};
+use crate::measure::{Stopwatch, TransferSample};
 
 const TIMEOUT: Duration = Duration::from_secs(20);
 /// Bytes in one request of a put. While a request is in flight, the checksums of the next one are computed.
@@ -66,7 +67,7 @@ impl HearthTransport {
         Ok(side)
     }
 
-    async fn receive(&mut self, numbers: Range<usize>, is_new: bool) -> anyhow::Result<ClientTime> {
+    async fn receive(&mut self, numbers: Range<usize>, is_new: bool) -> anyhow::Result<TransferSample> {
         let blocks = if is_new { self.new.clone() } else { self.stored.clone() };
         let items: Vec<GetItem> = numbers
             .clone()
@@ -76,7 +77,7 @@ impl HearthTransport {
             })
             .collect();
         let mut received = Vec::with_capacity(items.len());
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         let mut answers =
             self.connection.get(items, Incarnation(0), Urgency::Normal, Instant::now() + TIMEOUT);
         while let Some(answer) = answers.next().await {
@@ -86,7 +87,7 @@ impl HearthTransport {
             }
             received.push((numbers.start + answer.index as usize, answer.buffer));
         }
-        let client_time = clock.stop();
+        let client_time = clock.stop(0);
         ensure!(
             received.len() == numbers.len(),
             "{} of {} blocks were received",
@@ -102,12 +103,12 @@ impl HearthTransport {
         Ok(client_time)
     }
 
-    async fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<ClientTime> {
+    async fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads: Vec<Bytes> = self.new.payloads(numbers.clone()).into_iter().map(Bytes::from).collect();
         let request_blocks = (PUT_BYTES / self.new.len).max(1);
         self.unverified_puts.push(numbers.clone());
         let numbers: Vec<usize> = numbers.collect();
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         let mut requests = Vec::new();
         for (numbers, payloads) in numbers.chunks(request_blocks).zip(payloads.chunks(request_blocks)) {
             let items = numbers.iter().zip(payloads);
@@ -119,7 +120,7 @@ impl HearthTransport {
                 answer.result.map_err(|status| anyhow::anyhow!("a block was not stored: {status:?}"))?;
             }
         }
-        Ok(clock.stop())
+        Ok(clock.stop(0))
     }
 }
 
@@ -153,11 +154,11 @@ impl BlockTransport for HearthTransport {
         vec![self.node]
     }
 
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>> {
+    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
         self.receive(numbers, false).boxed()
     }
 
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>> {
+    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
         async { Ok(Some(self.send(numbers).await?)) }.boxed()
     }
 

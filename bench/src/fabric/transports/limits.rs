@@ -7,7 +7,8 @@ use futures::future::BoxFuture;
 
 use super::hearth::xor_bytes;
 use super::tcp_peer::{TcpPeer, TcpPeerConnection};
-use super::{BlockTransport, ClientTime, ClientTimer, TestBlocks};
+use super::{BlockTransport, TestBlocks};
+use crate::measure::{Stopwatch, TransferSample};
 
 /// A bare TCP stream with one socket and reused buffers.
 pub(in crate::fabric) struct BareTcpStream {
@@ -23,23 +24,23 @@ impl BareTcpStream {
         Ok(Self { connection: peer.connect()?, peer: peer.process_id(), blocks, buffers: Vec::new(), xor: 0 })
     }
 
-    fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<ClientTime> {
+    fn receive(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let missing = numbers.len().saturating_sub(self.buffers.len());
         self.buffers.extend((0..missing).map(|_| vec![0; self.blocks.len]));
         let buffers = &mut self.buffers[..numbers.len()];
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         self.connection.get(buffers)?;
-        let client_time = clock.stop();
+        let client_time = clock.stop(0);
         // The received bytes are read, as in the other systems, because this affects the caches.
         self.xor ^= buffers.iter().fold(0, |xor, buffer| xor ^ xor_bytes(buffer));
         Ok(client_time)
     }
 
-    fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<ClientTime> {
+    fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads = self.blocks.payloads(numbers);
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         self.connection.put(&payloads)?;
-        Ok(clock.stop())
+        Ok(clock.stop(0))
     }
 }
 
@@ -52,11 +53,11 @@ impl BlockTransport for BareTcpStream {
         vec![self.peer]
     }
 
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>> {
+    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
         async { self.receive(numbers) }.boxed()
     }
 
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>> {
+    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
         async { self.send(numbers).map(Some) }.boxed()
     }
 
@@ -82,14 +83,14 @@ impl Memcpy {
         Self { memory: blocks.payloads(0..blocks.count()), blocks, buffers: Vec::new(), wrong: 0 }
     }
 
-    fn copy(&mut self, numbers: Range<usize>) -> ClientTime {
+    fn copy(&mut self, numbers: Range<usize>) -> TransferSample {
         let missing = numbers.len().saturating_sub(self.buffers.len());
         self.buffers.extend((0..missing).map(|_| vec![0; self.blocks.len]));
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         for (to, from) in self.buffers.iter_mut().zip(&self.memory[numbers.clone()]) {
             to.copy_from_slice(from);
         }
-        let client_time = clock.stop();
+        let client_time = clock.stop(0);
         let is_correct = |(number, buffer): &(usize, &Vec<u8>)| self.blocks.is_correct(*number, buffer);
         self.wrong += numbers.zip(&self.buffers).filter(|copy| !is_correct(copy)).count() as u64;
         client_time
@@ -105,11 +106,11 @@ impl BlockTransport for Memcpy {
         Vec::new()
     }
 
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>> {
+    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
         async { Ok(self.copy(numbers)) }.boxed()
     }
 
-    fn put(&mut self, _: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>> {
+    fn put(&mut self, _: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
         async { Ok(None) }.boxed()
     }
 

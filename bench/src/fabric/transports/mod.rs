@@ -1,4 +1,4 @@
-//! Interface of all compared systems, one for each file, and the test blocks and clocks that they share.
+//! Interface of all compared systems, one for each file, and the test blocks that they share.
 
 pub(super) mod hearth;
 pub(super) mod limits;
@@ -6,13 +6,13 @@ pub(super) mod redis;
 pub(crate) mod tcp_peer;
 
 use std::ops::Range;
-use std::time::Instant;
 
 use futures::future::BoxFuture;
 use hearth_proto::BlockKey;
 use hearth_tests::blocks::chain;
 use hearth_workload::content;
-use rustix::time::{ClockId, clock_gettime};
+
+use crate::measure::TransferSample;
 
 /// Numbered blocks of one size, whose contents are derived from their keys.
 #[derive(Clone)]
@@ -50,38 +50,9 @@ impl TestBlocks {
     }
 }
 
-/// Time that an operation took, and processor time of the client process.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ClientTime {
-    pub(super) wall_s: f64,
-    pub(super) cpu_s: f64,
-}
-
-/// Measures the time and processor time of this process.
-pub(super) struct ClientTimer {
-    started: Instant,
-    cpu_s: f64,
-}
-
-impl ClientTimer {
-    pub(super) fn start() -> Self {
-        Self { cpu_s: own_cpu_s(), started: Instant::now() }
-    }
-
-    pub(super) fn stop(self) -> ClientTime {
-        let wall_s = self.started.elapsed().as_secs_f64();
-        ClientTime { wall_s, cpu_s: own_cpu_s() - self.cpu_s }
-    }
-}
-
-fn own_cpu_s() -> f64 {
-    let time = clock_gettime(ClockId::ProcessCPUTime);
-    time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
-}
-
 /// A system that stores blocks and returns them.
 ///
-/// The returned times exclude preparation and verification.
+/// The returned times are those of the client, without preparation and verification.
 pub(super) trait BlockTransport {
     fn name(&self) -> &str;
 
@@ -89,10 +60,10 @@ pub(super) trait BlockTransport {
     fn server_process_ids(&self) -> Vec<u32>;
 
     /// Gets stored blocks, all at the same time.
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>>;
+    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>>;
 
     /// Stores new blocks, all at the same time. Returns `None` if the system does not support puts.
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>>;
+    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>>;
 
     /// Reads all blocks that were put, verifies and removes them.
     fn verify_puts(&mut self) -> BoxFuture<'_, anyhow::Result<()>>;

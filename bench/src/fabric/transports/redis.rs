@@ -12,7 +12,8 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use hearth_tests::free_port;
 
-use super::{BlockTransport, ClientTime, ClientTimer, TestBlocks};
+use super::{BlockTransport, TestBlocks};
+use crate::measure::{Stopwatch, TransferSample};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Size of the buffer for protocol headers.
@@ -120,11 +121,11 @@ impl RedisTransport {
         Ok(side)
     }
 
-    fn receive(&mut self, numbers: Range<usize>, is_new: bool) -> anyhow::Result<ClientTime> {
+    fn receive(&mut self, numbers: Range<usize>, is_new: bool) -> anyhow::Result<TransferSample> {
         let blocks = if is_new { &self.new } else { &self.stored };
         let missing = numbers.len().saturating_sub(self.buffers.len());
         self.buffers.extend((0..missing).map(|_| vec![0; blocks.len]));
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         let mut commands = Vec::new();
         numbers.clone().for_each(|number| write_command(&mut commands, &[b"GET", &blocks.key(number).0]));
         self.connection.stream.write_all(&commands)?;
@@ -134,21 +135,21 @@ impl RedisTransport {
             self.connection.read_payload(buffer)?;
             self.connection.expect_line(b"")?;
         }
-        let client_time = clock.stop();
+        let client_time = clock.stop(0);
         let wrong = numbers.zip(&self.buffers).filter(|(number, buffer)| !blocks.is_correct(*number, buffer));
         self.wrong += wrong.count() as u64;
         Ok(client_time)
     }
 
-    fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<ClientTime> {
+    fn send(&mut self, numbers: Range<usize>) -> anyhow::Result<TransferSample> {
         let payloads = self.new.payloads(numbers.clone());
         self.unverified_puts.push(numbers.clone());
-        let clock = ClientTimer::start();
+        let clock = Stopwatch::start();
         for (number, payload) in numbers.zip(&payloads) {
             self.connection.send_command(&[b"SET", &self.new.key(number).0, payload])?;
         }
         payloads.iter().try_for_each(|_| self.connection.expect_line(b"+OK"))?;
-        Ok(clock.stop())
+        Ok(clock.stop(0))
     }
 
     fn check(&mut self) -> anyhow::Result<()> {
@@ -172,11 +173,11 @@ impl BlockTransport for RedisTransport {
         vec![self.server]
     }
 
-    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<ClientTime>> {
+    fn get(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<TransferSample>> {
         async { self.receive(numbers, false) }.boxed()
     }
 
-    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<ClientTime>>> {
+    fn put(&mut self, numbers: Range<usize>) -> BoxFuture<'_, anyhow::Result<Option<TransferSample>>> {
         async { self.send(numbers).map(Some) }.boxed()
     }
 

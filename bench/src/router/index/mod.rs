@@ -11,7 +11,7 @@ use std::time::Instant;
 
 use clap::Args;
 use hearth_router::{Member, PrefixIndex, PrefixMatches};
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 
 use self::workload::IndexWorkload;
 use crate::ReportArgs;
@@ -60,9 +60,7 @@ fn measure_fleets(args: &IndexArgs) -> anyhow::Result<bool> {
         ]);
         wrong += count_wrong(&index, &workload);
     }
-    let report = BenchReport::new("hearth-bench router-index", figures, wrong);
-    args.report.publish(&report)?;
-    Ok(report.wrong == 0 && (!args.report.check || report.passes()))
+    args.report.conclude(figures, wrong, None)
 }
 
 fn fill_index(workload: &IndexWorkload) -> PrefixIndex {

@@ -19,7 +19,6 @@ mod summary;
 
 use anyhow::ensure;
 use clap::Args;
-use hearth_workload::BenchReport;
 use hearth_workload::sessions::Workload;
 
 use crate::ReportArgs;
@@ -91,17 +90,15 @@ fn simulate(args: &SimulationArgs) -> anyhow::Result<bool> {
         cases.extend(results);
     }
     let wrong = cases.iter().flat_map(|case| &case.results).map(|result| result.wrong).sum();
-    let mut report = BenchReport::new(command(args), figures, wrong);
-    report.detail = Some(serde_json::json!({
+    let detail = serde_json::json!({
         "model": figures::MODEL,
         "workers": args.workers,
         "think_time_max_s": args.think_time_max_s,
         "tagged_share_of_sessions": args.tagged_share,
         "seed": args.seed,
         "cases": cases.iter().map(SimulationCase::to_json).collect::<Vec<_>>(),
-    }));
-    args.report.publish(&report)?;
-    Ok(wrong == 0 && (!args.report.check || report.passes()))
+    });
+    args.report.conclude(figures, wrong, Some(detail))
 }
 
 /// Runs all cases of one workload. The first three and the one with a limited cache have figures.
@@ -141,12 +138,4 @@ fn workloads(args: &SimulationArgs) -> anyhow::Result<Vec<Workload>> {
     let sessions_max = args.report.quick.then_some(QUICK_SESSIONS);
     let generated_sessions = if args.report.quick { SESSIONS.1 } else { SESSIONS.0 };
     args.workload.load(sessions_max, generated_sessions, args.seed)
-}
-
-/// Returns the command that repeats the measurement, without paths of this machine.
-fn command(args: &SimulationArgs) -> String {
-    let mut command = format!("hearth-bench router-simulation{}", args.workload.options());
-    command.extend(args.pressed_tokens.iter().map(|tokens| format!(" --pressed-tokens {tokens}")));
-    command += &format!(" --workers {} --seed {}", args.workers, args.seed);
-    command + if args.report.quick { " --quick" } else { "" }
 }

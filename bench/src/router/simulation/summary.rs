@@ -5,6 +5,7 @@ use hearth_router::placement::PrefillWork;
 use super::arrivals::{Arrivals, Job, seconds};
 use super::fleet::{Fleet, FleetOutcome, ServedRequest};
 use super::hardware::Hardware;
+use crate::measure::percentile;
 
 /// Results of one router.
 #[derive(Clone, Debug)]
@@ -40,13 +41,9 @@ pub(super) struct TimeQuantiles {
 
 impl TimeQuantiles {
     fn of(times_ns: impl Iterator<Item = u64>) -> Self {
-        let mut times_ns: Vec<u64> = times_ns.collect();
-        times_ns.sort_unstable();
-        let at = |percent: usize| {
-            let last = times_ns.len().checked_sub(1);
-            last.map_or(f64::NAN, |last| seconds(times_ns[last * percent / 100]))
-        };
-        Self { p50: at(50), p90: at(90), p99: at(99) }
+        let times_s: Vec<f64> = times_ns.map(seconds).collect();
+        let at = |share| percentile(&times_s, share).unwrap_or(f64::NAN);
+        Self { p50: at(0.5), p90: at(0.9), p99: at(0.99) }
     }
 
     fn to_json(self) -> serde_json::Value {

@@ -10,7 +10,7 @@ mod sessions;
 use std::path::PathBuf;
 
 use clap::Args;
-use hearth_workload::{BenchReport, Figure, Goal};
+use hearth_workload::{Figure, Goal};
 
 use self::measured::{Answered, GatewayKind, MeasuredGateway};
 use self::sessions::{InfiniteCacheTokens, ScaledSessions};
@@ -152,9 +152,7 @@ pub(crate) async fn run(mut args: GatewaysArgs) -> anyhow::Result<bool> {
         }
     }
     let figures = figures(&runs, cache_tokens * args.engines).into_iter().chain(subagents).collect();
-    let report = BenchReport::new(format!("hearth-bench agents{}", args.workload.options()), figures, 0);
-    args.report.publish(&report)?;
-    Ok(!args.report.check || report.passes())
+    args.report.conclude(figures, 0, None)
 }
 
 /// Compares the last run with the others, and both runs of Hearth with an infinite cache.
