@@ -10,8 +10,6 @@ use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
 use hearth_proto::{ClusterId, NamespaceId};
 use hearth_tls::Tls;
 
-/// Default limit of TCP connections to one node.
-const TCP_CONNECTIONS_MAX: usize = 4;
 /// How long an extra connection may be idle, and the pause after a failed attempt to open one.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The environment variable with the default [`RdmaDevices`].
@@ -31,9 +29,6 @@ pub struct ClientConfig {
     pub socket_dir: Option<PathBuf>,
     /// RDMA devices of this host, for nodes that have RDMA too.
     pub rdma: RdmaDevices,
-    /// Limit of TCP connections to one node, at least one. Extra connections are opened only while calls
-    /// would share one.
-    pub tcp_connections_max: usize,
     /// How long an extra connection may be idle before it is closed. Tests shorten it.
     #[doc(hidden)]
     pub idle_timeout: Duration,
@@ -51,7 +46,6 @@ impl ClientConfig {
             deadline: Duration::from_millis(CALL_DEADLINE_MS_DEFAULT),
             socket_dir: default_socket_dir(),
             rdma: RdmaDevices::from_environment(),
-            tcp_connections_max: TCP_CONNECTIONS_MAX,
             idle_timeout: IDLE_TIMEOUT,
             tls: None,
         }

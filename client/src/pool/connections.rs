@@ -11,6 +11,8 @@ use tokio::task::JoinSet;
 /// Load above which calls prefer another connection. Smaller calls share one, because small blocks cost fewer
 /// system calls together.
 const BUSY_BYTES: u64 = 1 << 20;
+/// Limit of TCP connections to one node. More than four did not shorten small gets beside large ones (ADR 21).
+const TCP_CONNECTIONS_MAX: usize = 4;
 
 /// The transport of a connection, and its address if there may be several.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,11 +123,11 @@ impl ConnectionPool {
         self.connections.iter().find(is_rail_to).is_some_and(|pooled| !pooled.connection.is_closed())
     }
 
-    /// Whether to open an extra connection, up to `connections_max`. After true, the caller must report the
+    /// Whether to open an extra connection, up to [`TCP_CONNECTIONS_MAX`]. After true, the caller must report the
     /// result with [`ConnectionPool::finish_growth`].
-    pub(crate) fn begin_growth(&mut self, connections_max: usize) -> bool {
+    pub(crate) fn begin_growth(&mut self) -> bool {
         while self.extra_connections.try_join_next().is_some() {}
-        let can_grow = !self.is_growing && self.connections.len() < connections_max;
+        let can_grow = !self.is_growing && self.connections.len() < TCP_CONNECTIONS_MAX;
         self.is_growing |= can_grow;
         can_grow
     }

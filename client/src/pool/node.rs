@@ -225,7 +225,7 @@ impl DataPeer {
     /// and a failure does not count against the node.
     fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
         let mut pool = lock(&self.pool);
-        if pool.begin_growth(config.tcp_connections_max) {
+        if pool.begin_growth() {
             pool.extra_connections.spawn(keep_extra_connection(
                 Arc::downgrade(self),
                 self.address.clone(),

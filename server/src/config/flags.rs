@@ -178,9 +178,6 @@ pub(super) struct Settings {
     /// `info,hearth_store=debug`. A change in the settings file applies without a restart. Default: info.
     #[arg(long, env = "HEARTH_LOG", value_name = "LEVEL")]
     pub(super) log_level: Option<LogLevel>,
-    /// Records no metrics, so that `hearth-bench telemetry` can measure their cost.
-    #[arg(long, env = "HEARTH_NO_METRICS", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL", hide = true)]
-    pub(super) no_metrics: Option<bool>,
     /// Allows listeners beyond loopback without TLS. Anyone who can reach such a port can read and write
     /// every block.
     #[arg(long, env = "HEARTH_INSECURE", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
@@ -228,7 +225,6 @@ impl Settings {
             encryption_key_command: self.encryption_key_command.or(fallback.encryption_key_command),
             log_format: self.log_format.or(fallback.log_format),
             log_level: self.log_level.or(fallback.log_level),
-            no_metrics: self.no_metrics.or(fallback.no_metrics),
             insecure: self.insecure.or(fallback.insecure),
         }
     }

@@ -115,8 +115,6 @@ pub struct Config {
     pub log_format: LogFormat,
     /// The events that are logged.
     pub log_level: LogLevel,
-    /// Whether the process records no metrics.
-    pub no_metrics: bool,
     /// Whether listeners beyond loopback are allowed without TLS.
     pub insecure: bool,
     source: ConfigSource,
@@ -261,7 +259,6 @@ impl Config {
             },
             log_format: s.log_format.unwrap_or_default(),
             log_level: s.log_level.unwrap_or_default(),
-            no_metrics: s.no_metrics.unwrap_or(false),
             insecure: s.insecure.unwrap_or(false),
             source: ConfigSource::default(),
         };
@@ -386,9 +383,6 @@ impl Config {
         table.insert("remove_down_after_s".into(), (self.remove_down_after_ms as i64 / 1_000).into());
         if self.observer {
             table.insert("observer".into(), true.into());
-        }
-        if self.no_metrics {
-            table.insert("no_metrics".into(), true.into());
         }
         self.disk.write_toml(&mut table);
         for (name, duration) in [
@@ -515,7 +509,6 @@ mod tests {
             "--nvme-reuse-failed-extents",
             "--log-format=json",
             "--log-level=warn,hearth_store=debug",
-            "--no-metrics",
             "--resp-timeout-ms",
             "7",
             "--http-hosts",

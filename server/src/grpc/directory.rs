@@ -74,9 +74,7 @@ impl Directory for DirectoryService {
             })
             .collect();
         nodes.retain(|node| replica_nodes.contains(&node.node_id));
-        if crate::process::records_metrics() {
-            self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
-        }
+        self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
         Ok(Response::new(v1::LookupResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),

@@ -17,7 +17,7 @@ use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOutcome, ReserveError, SlotMut, Store,
 };
 
-use super::{process, telemetry};
+use super::telemetry;
 use crate::callers::AccessControl;
 use crate::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 use crate::peers::Announcer;
@@ -54,7 +54,7 @@ pub(crate) struct PutSlot {
 /// A block that is being sent. Dropping it ends the get.
 pub(crate) struct GetLease {
     lease: Lease,
-    _timer: Option<LatencyTimer>,
+    _timer: LatencyTimer,
 }
 
 /// Counts a put as failed when it is dropped. The fabric drops a reservation that waits too long, and refuses the put.
@@ -97,12 +97,12 @@ impl BlockService for StoreService {
         deadline: Instant,
     ) -> Result<GetHit<GetLease>, BlockStatus> {
         let id = BlockId { namespace, key: request.key };
-        let started_at = process::records_metrics().then(Instant::now);
+        let started_at = Instant::now();
         let found = match self.store.get_with(&id, request.urgency, deadline).await {
             Ok(GetOutcome::Hit(lease)) => {
                 let (tier, generation, crc32) = (lease.tier(), lease.generation(), lease.crc32());
                 self.metrics.count_get(lease.len());
-                let lease = GetLease { lease, _timer: started_at.map(|at| self.metrics.time_get(tier, at)) };
+                let lease = GetLease { lease, _timer: self.metrics.time_get(tier, started_at) };
                 Ok(GetHit { tier, generation, crc32, lease })
             }
             Ok(GetOutcome::Miss(MissReason::Corrupt)) => Err(BlockStatus::Corrupt),

@@ -3,7 +3,6 @@
 use std::os::unix::process::CommandExt;
 use std::process::Command;
 use std::sync::OnceLock;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -27,7 +26,6 @@ const SIGXFSZ: i32 = 25;
 const METRICS_IDLE: Duration = Duration::from_secs(600);
 /// The metrics that another part of this process records.
 static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();
-static RECORDS_METRICS: AtomicBool = AtomicBool::new(true);
 /// Longest wait at exit for blocking calls, such as a name lookup or the writing of a snapshot.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -40,10 +38,6 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Fails if the node cannot start, or if it stops without a request.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let _telemetry = Telemetry::start("hearthd", config.log_format, &config.log_level);
-    if config.no_metrics {
-        RECORDS_METRICS.store(false, Ordering::Relaxed);
-        share_metrics(metrics_builder().build_recorder().handle());
-    }
     prepare();
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -81,11 +75,6 @@ pub fn prepare() {
 /// Makes the nodes of this process use metrics that are recorded already. Call it before [`Node::start`].
 pub fn share_metrics(exporter: PrometheusHandle) {
     let _already_shared = METRICS.set(exporter);
-}
-
-/// False with `--no-metrics`. Gets and lookups then read no clocks for their histograms either.
-pub(crate) fn records_metrics() -> bool {
-    RECORDS_METRICS.load(Ordering::Relaxed)
 }
 
 /// Returns the metrics of this process. Records them from now on if nothing does it yet.
