@@ -3,11 +3,11 @@
 //! | module | content |
 //! |---|---|
 //! | `config` | flags, environment and settings file |
-//! | `node` | start, listeners, threads, logs, traces and stop of a node |
+//! | `node` | start, listeners, threads and stop of a node |
 //! | `callers` | connections, memory and permissions of callers |
 //! | `grpc` | metadata services: lookups, claims, pins, administration |
 //! | `http` | health, the export of metrics, and the web console |
-//! | `metrics` | counters, gauges and histograms |
+//! | `telemetry` | metrics, logs and traces |
 //! | `peers` | connections to other nodes, announcements of new blocks |
 //! | `replication` | replicas of new blocks, repairs, drains |
 //! | `kv_events` | publisher of KV events for the blocks of this node |
@@ -49,10 +49,10 @@ pub mod config;
 mod grpc;
 mod http;
 mod kv_events;
-mod metrics;
 mod node;
 mod peers;
 mod redis;
 mod replication;
+pub mod telemetry;
 
-pub use node::{Endpoints, MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory, process, telemetry};
+pub use node::{Endpoints, MemoryPlan, MemoryShortage, Node, NodeError, SystemMemory, process};

@@ -123,7 +123,7 @@ pub fn without_names(metrics: &str) -> String {
 }
 
 /// Returns a path if it is a call about blocks or placements.
-pub(crate) fn client_call(path: &str) -> Option<&'static str> {
+pub(super) fn client_call(path: &str) -> Option<&'static str> {
     CALLS
         .iter()
         .find(|(call, group)| matches!(group, Blocks | Router) && *call == path)

@@ -5,11 +5,13 @@ mod access;
 mod browser;
 mod message_limits;
 mod metered_body;
+mod peer;
 mod server;
 
+pub(crate) use access::AccessControl;
 pub use access::without_names;
-pub(crate) use access::{AccessControl, client_call};
 #[cfg(test)]
 pub(crate) use access::{CALLS, has_access};
 pub use browser::{OwnHosts, refuse_web_pages};
-pub use server::{HttpPeer, HttpServer};
+pub use peer::HttpPeer;
+pub use server::HttpServer;

@@ -26,6 +26,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Service;
 
+use super::HttpPeer;
+use super::access::client_call;
 use super::message_limits::MessageLimits;
 use super::metered_body::{BodyKind, HeldBody, MeteredBody, RequestMemory};
 use crate::telemetry::TracedCall;
@@ -80,17 +82,6 @@ pub struct HttpServer {
     pub request_bytes_max: usize,
     /// Whether the application limits the memory of the bodies that it has read. They then count only while they arrive.
     pub limits_read_bodies: bool,
-}
-
-/// The peer of a connection. It is an extension of each request.
-#[derive(Debug, Clone)]
-pub struct HttpPeer {
-    /// Its address.
-    pub address: SocketAddr,
-    /// Whether the connection uses TLS. Without it, every caller has all permissions.
-    pub has_tls: bool,
-    /// The certificate that the peer has shown.
-    pub certificate: Option<Arc<PeerCertificate>>,
 }
 
 /// Progress of the headers of a connection's next request.
@@ -299,20 +290,14 @@ impl HttpServer {
             }
             // A router is always ready, but its contract requires the question.
             let _ready = poll_fn(|context| Service::<Request>::poll_ready(&mut app, context)).await;
-            let call = if is_anonymous { None } else { TracedCall::begin(&request) };
+            let path = if is_anonymous { None } else { client_call(request.uri().path()) };
+            let call = path.and_then(|path| TracedCall::begin(path, &request));
             let mut response = app.call(request).await?;
             if let Some(call) = call {
                 call.end(&mut response);
             }
             Ok(response.map(|body| Body::new(HeldBody::new(body, memory))))
         }
-    }
-}
-
-impl HttpPeer {
-    /// Whether the peer needs a role, but has none.
-    fn is_anonymous(&self) -> bool {
-        self.has_tls && self.certificate.as_ref().is_none_or(|certificate| certificate.role().is_err())
     }
 }
 

@@ -14,8 +14,8 @@ use rustc_hash::{FxHashMap, FxHashSet};
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
-use crate::metrics::lookups::{LookupOutcome, miss_reason};
 use crate::peers::AnnouncedBlocks;
+use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Answers from this node's copy of the directory and from its store. It calls other nodes only if a lookup
 /// requires a fresher answer.

@@ -10,8 +10,8 @@ use hearth_server_common::MemoryBudget;
 use hearth_store::Store;
 use metrics::gauge;
 
-use crate::metrics::NodeMetrics;
 use crate::replication::ReplicationCounters;
+use crate::telemetry::metrics::NodeMetrics;
 
 /// Time between two checks for faults, and thus the precision of their timestamps.
 const FAULT_CHECK_INTERVAL: Duration = Duration::from_secs(1);

@@ -78,7 +78,7 @@ impl RenderedMetrics {
 /// Returns all routes. Web pages may call only those for health, metrics and version, and link to the console.
 pub(crate) fn routes(state: HttpState) -> Router {
     // Descriptions are lost before the exporter is installed.
-    crate::metrics::describe_metrics();
+    crate::telemetry::metrics::describe_metrics();
     hearth_router_service::describe_metrics();
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
     let router = state

@@ -9,7 +9,7 @@ use hearth_proto::limits::EVENT_BUFFER_BYTES_MAX;
 use hearth_router::events::BatchWriter;
 use tokio::sync::watch;
 
-use super::name_table::PUBLISHED_BATCH_BYTES;
+use super::PUBLISHED_BATCH_BYTES;
 
 /// Size of the log. A subscriber that needs an older batch receives a snapshot instead.
 pub(super) const PUBLISHED_BYTES_MAX: usize = 64 << 20;

@@ -11,7 +11,7 @@ use hearth_server_common::grpc::status::malformed;
 use smallvec::SmallVec;
 use tonic::Status;
 
-use super::name_table::PUBLISHED_BATCH_BYTES;
+use super::PUBLISHED_BATCH_BYTES;
 
 /// Largest number of parts of a block. Each worker of an engine stores one.
 const BLOCK_PARTS_MAX: usize = 256;

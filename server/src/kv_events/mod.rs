@@ -33,6 +33,8 @@ use self::publisher::{PublisherCommand, PublisherTask};
 pub(crate) use self::service::EventsService;
 use self::store_changes::StoreChanges;
 
+/// Approximate size of a published batch.
+const PUBLISHED_BATCH_BYTES: usize = 1 << 20;
 /// Largest number of requests with names that wait. Further requests are delayed, which does not delay the
 /// engines: they do not wait for the response.
 const NAME_REQUESTS_MAX: usize = 8;

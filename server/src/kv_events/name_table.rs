@@ -11,6 +11,7 @@ use hearth_proto::{BlockDelta, BlockId, Tier};
 use hearth_router::events::{BatchWriter, NamedBlock};
 use smallvec::SmallVec;
 
+use super::PUBLISHED_BATCH_BYTES;
 use super::block_names::{BlockNames, NewBlockName};
 use super::tier_set::TierSet;
 
@@ -18,8 +19,6 @@ use super::tier_set::TierSet;
 const ABSENT_NAMES_DIVISOR: usize = 8;
 /// Largest number of models whose blocks are published. Names for further models are rejected.
 pub(super) const PUBLISHED_MODELS_MAX: usize = 256;
-/// Approximate size of a batch.
-pub(super) const PUBLISHED_BATCH_BYTES: usize = 1 << 20;
 
 const _: () = assert!(ABSENT_NAMES_DIVISOR > 1);
 

@@ -5,9 +5,10 @@ use std::collections::{BTreeSet, HashMap};
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, v1};
 use hearth_router::events::{BatchWriter, Event, NamedBlock, decode};
 
+use super::PUBLISHED_BATCH_BYTES;
 use super::batch_log::{BatchLog, BatchLookup, PUBLISHED_BYTES_MAX};
 use super::block_names::BlockNames;
-use super::name_table::{NameTable, PUBLISHED_BATCH_BYTES, PUBLISHED_MODELS_MAX};
+use super::name_table::{NameTable, PUBLISHED_MODELS_MAX};
 use super::tier_set::TierSet;
 
 const CAPACITY_BYTES: usize = 1 << 20;

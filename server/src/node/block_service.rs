@@ -17,12 +17,12 @@ use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOutcome, ReserveError, SlotMut, Store,
 };
 
-use super::telemetry;
 use crate::callers::AccessControl;
-use crate::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 use crate::peers::Announcer;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
+use crate::telemetry;
+use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 
 /// The block service of a node for one transport.
 pub(crate) struct StoreService {

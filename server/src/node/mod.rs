@@ -14,7 +14,6 @@ pub mod process;
 mod reference_tests;
 mod services;
 mod store_adapters;
-pub mod telemetry;
 mod threads;
 
 use std::net::SocketAddr;

@@ -13,9 +13,9 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
-use super::telemetry::Telemetry;
 use super::{Node, NodeError, memory};
 use crate::config::Config;
+use crate::telemetry::Telemetry;
 
 /// Number of open files that a fully loaded node needs: up to four for each TCP, shared memory and RDMA
 /// connection, and more for the control plane and the databases.

@@ -177,7 +177,7 @@ impl Recorder for DescribedMetrics {
 fn metrics_page_is_current() {
     let described = DescribedMetrics::default();
     metrics::with_local_recorder(&described, || {
-        crate::metrics::describe_metrics();
+        crate::telemetry::metrics::describe_metrics();
         kv_events::describe_metrics();
         hearth_router_service::describe_metrics();
     });

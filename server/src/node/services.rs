@@ -28,11 +28,11 @@ use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::kv_events::{EventPublisher, EventsService};
-use crate::metrics::transfers::TransferMetrics;
 use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::redis::{RedisServer, Values};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
 use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
+use crate::telemetry::metrics::transfers::TransferMetrics;
 
 /// Memory for gRPC requests and answers in progress, except for those of nodes with a certificate.
 const GRPC_REQUEST_BYTES_MAX: usize = 256 << 20;

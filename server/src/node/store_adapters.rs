@@ -17,8 +17,8 @@ use hearth_router_service::EvictionSource;
 use hearth_store::{NamespaceLimits, PinError, RemoteReplicas, Store};
 
 use crate::kv_events::EventPublisher;
-use crate::metrics::lookups::miss_reason;
 use crate::replication::NewBlocks;
+use crate::telemetry::metrics::lookups::miss_reason;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
 /// receive them here too.

@@ -1,23 +1,22 @@
 //! State of a Redis client and the execution of its commands.
 
-use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::BlockKey;
 
-use super::commands::{self, Command, CommandKind};
+use super::RedisServer;
+use super::commands::{
+    self, Command, CommandKind, printable, reply_unknown_command, reply_unknown_subcommand, reply_wrong_arity,
+};
 use super::info;
 use super::limits::RESERVE_TIMEOUT;
-use super::listener::RedisServer;
 use super::protocol::limits::WORD_BYTES_MAX;
 use super::protocol::{Protocol, Replies, Words};
 use super::reply_queue::{PendingReply, ReplyQueue};
 use super::values::{SetCondition, ValueBuffer, ValueError, Values, block_key};
 
-/// Longest part of a client's input that is repeated in a reply.
-const PRINTED_BYTES_MAX: usize = 128;
 const SET_SYNTAX_ERROR: &str = "ERR syntax error: SET supports only the options NX, XX, EX and PX";
 const SET_DURATION_ERROR: &str = "ERR invalid expire time in 'set' command";
 
@@ -376,30 +375,4 @@ impl RedisClient {
             _ => reply_unknown_subcommand("CLIENT", words.word(1), replies),
         }
     }
-}
-
-/// Replies that a command has no such subcommand, or that its number of arguments is wrong.
-pub(super) fn reply_unknown_subcommand(command: &str, part: &[u8], replies: &mut Replies) {
-    replies.error(&format!(
-        "ERR unknown subcommand or wrong number of arguments for '{}' of {command}",
-        printable(part)
-    ));
-}
-
-fn reply_wrong_arity(command: &Command, replies: &mut Replies) {
-    replies.error(&format!("ERR wrong number of arguments for '{}' command", command.name));
-}
-
-fn reply_unknown_command(words: &Words, replies: &mut Replies) {
-    let mut problem =
-        format!("ERR unknown command '{}', with args beginning with: ", printable(words.word(0)));
-    for word in words.from(1).take(3) {
-        problem += &format!("'{}' ", printable(word));
-    }
-    replies.error(&problem);
-}
-
-/// Returns the beginning of a client's input as text.
-fn printable(bytes: &[u8]) -> Cow<'_, str> {
-    String::from_utf8_lossy(&bytes[..bytes.len().min(PRINTED_BYTES_MAX)])
 }

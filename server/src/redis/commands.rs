@@ -1,6 +1,11 @@
-//! Table of the supported Redis commands, and the answers to COMMAND.
+//! Table of the supported Redis commands, the answers to COMMAND, and the errors for unknown commands.
+
+use std::borrow::Cow;
 
 use super::protocol::{Replies, Words};
+
+/// Longest part of a client's input that is repeated in a reply.
+const PRINTED_BYTES_MAX: usize = 128;
 
 /// The operation of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -197,6 +202,32 @@ pub(super) fn write_command_info(words: &Words, replies: &mut Replies) {
                 replies.bulk(command.summary.as_bytes());
             }
         }
-        _ => super::client::reply_unknown_subcommand("COMMAND", words.word(1), replies),
+        _ => reply_unknown_subcommand("COMMAND", words.word(1), replies),
     }
+}
+
+/// Replies that a command has no such subcommand, or that its number of arguments is wrong.
+pub(super) fn reply_unknown_subcommand(command: &str, part: &[u8], replies: &mut Replies) {
+    replies.error(&format!(
+        "ERR unknown subcommand or wrong number of arguments for '{}' of {command}",
+        printable(part)
+    ));
+}
+
+pub(super) fn reply_wrong_arity(command: &Command, replies: &mut Replies) {
+    replies.error(&format!("ERR wrong number of arguments for '{}' command", command.name));
+}
+
+pub(super) fn reply_unknown_command(words: &Words, replies: &mut Replies) {
+    let mut problem =
+        format!("ERR unknown command '{}', with args beginning with: ", printable(words.word(0)));
+    for word in words.from(1).take(3) {
+        problem += &format!("'{}' ", printable(word));
+    }
+    replies.error(&problem);
+}
+
+/// Returns the beginning of a client's input as text.
+pub(super) fn printable(bytes: &[u8]) -> Cow<'_, str> {
+    String::from_utf8_lossy(&bytes[..bytes.len().min(PRINTED_BYTES_MAX)])
 }

@@ -3,9 +3,9 @@
 use std::fmt::Write;
 use std::sync::atomic::Ordering;
 
-use super::client::reply_unknown_subcommand;
+use super::RedisServer;
+use super::commands::reply_unknown_subcommand;
 use super::limits::CONNECTIONS_MAX;
-use super::listener::RedisServer;
 use super::protocol::{Protocol, Replies, Words};
 
 /// Redis version that this node reports, for clients that check it before they use a command.

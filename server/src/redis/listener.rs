@@ -1,10 +1,9 @@
 //! Listener for Redis clients: accepts connections and checks certificates.
 
 use std::io;
-use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots, split_tls_stream};
 use hearth_proto::NamespaceId;
@@ -21,28 +20,12 @@ use super::connection::RedisConnection;
 use super::limits::{
     CONNECTIONS_MAX, DRAIN_TIMEOUT, KEEP_ALIVE_IDLE, LINGER_TIMEOUT, REFUSAL_TIMEOUT, TLS_HANDSHAKE_TIMEOUT,
 };
-use super::values::Values;
-use crate::callers::AccessControl;
+use super::{Password, RedisServer};
 
 /// Time between two checks of the password file.
 const PASSWORD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// State that all Redis clients of this node share.
-pub(crate) struct RedisServer {
-    pub(super) values: Arc<Values>,
-    pub(super) password: Option<Password>,
-    pub(super) port: u16,
-    access: AccessControl,
-    pub(super) started_at: Instant,
-    pub(super) connections: AtomicUsize,
-}
-
 impl RedisServer {
-    pub(crate) fn new(values: Values, password: Option<Password>, port: u16, access: AccessControl) -> Self {
-        let (started_at, connections) = (Instant::now(), AtomicUsize::new(0));
-        Self { values: Arc::new(values), password, port, access, started_at, connections }
-    }
-
     /// Returns why the owner of a certificate cannot use the service, if it cannot. Values belong to the default namespace:
     /// calls between nodes do not name a tenant, so nodes could not separate the values of tenants.
     fn check_certificate(&self, certificate: &PeerCertificate) -> Result<(), String> {
@@ -108,66 +91,6 @@ impl RedisServer {
         }
         connections.shutdown().await;
     }
-}
-
-/// The password that clients must send. Changes of its file apply without a restart.
-pub(crate) struct Password {
-    path: PathBuf,
-    current: Mutex<PasswordDigest>,
-}
-
-struct PasswordDigest {
-    digest: blake3::Hash,
-    /// Whether the log has an error about the current state of the file.
-    is_unreadable: bool,
-}
-
-impl Password {
-    /// Reads the password from the first line of a file.
-    ///
-    /// # Errors
-    /// An I/O error if the file cannot be read or its first line is empty.
-    pub(crate) fn read(path: &Path) -> io::Result<Self> {
-        let current = PasswordDigest { digest: read_digest(path)?, is_unreadable: false };
-        Ok(Self { path: path.to_owned(), current: Mutex::new(current) })
-    }
-
-    /// Compares digests, in a time that does not depend on the password.
-    pub(super) fn matches(&self, given: &[u8]) -> bool {
-        let given = blake3::hash(given);
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).digest == given
-    }
-
-    /// Uses the password in the file if it has changed, and logs that.
-    fn refresh(&self) {
-        let read = read_digest(&self.path);
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
-        let was_unreadable = std::mem::replace(&mut current.is_unreadable, read.is_err());
-        match read {
-            Ok(digest) if digest != current.digest => {
-                current.digest = digest;
-                tracing::info!("the new password for Redis clients is in use");
-            }
-            Err(error) if !was_unreadable => tracing::error!(
-                "--resp-password-file: cannot read {}: {error}; check the file and its permissions. The previous \
-                 password stays in use",
-                self.path.display()
-            ),
-            _ => {}
-        }
-    }
-}
-
-fn read_digest(path: &Path) -> io::Result<blake3::Hash> {
-    let text = std::fs::read(path)?;
-    let line = text.split(|byte| matches!(byte, b'\r' | b'\n')).next().unwrap_or_default();
-    if line.is_empty() {
-        return Err(io::Error::new(
-            io::ErrorKind::InvalidData,
-            "the first line, which must be the password, is empty",
-        ));
-    }
-    Ok(blake3::hash(line))
 }
 
 async fn serve_client(

@@ -9,11 +9,34 @@ mod connection;
 mod info;
 mod limits;
 mod listener;
+mod password;
 mod protocol;
 mod read_buffer;
-mod remote_values;
 mod reply_queue;
 mod values;
 
-pub(crate) use listener::{Password, RedisServer};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::time::Instant;
+
+pub(crate) use password::Password;
 pub(crate) use values::Values;
+
+use crate::callers::AccessControl;
+
+/// State that all Redis clients of this node share.
+pub(crate) struct RedisServer {
+    values: Arc<Values>,
+    password: Option<Password>,
+    port: u16,
+    access: AccessControl,
+    started_at: Instant,
+    connections: AtomicUsize,
+}
+
+impl RedisServer {
+    pub(crate) fn new(values: Values, password: Option<Password>, port: u16, access: AccessControl) -> Self {
+        let (started_at, connections) = (Instant::now(), AtomicUsize::new(0));
+        Self { values: Arc::new(values), password, port, access, started_at, connections }
+    }
+}

@@ -8,4 +8,23 @@ mod progress;
 
 pub(crate) use self::admission::PutAdmission;
 pub(crate) use self::handoff::HandoffCheck;
-pub(crate) use self::progress::{BlockTotals, ProgressTracker};
+pub(crate) use self::progress::ProgressTracker;
+
+/// Number and size of blocks.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BlockTotals {
+    pub(crate) blocks: u64,
+    pub(crate) bytes: u64,
+}
+
+impl BlockTotals {
+    pub(crate) fn add(&mut self, payload_len: u32, copies: u64) {
+        self.blocks += 1;
+        self.bytes += u64::from(payload_len) * copies;
+    }
+
+    fn merge(&mut self, other: Self) {
+        self.blocks += other.blocks;
+        self.bytes += other.bytes;
+    }
+}

@@ -9,6 +9,7 @@ use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::{NodeId, v1};
 use rustc_hash::FxHashMap;
 
+use super::BlockTotals;
 use super::handoff::{HandoffCheck, HandoffError};
 use crate::replication::ReplicationCounters;
 
@@ -67,13 +68,6 @@ pub(crate) enum ProgressError {
     /// The node may hold blocks that the directory does not list.
     #[error("the node did not confirm that the directory lists all its blocks: {0}")]
     Unconfirmed(String),
-}
-
-/// Number and size of blocks.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BlockTotals {
-    pub(crate) blocks: u64,
-    pub(crate) bytes: u64,
 }
 
 /// Remaining bytes of each drain, measured over the last minute.
@@ -230,18 +224,6 @@ fn compute_directory_totals(cluster: &Cluster) -> DirectoryTotals {
         }
     }
     totals
-}
-
-impl BlockTotals {
-    pub(crate) fn add(&mut self, payload_len: u32, copies: u64) {
-        self.blocks += 1;
-        self.bytes += u64::from(payload_len) * copies;
-    }
-
-    fn merge(&mut self, other: Self) {
-        self.blocks += other.blocks;
-        self.bytes += other.bytes;
-    }
 }
 
 impl DrainRates {

@@ -1,13 +1,15 @@
-//! Logs and traces of `hearthd` and of the gateway. Metrics are recorded where they arise.
+//! Logs and traces of `hearthd` and of the gateway, and the metrics of `hearthd`.
 //!
 //! | module | content |
 //! |---|---|
 //! | `logs` | format and level of the log |
+//! | `metrics` | counters, gauges and histograms |
 //! | `export` | spans for an OpenTelemetry collector |
 //! | `requests` | the log event and the span of each request of a client |
 
 mod export;
 mod logs;
+pub(crate) mod metrics;
 mod requests;
 
 use std::time::Duration;

@@ -16,7 +16,6 @@ use opentelemetry::trace::{Span as _, Status};
 use opentelemetry_sdk::trace::Span;
 
 use super::export::{is_exporting, server_span};
-use crate::callers::client_call;
 
 /// Failed requests that are logged at the level `info` within `FAILURE_INTERVAL`. Others have the level `debug`.
 const LOGGED_FAILURES_MAX: u32 = 20;
@@ -78,15 +77,14 @@ pub(crate) struct TracedCall {
 }
 
 impl TracedCall {
-    /// Returns `None` for a call that is not recorded.
-    pub(crate) fn begin(request: &Request) -> Option<Self> {
-        let path = request.uri().path();
+    /// Begins the call of a client to `path`. Returns `None` for a call that is not recorded.
+    pub(crate) fn begin(path: &'static str, request: &Request) -> Option<Self> {
         let is_observed = || is_exporting() || tracing::enabled!(tracing::Level::DEBUG);
         let trace = trace_of(request.headers()).or_else(|| {
             (PLACEMENTS.contains(&path) && is_observed())
                 .then(|| TraceParent::without_span(TraceId(random_id())))
         })?;
-        let call = client_call(path)?.trim_start_matches('/');
+        let call = path.trim_start_matches('/');
         Some(Self { call, trace, started: Instant::now(), failure: Some(CANCELLED), worker: None })
     }
 

@@ -7,6 +7,8 @@
 //! Blocks are immutable. To replace a value, the node removes the old block from all nodes that are known to
 //! hold it, and then puts the new one.
 
+mod remote;
+
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,11 +23,11 @@ use hearth_store::{
 };
 use tokio::sync::Mutex;
 
+use self::remote::{RemoteValues, UnconfirmedRemoval};
 use super::limits::{ARENA_DIVISOR, REMOTE_VALUE_BYTES_MAX};
-use super::remote_values::{RemoteValues, UnconfirmedRemoval};
-use crate::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::replication::drain::PutAdmission;
+use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 
 /// Returns the block key for a Redis key.
 ///

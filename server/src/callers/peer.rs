@@ -1,0 +1,24 @@
+//! The identity of a caller, as far as its connection reveals it.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use hearth_tls::PeerCertificate;
+
+/// The peer of a connection. It is an extension of each request.
+#[derive(Debug, Clone)]
+pub struct HttpPeer {
+    /// Its address.
+    pub address: SocketAddr,
+    /// Whether the connection uses TLS. Without it, every caller has all permissions.
+    pub has_tls: bool,
+    /// The certificate that the peer has shown.
+    pub certificate: Option<Arc<PeerCertificate>>,
+}
+
+impl HttpPeer {
+    /// Whether the peer needs a role, but has none.
+    pub(super) fn is_anonymous(&self) -> bool {
+        self.has_tls && self.certificate.as_ref().is_none_or(|certificate| certificate.role().is_err())
+    }
+}
