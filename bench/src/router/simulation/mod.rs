@@ -14,6 +14,7 @@ mod cases;
 mod figures;
 mod fleet;
 mod hardware;
+mod notification;
 mod routers;
 mod summary;
 

@@ -8,7 +8,7 @@ use comfy_table::{CellAlignment, Table, presets};
 use serde::{Serialize, Serializer};
 
 use super::Machine;
-use super::table::format_number;
+use super::numbers::format_number;
 
 /// Results of one run of a benchmark. [`BenchReport::write_json`] writes them as JSON.
 #[derive(Clone, Debug, Serialize)]

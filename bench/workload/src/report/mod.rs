@@ -3,6 +3,7 @@
 mod bench;
 mod charts;
 mod machine;
+mod numbers;
 mod replay;
 mod table;
 

@@ -14,12 +14,12 @@ use std::collections::BinaryHeap;
 use hearth_proto::Urgency;
 use hearth_router::placement::PrefillWork;
 
-pub(super) use self::state::{BlockLocation, FleetNotification};
 use self::state::{FleetState, ScheduledEvent};
 use self::store::SimulatedStore;
 use self::worker::SimulatedWorker;
 use super::arrivals::{ArrivalModel, Arrivals, ns, seconds};
 use super::hardware::Hardware;
+use super::notification::FleetNotification;
 use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
@@ -89,7 +89,7 @@ impl Fleet {
         let mut run = FleetRun {
             fleet: self,
             workers: workers?,
-            router: self.router.start(self, hardware, arrivals.block_tokens)?,
+            router: self.router.start(self.workers, hardware, arrivals.block_tokens)?,
             served: vec![ServedRequest::default(); arrivals.jobs.len()],
             arrived_ns: vec![0; arrivals.jobs.len()],
             next: BinaryHeap::new(),

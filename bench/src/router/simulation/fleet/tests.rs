@@ -3,12 +3,13 @@
 use hearth_proto::Urgency;
 use hearth_workload::sessions::agents::{AgentParams, generate};
 
-use super::state::{FleetNotification, FleetState, ScheduledEvent};
+use super::state::{FleetState, ScheduledEvent};
 use super::store::SimulatedStore;
 use super::worker::SimulatedWorker;
 use super::{Fleet, FleetOutcome};
 use crate::router::simulation::arrivals::{ArrivalOptions, Arrivals, ns, seconds};
 use crate::router::simulation::hardware::Hardware;
+use crate::router::simulation::notification::FleetNotification;
 use crate::router::simulation::routers::RouterKind;
 use crate::router::simulation::summary::ideal_ttft_s;
 

@@ -17,10 +17,11 @@ use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha12Rng;
 
 use super::cache::{BlockCache, BlockRetention};
-use super::state::{BlockLocation, FleetNotification, FleetState, ScheduledEvent};
+use super::state::{FleetState, ScheduledEvent};
 use super::store::{SimulatedLink, put};
 use crate::router::simulation::arrivals::{BlockNumber, ns, seconds};
 use crate::router::simulation::hardware::Hardware;
+use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 /// A request on a worker.
 #[derive(Debug)]
@@ -282,10 +283,14 @@ impl SimulatedWorker {
         let mut there_ns = now_ns;
         for step in &plan.loads {
             let bytes = u64::from(step.blocks) * sequence.prompt.block_bytes();
-            let link = if step.tier == Tier::Host { &mut self.host_link } else { &mut self.store_link };
+            let is_from_store = match step.tier {
+                Tier::Gpu | Tier::Host => false,
+                Tier::Nvme | Tier::Remote => true,
+            };
+            let link = if is_from_store { &mut self.store_link } else { &mut self.host_link };
             let ahead_bytes = link.in_flight_bytes(now_ns);
             let mut over_ns = link.transfer(bytes, now_ns);
-            if step.tier != Tier::Host {
+            if is_from_store {
                 over_ns = over_ns.max(state.store.shared_link().transfer(bytes, now_ns));
             }
             there_ns = there_ns.max(over_ns);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
 use crate::router::simulation::arrivals::{Arrivals, BlockNumber};
-use crate::router::simulation::fleet::{BlockLocation, FleetNotification};
+use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 /// Dynamo's credit for a block in host memory, relative to one in GPU memory.
 const HOST_WEIGHT: f64 = 0.75;

@@ -13,8 +13,8 @@ use hearth_router::workers::WorkingSets;
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
 use crate::router::simulation::arrivals::Arrivals;
-use crate::router::simulation::fleet::{BlockLocation, FleetNotification};
 use crate::router::simulation::hardware::Hardware;
+use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 /// Lifetime of a reservation: an hour, minus the tolerance for differences between clocks.
 const RESERVED_MS: u64 = 3_500_000;

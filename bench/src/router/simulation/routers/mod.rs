@@ -8,8 +8,8 @@ mod prefix_index;
 use hearth_proto::Urgency;
 
 use super::arrivals::{Arrivals, BlockNumber, Job};
-use super::fleet::{Fleet, FleetNotification};
 use super::hardware::Hardware;
+use super::notification::FleetNotification;
 
 pub(super) use hearth::HearthRouter;
 
@@ -75,21 +75,21 @@ impl RouterKind {
         }
     }
 
-    /// Creates the router for a fleet.
+    /// Creates the router for a fleet with this number of workers.
     pub(super) fn start(
         self,
-        fleet: &Fleet,
+        workers: usize,
         hardware: &Hardware,
         block_tokens: u32,
     ) -> anyhow::Result<Box<dyn RequestRouter>> {
         Ok(match self {
             Self::RoundRobin => Box::new(peers::RoundRobin::default()),
             Self::Sticky => Box::new(peers::StickySession),
-            Self::Overlap => Box::new(peers::Overlap::new(fleet.workers)),
-            Self::Smg => Box::new(cache_aware::SmgCacheAware::new(fleet.workers, 64.0)),
-            Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(fleet.workers, 1.0)),
-            Self::Dynamo => Box::new(cache_aware::DynamoCost::new(fleet.workers)),
-            Self::Hearth => Box::new(HearthRouter::new(fleet.workers, hardware, block_tokens)?),
+            Self::Overlap => Box::new(peers::Overlap::new(workers)),
+            Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, 64.0)),
+            Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, 1.0)),
+            Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
+            Self::Hearth => Box::new(HearthRouter::new(workers, hardware, block_tokens)?),
         })
     }
 }

@@ -3,7 +3,7 @@
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
 use crate::router::simulation::arrivals::Arrivals;
-use crate::router::simulation::fleet::{BlockLocation, FleetNotification};
+use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 /// Chooses the workers in turn.
 #[derive(Debug, Default)]

@@ -3,7 +3,7 @@
 use hearth_router::{Member, PrefixIndex, PrefixMatches};
 
 use crate::router::simulation::arrivals::{Arrivals, BlockNumber};
-use crate::router::simulation::fleet::{BlockLocation, FleetNotification};
+use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
 const SEED: [u64; 2] = [0x51ed_270b_9f6c_11d3, 0x8c4f_0a5e_6d3b_2f97];
 
