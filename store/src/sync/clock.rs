@@ -3,14 +3,12 @@
 //! Every decision that depends on time uses this clock, and so does every wait with a deadline. On a
 //! simulated clock a whole store therefore runs without real time, and always in the same way.
 
-use std::collections::BTreeMap;
-use std::future::{Future, poll_fn};
-use std::pin::pin;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+#[cfg(any(test, feature = "sim"))]
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-use super::lock;
+#[cfg(any(test, feature = "sim"))]
+use super::SimulatedTime;
 
 /// A century: later times count as never.
 const WAIT_US_MAX: u64 = 100 * 365 * 86_400 * 1_000_000;
@@ -21,7 +19,10 @@ pub(crate) struct Clock {
 }
 
 enum TimeSource {
-    Real { origin: Instant },
+    Real {
+        origin: Instant,
+    },
+    #[cfg(any(test, feature = "sim"))]
     Simulated(Arc<SimulatedTime>),
 }
 
@@ -29,30 +30,15 @@ enum TimeSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Elapsed;
 
-/// Time that passes only when the simulation advances it.
-pub(crate) struct SimulatedTime {
-    /// The moment zero. Only differences to it are used.
-    origin: Instant,
-    state: Mutex<Timers>,
-}
-
-#[derive(Default)]
-struct Timers {
-    now_us: u64,
-    next_id: u64,
-    waiting: BTreeMap<(u64, u64), Waker>,
-}
-
 impl Clock {
     /// The time at which the store opened. Recovered blocks have earlier times, in order of their puts.
     pub(crate) const OPENED_US: u64 = 1 << 44;
-    /// Wall-clock time at the moment zero of a simulation.
-    const SIMULATED_EPOCH_MS: u64 = 1_700_000_000_000;
 
     pub(crate) fn real() -> Self {
         Self { source: TimeSource::Real { origin: Instant::now() } }
     }
 
+    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn simulated(time: Arc<SimulatedTime>) -> Self {
         Self { source: TimeSource::Simulated(time) }
     }
@@ -60,6 +46,7 @@ impl Clock {
     pub(crate) fn now(&self) -> Instant {
         match &self.source {
             TimeSource::Real { .. } => Instant::now(),
+            #[cfg(any(test, feature = "sim"))]
             TimeSource::Simulated(time) => time.now(),
         }
     }
@@ -67,7 +54,8 @@ impl Clock {
     pub(crate) fn now_us(&self) -> u64 {
         let since_origin = match &self.source {
             TimeSource::Real { origin } => origin.elapsed().as_micros() as u64,
-            TimeSource::Simulated(time) => lock(&time.state).now_us,
+            #[cfg(any(test, feature = "sim"))]
+            TimeSource::Simulated(time) => time.now_us(),
         };
         Self::OPENED_US + since_origin
     }
@@ -97,7 +85,8 @@ impl Clock {
             TimeSource::Real { .. } => {
                 SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
             }
-            TimeSource::Simulated(time) => Self::SIMULATED_EPOCH_MS + lock(&time.state).now_us / 1_000,
+            #[cfg(any(test, feature = "sim"))]
+            TimeSource::Simulated(time) => time.unix_ms(),
         }
     }
 
@@ -111,83 +100,16 @@ impl Clock {
             TimeSource::Real { .. } => {
                 tokio::time::timeout_at(deadline.into(), future).await.map_err(|_| Elapsed)
             }
-            TimeSource::Simulated(time) => {
-                let mut future = pin!(future);
-                let mut alarm = Alarm { time, key: None };
-                poll_fn(|cx| match future.as_mut().poll(cx) {
-                    Poll::Ready(output) => Poll::Ready(Ok(output)),
-                    Poll::Pending => alarm.poll(deadline, cx).map(|()| Err(Elapsed)),
-                })
-                .await
-            }
-        }
-    }
-}
-
-impl SimulatedTime {
-    pub(crate) fn new() -> Arc<Self> {
-        Arc::new(Self { origin: Instant::now(), state: Mutex::new(Timers::default()) })
-    }
-
-    pub(crate) fn now(&self) -> Instant {
-        self.origin + Duration::from_micros(lock(&self.state).now_us)
-    }
-
-    pub(crate) fn now_us(&self) -> u64 {
-        lock(&self.state).now_us
-    }
-
-    /// Time at which the next wait ends, if there is one.
-    pub(crate) fn next_alarm_us(&self) -> Option<u64> {
-        lock(&self.state).waiting.first_key_value().map(|((at_us, _), _)| *at_us)
-    }
-
-    /// Advances the time and wakes the waits that have ended.
-    pub(crate) fn advance_to(&self, now_us: u64) {
-        let due = {
-            let mut state = lock(&self.state);
-            state.now_us = state.now_us.max(now_us);
-            let next_us = state.now_us + 1;
-            let later = state.waiting.split_off(&(next_us, 0));
-            std::mem::replace(&mut state.waiting, later)
-        };
-        due.into_values().for_each(Waker::wake);
-    }
-}
-
-/// One wait for a moment of simulated time.
-struct Alarm<'a> {
-    time: &'a SimulatedTime,
-    key: Option<(u64, u64)>,
-}
-
-impl Alarm<'_> {
-    fn poll(&mut self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
-        let deadline_us = deadline.saturating_duration_since(self.time.origin).as_micros() as u64;
-        let mut state = lock(&self.time.state);
-        if deadline_us <= state.now_us {
-            return Poll::Ready(());
-        }
-        let key = self.key.unwrap_or_else(|| {
-            state.next_id += 1;
-            (deadline_us, state.next_id)
-        });
-        self.key = Some(key);
-        state.waiting.insert(key, cx.waker().clone());
-        Poll::Pending
-    }
-}
-
-impl Drop for Alarm<'_> {
-    fn drop(&mut self) {
-        if let Some(key) = self.key {
-            lock(&self.time.state).waiting.remove(&key);
+            #[cfg(any(test, feature = "sim"))]
+            TimeSource::Simulated(time) => time.timeout_at(deadline, future).await.ok_or(Elapsed),
         }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::task::{Context, Poll, Waker};
+
     use super::*;
 
     #[test]

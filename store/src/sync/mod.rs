@@ -2,11 +2,15 @@
 
 mod clock;
 mod mailbox;
+#[cfg(any(test, feature = "sim"))]
+mod simulated_time;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub(crate) use clock::{Clock, SimulatedTime};
+pub(crate) use clock::Clock;
 pub(crate) use mailbox::Mailbox;
+#[cfg(any(test, feature = "sim"))]
+pub(crate) use simulated_time::SimulatedTime;
 
 /// Locks `mutex` even if a thread panicked while holding it.
 ///

@@ -111,6 +111,7 @@ impl Writer {
     }
 
     /// Describes the work that prevents the thread from ending.
+    #[cfg(feature = "sim")]
     pub(crate) fn describe_pending_work(&self) -> String {
         let writes = self.core.nvme.as_ref().map_or(0, |nvme| lock(&nvme.pending_writes).len());
         let commits = self.committing.is_some() || !self.next_batch.is_empty();

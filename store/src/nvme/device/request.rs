@@ -69,6 +69,7 @@ impl ReadCompletion {
 
 impl ReadFuture {
     /// The result, if the read has ended. For callers without a thread to block.
+    #[cfg(feature = "sim")]
     pub(crate) fn try_take(&mut self) -> Option<io::Result<SlotMut>> {
         match self.0.try_recv() {
             Ok(result) => Some(result),

@@ -1,0 +1,104 @@
+//! The source of time for tests and for the simulation.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
+use std::time::{Duration, Instant};
+
+use super::lock;
+
+/// Wall-clock time at the moment zero of a simulation.
+const EPOCH_MS: u64 = 1_700_000_000_000;
+
+/// Time that passes only when the simulation advances it.
+pub(crate) struct SimulatedTime {
+    /// The moment zero. Only differences to it are used.
+    origin: Instant,
+    state: Mutex<Timers>,
+}
+
+#[derive(Default)]
+struct Timers {
+    now_us: u64,
+    next_id: u64,
+    waiting: BTreeMap<(u64, u64), Waker>,
+}
+
+impl SimulatedTime {
+    pub(crate) fn new() -> Arc<Self> {
+        Arc::new(Self { origin: Instant::now(), state: Mutex::new(Timers::default()) })
+    }
+
+    pub(crate) fn now(&self) -> Instant {
+        self.origin + Duration::from_micros(lock(&self.state).now_us)
+    }
+
+    pub(crate) fn now_us(&self) -> u64 {
+        lock(&self.state).now_us
+    }
+
+    pub(super) fn unix_ms(&self) -> u64 {
+        EPOCH_MS + self.now_us() / 1_000
+    }
+
+    /// Waits for `future`, and returns `None` if the time is advanced to `deadline` first.
+    pub(super) async fn timeout_at<F: Future>(&self, deadline: Instant, future: F) -> Option<F::Output> {
+        let mut future = pin!(future);
+        let mut alarm = Alarm { time: self, key: None };
+        poll_fn(|cx| match future.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => alarm.poll(deadline, cx).map(|()| None),
+        })
+        .await
+    }
+
+    /// Time at which the next wait ends, if there is one.
+    pub(crate) fn next_alarm_us(&self) -> Option<u64> {
+        lock(&self.state).waiting.first_key_value().map(|((at_us, _), _)| *at_us)
+    }
+
+    /// Advances the time and wakes the waits that have ended.
+    pub(crate) fn advance_to(&self, now_us: u64) {
+        let due = {
+            let mut state = lock(&self.state);
+            state.now_us = state.now_us.max(now_us);
+            let next_us = state.now_us + 1;
+            let later = state.waiting.split_off(&(next_us, 0));
+            std::mem::replace(&mut state.waiting, later)
+        };
+        due.into_values().for_each(Waker::wake);
+    }
+}
+
+/// One wait for a moment of simulated time.
+struct Alarm<'a> {
+    time: &'a SimulatedTime,
+    key: Option<(u64, u64)>,
+}
+
+impl Alarm<'_> {
+    fn poll(&mut self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
+        let deadline_us = deadline.saturating_duration_since(self.time.origin).as_micros() as u64;
+        let mut state = lock(&self.time.state);
+        if deadline_us <= state.now_us {
+            return Poll::Ready(());
+        }
+        let key = self.key.unwrap_or_else(|| {
+            state.next_id += 1;
+            (deadline_us, state.next_id)
+        });
+        self.key = Some(key);
+        state.waiting.insert(key, cx.waker().clone());
+        Poll::Pending
+    }
+}
+
+impl Drop for Alarm<'_> {
+    fn drop(&mut self) {
+        if let Some(key) = self.key {
+            lock(&self.time.state).waiting.remove(&key);
+        }
+    }
+}
