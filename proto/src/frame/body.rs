@@ -7,7 +7,8 @@ use super::control::{
 };
 use super::error::FrameError;
 use super::fields::FieldReader;
-use super::header::{FrameKind, Header};
+use super::header::Header;
+use super::kind::FrameKind;
 use super::rdma::{FetchBlock, GetInto, PlacedBlock};
 use super::shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 use crate::limits::FRAME_HEADER_BYTES;

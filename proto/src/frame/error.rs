@@ -1,6 +1,6 @@
 //! Errors in received frames.
 
-use super::header::FrameKind;
+use super::kind::FrameKind;
 use super::{VERSION, VERSION_MIN};
 use crate::error::{Classified, ErrorKind};
 

@@ -1,7 +1,7 @@
 //! Reader of the fields of a frame body. Each error names the missing or invalid field.
 
 use super::error::FrameError;
-use super::header::FrameKind;
+use super::kind::FrameKind;
 use crate::block::BlockKey;
 
 /// The part of one body that is still to be read.

@@ -22,6 +22,7 @@ mod control;
 mod error;
 mod fields;
 mod header;
+mod kind;
 mod rdma;
 mod shared_memory;
 mod status;
@@ -33,7 +34,8 @@ pub use control::{
     TracedOperation,
 };
 pub use error::FrameError;
-pub use header::{FrameKind, Header};
+pub use header::Header;
+pub use kind::FrameKind;
 pub use rdma::{FetchBlock, GetInto, PlacedBlock, RemoteMemory};
 pub use shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 pub use status::BlockStatus;

@@ -1,0 +1,131 @@
+//! The kinds of frames, and the bounds of their lengths.
+
+use crate::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, FRAME_BODY_BYTES_MAX, GOODBYE_TEXT_BYTES_MAX};
+
+/// The kind of a frame, which determines the schema of its body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[repr(u8)]
+pub enum FrameKind {
+    /// Client to server, first frame: the supported versions and the expected cluster.
+    Hello = 1,
+    /// Server to client, first frame: the chosen version and the identity of the node.
+    HelloAck = 2,
+    /// Client to server: requests blocks.
+    Get = 3,
+    /// Server to client: one block of a get, or the reason why it is missing.
+    GetBlock = 4,
+    /// Client to server: one block to store.
+    PutBlock = 5,
+    /// Server to client: the results of some blocks of a put.
+    PutDone = 6,
+    /// Client to server: asks which blocks the node has.
+    Contains = 7,
+    /// Server to client: the tiers that have each block.
+    ContainsReply = 8,
+    /// Client to server: removes blocks.
+    Remove = 9,
+    /// Server to client: the result for each block.
+    RemoveReply = 10,
+    /// Client to server: cancels the request named in the header. The server answers the cancellation of a
+    /// [`FrameKind::GetInto`] with the same frame, after which it writes nothing more to the client's memory.
+    Cancel = 11,
+    /// Both directions, last frame: the reason why the connection ends.
+    Goodbye = 12,
+    /// Node to node: a copy of one block to store. The answer is the same as for a put.
+    CopyBlock = 13,
+    /// Server to client: the position of one block of a get in memory that both ends can access.
+    LeasedBlock = 14,
+    /// Client to server: ends leases of such blocks.
+    ReturnLeases = 15,
+    /// Client to server: one block to store, at a position in memory that both ends can access. The answer is the
+    /// same as for a put.
+    OfferBlock = 16,
+    /// Client to server: requests blocks, which the node's RDMA device writes to the client's memory.
+    GetInto = 17,
+    /// Server to client: one block of such a get is in the client's memory.
+    PlacedBlock = 18,
+    /// Client to server: one block to store, which the node's RDMA device reads from the client's memory. The answer
+    /// is the same as for a put.
+    FetchBlock = 19,
+    /// Client to server: the number of payload bytes read since the last report.
+    Received = 20,
+    /// Client to server: marks blocks as no longer needed. The answer is a [`FrameKind::RemoveReply`].
+    Demote = 21,
+    /// Client to server: the trace of the get or put that follows with the same request id.
+    Trace = 22,
+}
+
+impl FrameKind {
+    /// All kinds, ordered by wire number, starting with 1.
+    pub const ALL: [Self; 22] = [
+        Self::Hello,
+        Self::HelloAck,
+        Self::Get,
+        Self::GetBlock,
+        Self::PutBlock,
+        Self::PutDone,
+        Self::Contains,
+        Self::ContainsReply,
+        Self::Remove,
+        Self::RemoveReply,
+        Self::Cancel,
+        Self::Goodbye,
+        Self::CopyBlock,
+        Self::LeasedBlock,
+        Self::ReturnLeases,
+        Self::OfferBlock,
+        Self::GetInto,
+        Self::PlacedBlock,
+        Self::FetchBlock,
+        Self::Received,
+        Self::Demote,
+        Self::Trace,
+    ];
+
+    /// Reads the wire number; `None` if a newer version added the number.
+    pub fn from_wire(number: u8) -> Option<Self> {
+        Self::ALL.get(usize::from(number).checked_sub(1)?).copied()
+    }
+
+    /// Returns the minimum and maximum length of the body, in bytes.
+    pub const fn body_bytes(self) -> (usize, usize) {
+        match self {
+            Self::Hello => (20, 20),
+            Self::HelloAck => (40, 40),
+            Self::Get => (16, 16 + 36 * CHAIN_BLOCKS_MAX),
+            Self::GetBlock => (64, 64),
+            Self::PutBlock => (60, 60),
+            Self::CopyBlock => (64, 64),
+            Self::LeasedBlock => (84, 84),
+            Self::ReturnLeases => (4, 4 + 8 * CHAIN_BLOCKS_MAX),
+            Self::OfferBlock => (72, 72),
+            Self::GetInto => (16, 16 + 48 * CHAIN_BLOCKS_MAX),
+            Self::PlacedBlock => (64, 64),
+            Self::FetchBlock => (76, 76),
+            Self::Received => (8, 8),
+            Self::Trace => (28, 28),
+            Self::PutDone => (4, 4 + 16 * CHAIN_BLOCKS_MAX),
+            Self::Contains | Self::Remove | Self::Demote => (8, 8 + 32 * CHAIN_BLOCKS_MAX),
+            Self::ContainsReply | Self::RemoveReply => (0, CHAIN_BLOCKS_MAX),
+            Self::Cancel => (0, 0),
+            Self::Goodbye => (1, 1 + GOODBYE_TEXT_BYTES_MAX),
+        }
+    }
+
+    /// Returns the maximum length of the payload, in bytes.
+    pub const fn payload_bytes_max(self) -> usize {
+        match self {
+            Self::GetBlock | Self::PutBlock | Self::CopyBlock => BLOCK_BYTES_MAX,
+            _ => 0,
+        }
+    }
+}
+
+const _: () = {
+    let mut i = 0;
+    while i < FrameKind::ALL.len() {
+        assert!(FrameKind::ALL[i] as usize == i + 1);
+        assert!(FrameKind::ALL[i].body_bytes().1 <= FRAME_BODY_BYTES_MAX);
+        i += 1;
+    }
+};
