@@ -154,6 +154,7 @@ lint-dependencies: setup
 	scripts/cargo_deny.sh "$(DENY_DIR)" --locked check bans licenses sources
 
 lint-rust: setup
+	python3 -m doctest scripts/import_cycles.py
 	python3 scripts/style.py --check
 	scripts/product_features.sh
 	cargo fmt --all --check

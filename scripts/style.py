@@ -21,6 +21,8 @@ import textwrap
 from collections import Counter, defaultdict
 from pathlib import Path
 
+from import_cycles import find_cycles
+
 ROOT = Path(__file__).resolve().parent.parent
 
 FOLDER_ENTRIES_MAX = 12
@@ -129,7 +131,7 @@ def report(files):
             for function in FUNCTIONS[extension].finditer(text):
                 function_lines[f"{path} {function['name']}"] = function[0].rstrip().count("\n") + 1
     entries = {folder: len(names) for folder, names in source_folders(files).items()}
-    cycles = import_cycles(files)
+    cycles = {f"{root}/{modules[0]}": modules for root, modules in import_cycles(files)}
     types, words, words_by_crate = defaultdict(set), Counter(), Counter()
     for path, _, name, _ in duplicate_types(files):
         types[closest_folder(path, files, *CRATE_ROOTS)].add(name)
@@ -138,7 +140,7 @@ def report(files):
         words_by_crate[closest_folder(path, files, "Cargo.toml") or "outside crates"] += 1
 
     summary = {
-        "modules in the largest import cycle": max(map(len, cycles.values()), default=0),
+        "import cycles": len(cycles),
         "type names defined twice": sum(map(len, types.values())),
         "banned words": sum(words.values()),
         "bytes of README.md": size_of(files, "README.md"),
@@ -149,7 +151,7 @@ def report(files):
         "Lines of source files": lines_by_purpose(files),
         "Lines of code without comments": ranked(code_lines),
         f"Source folders with more than {FOLDER_ENTRIES_MAX} entries": ranked(entries, FOLDER_ENTRIES_MAX),
-        "Largest import cycle of each crate": ranked(cycles),
+        "Modules in each import cycle": ranked(cycles),
         "Type names defined twice in a crate": ranked(types),
         "Banned words": ranked(words),
         "Banned words by crate": ranked(words_by_crate),
@@ -231,9 +233,8 @@ def violations(files):
     for folder, names in source_folders(files).items():
         if len(names) > FOLDER_ENTRIES_MAX:
             add("entries", folder, 1, f"{len(names)} entries are over {FOLDER_ENTRIES_MAX}; group them in folders")
-    for crate, modules in import_cycles(files).items():
-        if modules:
-            add("cycles", crate, 1, f"{', '.join(sorted(modules))} import each other; move what they share to one of them")
+    for root, modules in import_cycles(files):
+        add("cycles", root, 1, f"{', '.join(modules)} import each other; move what they share to one of them")
     for path, line, link in broken_links(files):
         add("links", path, line, f"{link} leads nowhere; correct the path or the anchor")
     if size_of(files, "README.md") > README_BYTES_MAX:
@@ -348,38 +349,21 @@ def duplicate_types(files):
                 yield path, line_of(match), match[1], first
 
 
-# Without groups in groups, `crate::{a::{B, C}, d}` reads `crate::{a, d}`.
-NESTED_GROUP = re.compile(r"::(?<!crate::)(?<!super::)\{[^{}]*\}")
-IMPORT = re.compile(r"\b(crate|super(?:::super)*)::(\w+|\{[^}]*\})")
-FIRST_NAME = re.compile(r"(?:^|[{,])\s*(\w+)")
+PYTHON_PACKAGE = "client/python/python/hearth"
 
 
 def import_cycles(files):
-    """Returns the largest set of modules in each crate that import each other, directly or through others.
-
-    A module is a file or a folder beside the crate's root. Names that the root exports again are not followed.
-    """
-    imports = defaultdict(lambda: defaultdict(set))
+    """Yields the root folder of a crate or of the Python package, and modules in it that import each other."""
+    sources = defaultdict(dict)
     for path, text in production_code(files):
         crate = closest_folder(path, files, *CRATE_ROOTS)
-        module = [part for part in path[len(crate) + 1 : -len(".rs")].split("/") if part not in ("lib", "main", "mod")]
-        text = re.sub("//.*", "", text)
-        while NESTED_GROUP.search(text):
-            text = NESTED_GROUP.sub("", text)
-        for start, group in IMPORT.findall(text) if module else ():
-            if start == "crate" or start.count("super") == len(module):
-                imports[crate][module[0]].update(FIRST_NAME.findall(group))
-
-    cycles = {}
-    for crate, modules in imports.items():
-        reached = {module: names & modules.keys() - {module} for module, names in modules.items()}
-        for via in modules:
-            for module in modules:
-                if via in reached[module]:
-                    reached[module] |= reached[via]
-        connected = ({other for other in reached[module] if module in reached[other]} for module in modules)
-        cycles[crate] = max(connected, key=len)
-    return cycles
+        sources[crate][posixpath.relpath(path, crate)] = text
+    for path, text in files.items():
+        if path.startswith(f"{PYTHON_PACKAGE}/") and path.endswith((".py", ".pyi")):
+            sources[PYTHON_PACKAGE][posixpath.relpath(path, PYTHON_PACKAGE)] = text
+    for root, texts in sources.items():
+        for modules in find_cycles(texts):
+            yield root, modules
 
 
 def closest_folder(path, files, *markers):
