@@ -160,6 +160,8 @@ pub trait Transport: Send + Sync {
 
     /// Sends blocks.
     ///
+    /// A durable block waits for the node's disk until `deadline`, also if the node has no memory for it yet.
+    ///
     /// *Cancel safety*: dropping the stream cancels the blocks that were not yet sent. The others may be stored.
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream;
 

@@ -1,13 +1,14 @@
 //! Limits: requests beyond them are refused with their own status, and all others continue.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{BlockStatus, ConnectionTimeouts, PutItem, Transport};
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, CONNECTION_REQUESTS_MAX,
 };
-use hearth_proto::{Incarnation, Urgency};
+use hearth_proto::{AckLevel, Incarnation, NamespaceId, Urgency};
 use tokio::sync::Semaphore;
 
 use crate::support::*;
@@ -76,6 +77,52 @@ pub(crate) async fn a_put_without_a_slot_is_refused_in_time<T: TestServer>() {
     fixture.service.slots.add_permits(10);
     let puts = put_all(&fixture.connection, put_items([3], 3_000_000), test_deadline()).await;
     assert!(puts[0].result.is_ok(), "the connection continues: {puts:?}");
+    fixture.finish().await;
+}
+
+fn durable_items(numbers: std::ops::Range<u32>, len: usize) -> Vec<PutItem> {
+    put_items(numbers, len).into_iter().map(|item| PutItem { ack: AckLevel::Durable, ..item }).collect()
+}
+
+pub(crate) async fn a_durable_put_waits_for_a_slot_and_delays_no_get<T: TestServer>() {
+    let fixture = start_with_short_wait::<T>(MemoryService::with_slots(0)).await;
+    let count = 3 * CONNECTION_BLOCKS_IN_FLIGHT_MAX as u32;
+    fixture.service.store(key(count), payload(count, 500));
+    let mut items = durable_items(0..count, 10_000);
+    // Copies between nodes wait too.
+    items[1].copy_of = Some(NamespaceId::DEFAULT);
+    let mut puts = fixture.connection.put(items, test_deadline());
+    // The node refuses this put after it has found no slot for a durable block, which was sent before.
+    while fixture.service.reservations.load(Ordering::SeqCst) == 0 {
+        tokio::task::yield_now().await;
+    }
+    let refused = put_all(&fixture.connection, put_items([count + 1], 100), test_deadline()).await;
+    assert_eq!(refused[0].result, Err(BlockStatus::Full));
+    let got = get_all(&fixture.connection, get_items([count], 500), test_deadline()).await;
+    assert_eq!(failures(&got), [None], "INV-HARMLESS: a get does not wait for the disk");
+    // The disk frees one slot, and then all.
+    for slot_count in [1, count - 1] {
+        fixture.service.slots.add_permits(slot_count as usize);
+        for _ in 0..slot_count {
+            let put = puts.next().await.expect("every block completes");
+            assert!(put.result.is_ok_and(|ack| !ack.existed), "{put:?}");
+        }
+    }
+    assert!((0..count).all(|number| fixture.service.holds(key(number))));
+    drop(puts);
+    fixture.finish().await;
+}
+
+pub(crate) async fn a_durable_put_without_a_slot_ends_at_its_deadline<T: TestServer>() {
+    let fixture = start_with_short_wait::<T>(MemoryService::with_slots(0)).await;
+    let deadline = Instant::now() + 3 * SLOT_WAIT;
+    for put in put_all(&fixture.connection, durable_items(0..3, 100), deadline).await {
+        assert_eq!(put.result, Err(BlockStatus::DeadlineExceeded), "INV-DEADLINE");
+    }
+    fixture.service.slots.add_permits(100);
+    for put in put_all(&fixture.connection, durable_items(3..6, 100), test_deadline()).await {
+        put.result.expect("the connection continues");
+    }
     fixture.finish().await;
 }
 

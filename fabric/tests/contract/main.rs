@@ -174,6 +174,8 @@ macro_rules! contract {
                 only_puts_of_an_invalid_size_are_refused,
                 too_many_blocks_or_requests_are_refused,
                 a_put_without_a_slot_is_refused_in_time,
+                a_durable_put_waits_for_a_slot_and_delays_no_get,
+                a_durable_put_without_a_slot_ends_at_its_deadline,
                 waits_of_refused_puts_do_not_add_up,
                 a_remove_without_a_permit_is_refused_in_time,
                 blocks_in_flight_are_bounded,

@@ -141,6 +141,8 @@ pub struct MemoryService {
     pub copies: AtomicUsize,
     /// Puts whose bytes did not match their crc32.
     pub corrupt_puts: AtomicUsize,
+    /// Attempts to reserve a slot.
+    pub reservations: AtomicUsize,
     /// Slots that may be reserved.
     pub slots: Arc<Semaphore>,
     /// Memory for payloads that are being received.
@@ -168,6 +170,7 @@ impl Default for MemoryService {
             waiting: Arc::default(),
             copies: AtomicUsize::new(0),
             corrupt_puts: AtomicUsize::new(0),
+            reservations: AtomicUsize::new(0),
             slots: Arc::new(Semaphore::new(1_000_000)),
             receive_bytes_max: usize::MAX,
         }
@@ -278,6 +281,7 @@ impl BlockService for MemoryService {
         _: AckLevel,
         _deadline: Instant,
     ) -> Result<Slot, BlockStatus> {
+        self.reservations.fetch_add(1, Ordering::SeqCst);
         self.slots.acquire().await.expect("slots stay open").forget();
         Ok(Slot { bytes: vec![0; len], _guard: self.leased.acquire() })
     }

@@ -17,7 +17,8 @@ pub enum BlockStatus {
     /// The block is longer than the caller's buffer.
     #[error("the block is longer than the caller's buffer")]
     BufferTooSmall = 2,
-    /// The peer, or this end of the connection, has reached its limit of requests or blocks.
+    /// The peer, or this end of the connection, has reached its limit of requests or blocks. A client sends a block of a
+    /// durable put again after this answer.
     #[error("too many requests or blocks are in progress")]
     Overloaded = 3,
     /// The deadline passed before the request was done. Whether a put took effect is unknown.

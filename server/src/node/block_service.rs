@@ -121,7 +121,8 @@ impl BlockService for StoreService {
         ack: AckLevel,
         deadline: Instant,
     ) -> Result<PutSlot, BlockStatus> {
-        let abandoned = PutFailure(BlockStatus::Full);
+        // A durable put has not failed if its reservation is dropped, because the client sends the block again.
+        let abandoned = (ack == AckLevel::Host).then(|| PutFailure(BlockStatus::Full));
         let reserved = PutSlot::reserve(&self.store, &self.durable_budget, len, ack, deadline).await;
         std::mem::forget(abandoned);
         reserved.inspect_err(|status| PUT_FAILURES.record(*status))
@@ -225,14 +226,18 @@ impl PutSlot {
         let started_at = Instant::now();
         // A record has at most one sector more than its payload.
         let durable_permit = match ack {
-            AckLevel::Durable => {
-                Some(durable_budget.acquire(len + SECTOR_BYTES, deadline).await.ok_or(BlockStatus::Full)?)
-            }
+            AckLevel::Durable => Some(
+                durable_budget
+                    .acquire(len + SECTOR_BYTES, deadline)
+                    .await
+                    .ok_or(BlockStatus::DeadlineExceeded)?,
+            ),
             AckLevel::Host => None,
         };
         let slot = store.reserve(len, deadline).await.map_err(|error| match error {
             ReserveError::TooLarge { .. } => BlockStatus::TooLarge,
             ReserveError::Empty => BlockStatus::BadRequest,
+            ReserveError::Deadline if ack == AckLevel::Durable => BlockStatus::DeadlineExceeded,
             ReserveError::Deadline => BlockStatus::Full,
             _ => BlockStatus::ShuttingDown,
         })?;

@@ -1,9 +1,12 @@
 //! The client end of a connection, for all transports.
 
 mod delivery;
+mod durable_window;
+mod put_job;
 mod state;
 mod tasks;
 
+use std::collections::VecDeque;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Instant;
@@ -26,7 +29,8 @@ use crate::topology::Locality;
 use crate::transport::{
     Call, GetItem, GetStream, PeerInfo, PutItem, PutStream, RequestOutcome, RequestTracker, Transport,
 };
-use state::{ClientCommand, PutJob, SharedState};
+use put_job::PutJob;
+use state::{ClientCommand, SharedState};
 use tasks::{run_reader, run_writer};
 
 /// Commands that may wait for the writer task: a request and a cancel for each open request, one report of received
@@ -340,11 +344,12 @@ impl Transport for Connection {
     fn put(&self, items: Vec<PutItem>, deadline: Instant) -> PutStream {
         PutStream(self.call(items.len(), deadline, |state, sink| {
             let longest = self.inner.peer.block_bytes_max;
-            let request_id = state.session().open_put(&items, longest, Instant::now(), deadline, sink)?;
-            let sent = items.iter().filter(|item| (1..=longest).contains(&item.payload.len()));
-            let trace = self.request_trace(TracedOperation::Put, sent.count());
-            let items = items.into_iter().enumerate();
-            Ok((request_id, ClientCommand::Put(PutJob { request_id, items, deadline, trace })))
+            let mut session = state.session();
+            let request_id = session.open_put(&items, longest, Instant::now(), deadline, sink)?;
+            let items: VecDeque<_> =
+                (0..).zip(items).filter(|(index, _)| session.awaits_put(request_id, *index)).collect();
+            let trace = self.request_trace(TracedOperation::Put, items.len());
+            Ok((request_id, ClientCommand::Put(PutJob::new(request_id, items, deadline, trace))))
         }))
     }
 

@@ -3,15 +3,17 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hearth_proto::frame::{BlockStatus, Body, RemoteMemory, RequestTrace};
+use hearth_proto::frame::{BlockStatus, PutDone, RemoteMemory};
 use hearth_proto::limits::CLIENT_RECEIVE_BYTES_MAX;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
+use super::durable_window::DurableWindow;
+use super::put_job::PutJob;
 use crate::rdma::ExposedMemory;
 use crate::session::{OutcomeSink, Session};
 use crate::shm::{LeaseReturns, ShmClient};
-use crate::transport::{GetItem, PutItem, RequestOutcome, RequestTracker};
+use crate::transport::{GetItem, RequestOutcome, RequestTracker};
 
 /// Time limit for registering the buffers of one get with an RDMA device. Blocks for the other buffers are sent as
 /// bytes.
@@ -21,26 +23,23 @@ const CLIENT_OPENING_MS_MAX: u64 = 5;
 pub(crate) enum ClientCommand {
     /// A frame without payload, encoded.
     Frame(Vec<u8>),
-    /// The blocks of a put. Each is sent only if it still awaits its answer.
+    /// The blocks of a put.
     Put(PutJob),
+    /// Cancel the request with this id.
+    Cancel(u64),
     /// Return the leases that callers have dropped.
     ReturnLeases,
     /// Report this number of payload bytes as received.
     ReportReceived(u64),
 }
 
-pub(crate) struct PutJob {
-    pub(super) request_id: u64,
-    pub(super) items: std::iter::Enumerate<std::vec::IntoIter<PutItem>>,
-    pub(super) deadline: Instant,
-    /// Sent before the first block.
-    pub(super) trace: Option<RequestTrace>,
-}
-
 /// State that the callers and the two tasks share.
 pub(super) struct SharedState {
     session: Mutex<Session<mpsc::Sender<RequestOutcome>>>,
     pub(super) commands: mpsc::Sender<ClientCommand>,
+    durable_window: Mutex<DurableWindow>,
+    /// Wakes the writer task after answers have changed `durable_window`.
+    pub(super) durable_answered: Notify,
     /// Cancelled to end both tasks.
     pub(super) ended: CancellationToken,
     pub(super) returns: Arc<LeaseReturns>,
@@ -61,8 +60,16 @@ impl SharedState {
         let returns = Arc::new(LeaseReturns::new(move || {
             return_commands.try_send(ClientCommand::ReturnLeases).is_ok()
         }));
-        let ended = CancellationToken::new();
-        Self { session: Mutex::default(), commands, ended, returns, shm, exposed_memory }
+        Self {
+            session: Mutex::default(),
+            commands,
+            durable_window: Mutex::default(),
+            durable_answered: Notify::new(),
+            ended: CancellationToken::new(),
+            returns,
+            shm,
+            exposed_memory,
+        }
     }
 
     pub(super) fn session(&self) -> MutexGuard<'_, Session<mpsc::Sender<RequestOutcome>>> {
@@ -70,9 +77,24 @@ impl SharedState {
         self.session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    pub(super) fn durable_window(&self) -> MutexGuard<'_, DurableWindow> {
+        self.durable_window.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes the answers of a put to the window of durable puts, and removes those for blocks that it sends again.
+    pub(super) fn retry_refused_blocks(&self, request_id: u64, done: &mut PutDone) {
+        let mut window = self.durable_window();
+        if window.awaits_answers() {
+            let now = Instant::now();
+            done.entries.retain(|entry| !window.record_answer(request_id, entry.index, entry.status, now));
+            self.durable_answered.notify_one();
+        }
+    }
+
     /// Ends the connection. All open requests complete with `status`.
     pub(super) fn end(&self, status: BlockStatus) {
         self.returns.close();
+        *self.durable_window() = DurableWindow::default();
         self.session().end(status);
         self.ended.cancel();
         self.shm.iter().for_each(ShmClient::close);
@@ -100,12 +122,6 @@ impl SharedState {
         if places.iter().any(Option::is_some) { places } else { Vec::new() }
     }
 
-    fn send_cancel(&self, request_id: u64) {
-        let mut frame = Vec::new();
-        Body::Cancel.encode(request_id, 0, &mut frame);
-        self.send(ClientCommand::Frame(frame));
-    }
-
     /// Queues a command for the writer task. The queue is full only if the peer has read nothing while hundreds of
     /// requests were sent. The connection is then unusable.
     pub(super) fn send(&self, command: ClientCommand) {
@@ -127,7 +143,7 @@ impl RequestTracker for SharedState {
     fn cancel(&self, request_id: u64) -> bool {
         let has_exposed_buffers = self.session().has_exposed_buffers(request_id);
         if has_exposed_buffers {
-            self.send_cancel(request_id);
+            self.send(ClientCommand::Cancel(request_id));
         }
         has_exposed_buffers
     }
@@ -135,7 +151,7 @@ impl RequestTracker for SharedState {
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome> {
         let unanswered = self.session().abandon(request_id, status);
         if unanswered.is_some() {
-            self.send_cancel(request_id);
+            self.send(ClientCommand::Cancel(request_id));
         }
         unanswered.unwrap_or_default()
     }

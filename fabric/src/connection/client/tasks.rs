@@ -13,7 +13,8 @@ use hearth_proto::limits::RECEIVED_BYTES_STEP;
 use tokio::sync::mpsc;
 
 use super::delivery::deliver_blocks;
-use super::state::{ClientCommand, PutJob, SharedState};
+use super::put_job::{OutgoingBlock, PutJob};
+use super::state::{ClientCommand, SharedState};
 use crate::connection::frame_reader::FrameReader;
 use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
@@ -154,13 +155,14 @@ async fn read_answer(
                 deliver_blocks(state, iter::once((incoming, crc32)));
             }
         }
-        Body::PutDone(done) => {
+        Body::PutDone(mut done) => {
             if let Some(shm) = &state.shm {
                 shm.release_payloads(request_id, &done);
             }
             if let Some(exposed_memory) = &state.exposed_memory {
                 exposed_memory.release_payloads(request_id, &done);
             }
+            state.retry_refused_blocks(request_id, &mut done);
             state.session().handle_put_done(request_id, &done)?;
         }
         Body::ContainsReply(tiers) => state.session().handle_contains_reply(request_id, tiers)?,
@@ -227,12 +229,16 @@ pub(super) async fn run_writer(
     let _end = CloseOnDrop(&state, BlockStatus::Disconnected);
     let write = async {
         let mut batch = WriteBatch::new();
-        let mut puts = VecDeque::new();
+        let (mut puts, mut is_durable_turn) = (VecDeque::new(), false);
         loop {
             if puts.is_empty() {
-                match commands.recv().await {
-                    Some(command) => handle_command(&state, command, &mut batch, &mut puts),
-                    None => return Ok(()),
+                tokio::select! {
+                    biased;
+                    command = commands.recv() => match command {
+                        Some(command) => handle_command(&state, command, &mut batch, &mut puts),
+                        None => return Ok(()),
+                    },
+                    () = wait_for_durable_block(&state) => {}
                 }
             }
             // Short frames precede the next blocks, so that a long put does not delay a get.
@@ -241,8 +247,16 @@ pub(super) async fn run_writer(
                 handle_command(&state, command, &mut batch, &mut puts);
             }
             while !batch.is_full() && batch.payload_bytes() < CHECKSUM_AHEAD_BYTES {
-                let Some(job) = puts.pop_front() else { break };
-                puts.extend(push_next_block(&state, &mut batch, job));
+                // Durable puts and the others take turns.
+                is_durable_turn = !is_durable_turn;
+                let now = Instant::now();
+                let durable = || state.durable_window().next_block(now);
+                let block = match is_durable_turn {
+                    true => durable().or_else(|| next_block(&mut puts, now)),
+                    false => next_block(&mut puts, now).or_else(durable),
+                };
+                let Some(block) = block else { break };
+                push_block(&state, &mut batch, block, now);
             }
             batch.write(&socket, stall).await?;
         }
@@ -265,60 +279,79 @@ fn handle_command(
 ) {
     match command {
         ClientCommand::Frame(frame) => batch.push_bytes(&frame, None),
+        ClientCommand::Put(job) if job.is_durable() => state.durable_window().push(job),
         ClientCommand::Put(job) => puts.push_back(job),
+        ClientCommand::Cancel(request_id) => {
+            puts.retain(|job| job.request_id != request_id);
+            state.durable_window().cancel(request_id);
+            batch.push(request_id, &Body::Cancel, None);
+        }
         ClientCommand::ReturnLeases => batch.push_bytes(&state.returns.take_frames(), None),
         ClientCommand::ReportReceived(bytes) => batch.push(0, &Body::Received(ReceivedBytes { bytes }), None),
     }
 }
 
-/// Appends the next block of a put that still awaits its answer. Returns the put if it may have more blocks.
-fn push_next_block(state: &SharedState, batch: &mut WriteBatch<Bytes>, mut job: PutJob) -> Option<PutJob> {
-    let now = Instant::now();
-    if job.deadline <= now {
-        return None;
+/// Waits until a block of a durable put may be sent.
+async fn wait_for_durable_block(state: &SharedState) {
+    loop {
+        let now = Instant::now();
+        let ready_at = state.durable_window().ready_at(now);
+        match ready_at {
+            Some(ready_at) if ready_at <= now => return,
+            Some(ready_at) => tokio::time::sleep_until(ready_at.into()).await,
+            None => state.durable_answered.notified().await,
+        }
     }
-    let session = state.session();
-    let (index, item) = job
-        .items
-        .by_ref()
-        .map(|(index, item)| (index as u32, item))
-        .find(|(index, _)| session.awaits_put(job.request_id, *index))?;
-    drop(session);
-    if let Some(trace) = job.trace.take() {
-        batch.push(job.request_id, &Body::Trace(trace), None);
+}
+
+/// Takes the next block of the put whose turn it is.
+fn next_block(puts: &mut VecDeque<PutJob>, now: Instant) -> Option<OutgoingBlock> {
+    loop {
+        let mut job = puts.pop_front()?;
+        if let Some(block) = job.next_block(now) {
+            puts.push_back(job);
+            return Some(block);
+        }
+    }
+}
+
+/// Appends the frame of a block, and its payload unless the node reads that from this process's memory.
+fn push_block(state: &SharedState, batch: &mut WriteBatch<Bytes>, block: OutgoingBlock, now: Instant) {
+    let OutgoingBlock { request_id, index, item, deadline, trace } = block;
+    if let Some(trace) = trace {
+        batch.push(request_id, &Body::Trace(trace), None);
     }
     let block = PutBlock {
         index,
         ack: item.ack,
         retention: item.retention,
         depth: item.depth,
-        deadline_ms: remaining_ms(now, job.deadline),
+        deadline_ms: remaining_ms(now, deadline),
         key: item.key,
         crc32: item.crc32.unwrap_or_else(|| copy_crc32::checksum(0, &item.payload)),
     };
-    let staged = |shm: &ShmClient| shm.stage_payload(job.request_id, index, &item.payload);
+    let staged = |shm: &ShmClient| shm.stage_payload(request_id, index, &item.payload);
     if item.copy_of.is_none()
         && let Some(offset) = state.shm.as_ref().and_then(staged)
     {
         let len = item.payload.len();
         let offer = OfferBlock { block, len: len as u32, offset };
-        batch.push_out_of_band(job.request_id, &Body::OfferBlock(offer), len);
-        return Some(job);
+        batch.push_out_of_band(request_id, &Body::OfferBlock(offer), len);
+        return;
     }
     let exposed =
-        |exposed_memory: &ExposedMemory| exposed_memory.expose_payload(job.request_id, index, &item.payload);
+        |exposed_memory: &ExposedMemory| exposed_memory.expose_payload(request_id, index, &item.payload);
     if item.copy_of.is_none()
         && let Some(memory) = state.exposed_memory.as_ref().and_then(exposed)
     {
         let len = item.payload.len();
         let fetch = FetchBlock { block, len: len as u32, memory };
-        batch.push_out_of_band(job.request_id, &Body::FetchBlock(fetch), len);
-        return Some(job);
+        batch.push_out_of_band(request_id, &Body::FetchBlock(fetch), len);
+        return;
     }
     let body = match item.copy_of {
         None => Body::PutBlock(block),
         Some(namespace) => Body::CopyBlock(CopyBlock { namespace, block }),
     };
-    batch.push(job.request_id, &body, Some(item.payload));
-    Some(job)
+    batch.push(request_id, &body, Some(item.payload));
 }

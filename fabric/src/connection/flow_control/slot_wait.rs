@@ -54,6 +54,23 @@ impl SlotWait {
         result
     }
 
+    /// Like [`Self::wait_for`], for a block that the client sends again after the refusal `Overloaded`.
+    ///
+    /// A pause follows every wait, also a successful one. Otherwise a slow disk that frees one slot at a time would delay
+    /// the frames behind many blocks by the sum of their waits.
+    pub(in crate::connection) async fn wait_or_defer<T>(
+        &mut self,
+        slot: impl Future<Output = Result<T, BlockStatus>>,
+        deadline: Instant,
+    ) -> Result<T, BlockStatus> {
+        let began = Instant::now();
+        let paused_until = self.polls_until.filter(|until| began < *until);
+        let result = self.wait_for(slot, BlockStatus::Overloaded, deadline).await;
+        let waited = began.elapsed().min(self.wait);
+        self.polls_until = paused_until.or(Some(Instant::now() + waited * SLOT_PAUSE_FACTOR));
+        result
+    }
+
     /// Returns until when to wait for a slot; `None` to check only.
     fn wait_deadline(&self, now: Instant, deadline: Instant) -> Option<Instant> {
         match self.polls_until {
@@ -96,6 +113,15 @@ mod tests {
         }
         assert!(waited <= (deadline - begun) / 10 + WAIT, "waited {waited:?}");
         assert!(waits >= 59, "it waited only {waits} times in a minute");
+    }
+
+    #[tokio::test]
+    async fn a_successful_wait_of_a_durable_put_begins_a_pause() {
+        let mut slot_wait = SlotWait::new(Duration::from_secs(60));
+        let slow_slot = tokio::time::sleep(WAIT).map(Ok);
+        let began = Instant::now();
+        assert_eq!(slot_wait.wait_or_defer(slow_slot, later(60_000)).await, Ok(()));
+        assert_eq!(slot_wait.wait_deadline(began + WAIT * SLOT_PAUSE_FACTOR, later(60_000)), None);
     }
 
     #[tokio::test]

@@ -362,7 +362,6 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
     /// Receives the payload of a put into a slot, or discards it if no slot is free in time.
     async fn receive_put(&mut self, request_id: u64, put: IncomingPut) -> Result<(), ConnectionError> {
         let IncomingPut { block, len, source, namespace, is_copy } = put;
-        self.traces.record_payload(request_id, len);
         let deadline = deadline(block.deadline_ms);
         let refusal =
             |status| ServerCommand::Reply(Reply::Put(request_id, put_entry(block.index, Err(status))));
@@ -374,6 +373,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                     return self.send_command(refusal(status)).await;
                 }
             };
+        self.traces.record_payload(request_id, len);
         let late = deadline + Duration::from_millis(DEADLINE_GRACE_MS);
         // The service compares this checksum with that of the request.
         let computed_crc32 = match source {
@@ -429,7 +429,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         self.send_command(ServerCommand::AwaitReply(reply)).await
     }
 
-    /// Reserves memory of `len` bytes, within the time that puts may delay the frames behind them.
+    /// Reserves memory of `len` bytes, within the time that puts may delay the frames behind them. After that time
+    /// the status is `Full`, or `Overloaded` for a durable put, whose client then sends the block again.
     async fn reserve_slot(
         &mut self,
         namespace: NamespaceId,
@@ -455,7 +456,10 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             let slot = self.service.reserve(namespace, len, ack, deadline).await?;
             Ok((slot, permit, held))
         };
-        let (mut slot, permit, held) = wait.wait_for(reserved, BlockStatus::Full, deadline).await?;
+        let (mut slot, permit, held) = match ack {
+            AckLevel::Durable => wait.wait_or_defer(reserved, deadline).await?,
+            AckLevel::Host => wait.wait_for(reserved, BlockStatus::Full, deadline).await?,
+        };
         if slot.as_mut().len() == len {
             Ok((slot, permit, held))
         } else {

@@ -448,7 +448,10 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             entries.push(*entry);
             self.ready.pop_front();
         }
-        entries.iter().for_each(|entry| self.traces.record_answer(request_id, entry.status, None));
+        // `Overloaded` is not the final answer for a block, because the client sends the block again.
+        for entry in entries.iter().filter(|entry| entry.status != BlockStatus::Overloaded) {
+            self.traces.record_answer(request_id, entry.status, None);
+        }
         self.batch.push(request_id, &Body::PutDone(PutDone { entries }), None);
     }
 }

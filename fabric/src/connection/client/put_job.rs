@@ -1,0 +1,64 @@
+//! The blocks of a put that the client has yet to send.
+
+use std::collections::VecDeque;
+use std::time::Instant;
+
+use hearth_proto::AckLevel;
+use hearth_proto::frame::RequestTrace;
+
+use crate::transport::PutItem;
+
+/// The unsent blocks of one put.
+pub(crate) struct PutJob {
+    pub(super) request_id: u64,
+    /// The blocks, with their indexes in the request.
+    items: VecDeque<(u32, PutItem)>,
+    deadline: Instant,
+    /// Sent before the first block.
+    trace: Option<RequestTrace>,
+}
+
+/// One block of a put.
+#[derive(Clone)]
+pub(super) struct OutgoingBlock {
+    pub(super) request_id: u64,
+    pub(super) index: u32,
+    pub(super) item: PutItem,
+    pub(super) deadline: Instant,
+    /// The trace of the put, if this is its first block.
+    pub(super) trace: Option<RequestTrace>,
+}
+
+impl PutJob {
+    pub(super) fn new(
+        request_id: u64,
+        items: VecDeque<(u32, PutItem)>,
+        deadline: Instant,
+        trace: Option<RequestTrace>,
+    ) -> Self {
+        Self { request_id, items, deadline, trace }
+    }
+
+    /// Whether one of the blocks has to become durable.
+    pub(super) fn is_durable(&self) -> bool {
+        self.items.iter().any(|(_, item)| item.ack == AckLevel::Durable)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.items.is_empty()
+    }
+
+    /// Takes the next block; `None` after the last one, and after the deadline.
+    pub(super) fn next_block(&mut self, now: Instant) -> Option<OutgoingBlock> {
+        let (index, item) = self.items.pop_front().filter(|_| now < self.deadline)?;
+        let (request_id, deadline) = (self.request_id, self.deadline);
+        Some(OutgoingBlock { request_id, index, item, deadline, trace: self.trace.take() })
+    }
+}
+
+/// The job that sends a block again. The node has received the trace already.
+impl From<OutgoingBlock> for PutJob {
+    fn from(block: OutgoingBlock) -> Self {
+        Self::new(block.request_id, VecDeque::from([(block.index, block.item)]), block.deadline, None)
+    }
+}
