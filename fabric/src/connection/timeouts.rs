@@ -10,6 +10,8 @@ const FRAME_STALL_MS_MAX: u64 = 10_000;
 const CONNECTION_IDLE_MS_MAX: u64 = 600_000;
 /// How long a put may delay the frames behind it while it waits for a slot.
 const SLOT_WAIT_MS_MAX: u64 = 250;
+/// Time in which a payload usually arrives.
+const SLOW_RECEIPT_MS: u64 = 1_000;
 /// How long a server that shuts down waits for requests in progress.
 const DRAIN_MS_MAX: u64 = 5_000;
 /// How long a refused peer may take to read the reason.
@@ -29,6 +31,8 @@ pub struct ConnectionTimeouts {
     pub idle: Duration,
     /// Server: for a free slot, while a put delays the frames behind it.
     pub slot_wait: Duration,
+    /// Server: for the payload of a put. A client that takes longer loses its connection if others need the memory.
+    pub slow_receipt: Duration,
     /// Server: for the requests in progress when it shuts down.
     pub drain: Duration,
     /// Server: for a refused peer to read the reason.
@@ -42,6 +46,7 @@ impl Default for ConnectionTimeouts {
             stall: Duration::from_millis(FRAME_STALL_MS_MAX),
             idle: Duration::from_millis(CONNECTION_IDLE_MS_MAX),
             slot_wait: Duration::from_millis(SLOT_WAIT_MS_MAX),
+            slow_receipt: Duration::from_millis(SLOW_RECEIPT_MS),
             drain: Duration::from_millis(DRAIN_MS_MAX),
             linger: Duration::from_millis(LINGER_MS_MAX),
         }

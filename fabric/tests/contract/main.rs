@@ -32,6 +32,7 @@ pub(crate) const TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
     stall: TEST_TIMEOUT,
     idle: TEST_TIMEOUT,
     slot_wait: TEST_TIMEOUT,
+    slow_receipt: TEST_TIMEOUT,
     drain: TEST_TIMEOUT,
     linger: TEST_TIMEOUT,
 };

@@ -31,8 +31,6 @@ use crate::service::{BlockService, Caller, PutRequest};
 use crate::shm::{ClientStaging, ShmServer};
 use crate::transport::PutAck;
 
-/// Time in which a payload usually arrives. If memory is scarce, clients that take longer lose their connection.
-const SLOW_RECEIPT: Duration = Duration::from_secs(1);
 /// How often a node checks whether a disconnected client, which may still read leased blocks, has closed its end.
 const LEASE_POLL_MS: u64 = 100;
 /// Commands of one connection that may wait for its writer task. While the queue is full, no requests are read.
@@ -451,7 +449,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             // A reservation evicts blocks, although the payload may never arrive. One in shared memory is there already.
             let held = match source {
                 PayloadSource::SharedMemory(_) => None,
-                _ => Some(self.connection.admit(len, SLOW_RECEIPT).await),
+                _ => Some(self.connection.admit(len, self.timeouts.slow_receipt).await),
             };
             let slot = self.service.reserve(namespace, len, ack, deadline).await?;
             Ok((slot, permit, held))

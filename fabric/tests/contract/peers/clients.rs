@@ -22,6 +22,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use super::raw::{RawPeer, Stream, TRICKLE, frame, frame_of_version, hello, next_version};
+use crate::TIMEOUTS;
 use crate::support::*;
 
 /// Short timeouts, so that tests need not wait long until the server ends a connection.
@@ -31,6 +32,7 @@ pub(crate) fn short_timeouts() -> ConnectionTimeouts {
         stall: Duration::from_millis(700),
         idle: Duration::from_millis(1_500),
         slot_wait: Duration::from_millis(50),
+        slow_receipt: TEST_TIMEOUT,
         drain: Duration::from_millis(500),
         linger: Duration::from_millis(300),
     }
@@ -324,11 +326,13 @@ async fn a_put_past_its_deadline_releases_its_slot_only() {
     server.finish().await;
 }
 
-#[tokio::test]
-async fn headers_of_puts_reserve_only_a_share_of_the_memory() {
-    let timeouts = ConnectionTimeouts { stall: TEST_TIMEOUT, idle: TEST_TIMEOUT, ..short_timeouts() };
-    let server = Server::start_with(MemoryService::with_receive_bytes_max(3 << 20), timeouts).await;
-    let bytes = payload(1, 1 << 20);
+/// Size of the payloads that [`start_with_stalled_puts`] announces.
+const STALLED_BYTES: usize = 1 << 20;
+
+/// Starts a server with memory for three payloads, and two clients that have sent only the header of a put.
+async fn start_with_stalled_puts(timeouts: ConnectionTimeouts) -> (Server, Vec<RawPeer<impl Stream>>) {
+    let server = Server::start_with(MemoryService::with_receive_bytes_max(3 * STALLED_BYTES), timeouts).await;
+    let bytes = payload(1, STALLED_BYTES);
     let whole = frame(1, &put(1, &bytes), &bytes);
     let mut stalled = Vec::new();
     for count in 1..=2 {
@@ -337,13 +341,52 @@ async fn headers_of_puts_reserve_only_a_share_of_the_memory() {
         server.service.leased.reaches(count).await;
         stalled.push(raw);
     }
+    (server, stalled)
+}
+
+/// Sends the payload of a stalled put, and checks that it is stored.
+async fn complete_stalled_put(mut raw: RawPeer<impl Stream>) {
+    raw.send(&payload(1, STALLED_BYTES)).await;
+    let (_, body) = raw.receive().await.expect("the connection has stayed");
+    let Body::PutDone(done) = body else { panic!("{body:?}") };
+    assert_eq!(done.entries[0].status, BlockStatus::Ok);
+}
+
+async fn put_once(server: &Server, len: usize) -> Result<(), BlockStatus> {
     let connection = server.connect().await.expect("the server is there");
-    let put_once = async || put_all(&connection, put_items([2], 1 << 20), test_deadline()).await[0].result;
-    assert_eq!(put_once().await, Err(BlockStatus::Full));
-    // Slow connections do not count for the share. The first one is evicted only if the second one is not slow yet.
-    in_time(async { while put_once().await.is_err() {} }).await;
-    assert_ne!(server.service.leased.now(), 0);
-    drop((stalled, connection));
+    put_all(&connection, put_items([2], len), test_deadline()).await[0].result.map(|_| ())
+}
+
+#[tokio::test]
+async fn headers_of_puts_reserve_only_a_share_of_the_memory() {
+    let timeouts = ConnectionTimeouts { slot_wait: short_timeouts().slot_wait, ..TIMEOUTS };
+    let (server, stalled) = start_with_stalled_puts(timeouts).await;
+    assert_eq!(put_once(&server, STALLED_BYTES).await, Err(BlockStatus::Full));
+    drop(stalled);
+    server.service.leased.reaches(0).await;
+    server.finish().await;
+}
+
+#[tokio::test]
+async fn slow_connections_stay_while_the_memory_suffices() {
+    let timeouts = ConnectionTimeouts { slow_receipt: Duration::ZERO, ..TIMEOUTS };
+    let (server, stalled) = start_with_stalled_puts(timeouts).await;
+    assert_eq!(put_once(&server, STALLED_BYTES).await, Ok(()), "slow connections do not count for the share");
+    assert_eq!(server.service.leased.now(), 2);
+    for raw in stalled {
+        complete_stalled_put(raw).await;
+    }
+    server.finish().await;
+}
+
+#[tokio::test]
+async fn a_put_evicts_only_as_many_slow_connections_as_it_needs() {
+    let timeouts = ConnectionTimeouts { slow_receipt: Duration::ZERO, ..TIMEOUTS };
+    let (server, mut stalled) = start_with_stalled_puts(timeouts).await;
+    assert_eq!(put_once(&server, 2 * STALLED_BYTES).await, Ok(()));
+    assert_eq!(goodbye(&mut stalled.remove(0)).await, GoodbyeReason::Idle);
+    assert_eq!(server.service.leased.now(), 1);
+    complete_stalled_put(stalled.remove(0)).await;
     server.finish().await;
 }
 
