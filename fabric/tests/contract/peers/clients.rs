@@ -38,6 +38,11 @@ pub(crate) fn short_timeouts() -> ConnectionTimeouts {
     }
 }
 
+/// Timeouts for tests in which none may expire, however busy the machine is.
+fn long_timeouts() -> ConnectionTimeouts {
+    ConnectionTimeouts { linger: short_timeouts().linger, ..TIMEOUTS }
+}
+
 struct Server {
     addr: String,
     service: Arc<MemoryService>,
@@ -183,7 +188,7 @@ async fn a_client_of_the_next_version_is_served_in_this_version() {
 
 #[tokio::test]
 async fn garbage_after_the_handshake_ends_the_requests_in_flight() {
-    let server = Server::start(short_timeouts()).await;
+    let server = Server::start(long_timeouts()).await;
     server.service.fault(key(1), Fault::Waits(Arc::new(Semaphore::new(0))));
     let mut torn = frame(3, &put(7, &[1; 100]), &[1; 100]);
     torn[50] ^= 1;
@@ -207,7 +212,7 @@ async fn garbage_after_the_handshake_ends_the_requests_in_flight() {
 
 #[tokio::test]
 async fn too_many_requests_end_the_connection() {
-    let server = Server::start(short_timeouts()).await;
+    let server = Server::start(long_timeouts()).await;
     server.service.fault(key(1), Fault::Waits(Arc::new(Semaphore::new(0))));
     let mut raw = RawPeer::connect_and_handshake(&server.addr).await;
     let mut flood = Vec::new();
@@ -221,9 +226,7 @@ async fn too_many_requests_end_the_connection() {
 
 #[tokio::test]
 async fn requested_blocks_per_connection_are_bounded() {
-    let server =
-        Server::start(ConnectionTimeouts { stall: TEST_TIMEOUT, idle: TEST_TIMEOUT, ..short_timeouts() })
-            .await;
+    let server = Server::start(long_timeouts()).await;
     let (gate, most) = (Arc::new(Semaphore::new(0)), CHAIN_BLOCKS_MAX as u32);
     for number in 0..most {
         server.service.fault(key(number), Fault::Waits(Arc::clone(&gate)));
@@ -244,9 +247,7 @@ async fn requested_blocks_per_connection_are_bounded() {
 
 #[tokio::test]
 async fn cancelled_blocks_release_their_budget() {
-    let server =
-        Server::start(ConnectionTimeouts { stall: TEST_TIMEOUT, idle: TEST_TIMEOUT, ..short_timeouts() })
-            .await;
+    let server = Server::start(long_timeouts()).await;
     let len = CONNECTION_UNREAD_BYTES_MAX as usize / 64;
     for number in 0..256 {
         server.service.store(key(number), payload(number, len));
@@ -303,9 +304,7 @@ async fn a_trickling_put_releases_its_slot() {
 
 #[tokio::test]
 async fn a_put_past_its_deadline_releases_its_slot_only() {
-    let server =
-        Server::start(ConnectionTimeouts { stall: TEST_TIMEOUT, idle: TEST_TIMEOUT, ..short_timeouts() })
-            .await;
+    let server = Server::start(long_timeouts()).await;
     let bytes = payload(1, 1 << 20);
     let Body::PutBlock(block) = put(1, &bytes) else { unreachable!() };
     let whole = frame(1, &Body::PutBlock(PutBlock { deadline_ms: 200, ..block }), &bytes);
@@ -499,7 +498,7 @@ async fn an_idle_connection_gets_a_goodbye() {
 
 #[tokio::test]
 async fn a_client_goodbye_ends_its_requests() {
-    let server = Server::start(short_timeouts()).await;
+    let server = Server::start(long_timeouts()).await;
     server.service.fault(key(1), Fault::Waits(Arc::new(Semaphore::new(0))));
     let mut raw = RawPeer::connect_and_handshake(&server.addr).await;
     raw.send(&frame(1, &get(1..2, 10), &[])).await;
@@ -571,7 +570,7 @@ async fn shutdown_sends_goodbye_and_is_bounded() {
 
 #[tokio::test]
 async fn dropping_the_server_ends_every_connection() {
-    let server = Server::start(short_timeouts()).await;
+    let server = Server::start(long_timeouts()).await;
     let connection = server.connect().await.expect("the server is there");
     server.task.abort();
     let failed = connection.contains(vec![key(1)], test_deadline()).await;
