@@ -138,6 +138,19 @@ impl PreallocatedSlots {
         self.take_where(|other, _| other != sectors, |_| true)
     }
 
+    /// Removes as few adjacent slots of another record size as a record of `sectors` needs. Removes none if there are
+    /// not enough adjacent ones.
+    pub(crate) fn take_adjacent(&mut self, sectors: u32) -> Vec<PreallocatedSlot> {
+        let mut others = self.by_size.iter_mut().filter(|(other, _)| **other != sectors);
+        let start = others.find_map(|(other, slots_of_size)| {
+            let slots = slots_of_size.slots.make_contiguous();
+            let mut runs = slots.chunk_by(|one, next| one.sector + other == next.sector);
+            runs.find(|run| run.len() >= sectors.div_ceil(*other) as usize).map(|run| run[0].sector)
+        });
+        let Some(start) = start else { return Vec::new() };
+        self.take_slots(|slot| (start..start + sectors).contains(&slot.sector))
+    }
+
     /// Removes the slots for which `is_taken` is true.
     pub(crate) fn take_slots(
         &mut self,
@@ -205,6 +218,16 @@ mod tests {
         assert_eq!(refill_requested, [false, true, false, false, false]);
         preallocated.add(1, [slot(4, 0)].into_iter(), 2);
         assert_eq!(preallocated.take(1, Generation(1)), (Some(slot(4, 0)), true));
+    }
+
+    #[test]
+    fn only_adjacent_slots_that_suffice_are_taken_for_another_size() {
+        let mut preallocated = PreallocatedSlots::default();
+        preallocated.add(1, [0, 2, 5, 6, 7].map(|sector| slot(sector, 0)).into_iter(), 0);
+        assert_eq!(preallocated.take_adjacent(1), []);
+        assert_eq!(preallocated.take_adjacent(4), []);
+        assert_eq!(preallocated.take_adjacent(2), [slot(5, 0), slot(6, 0)]);
+        assert_eq!(preallocated.sectors(), 3);
     }
 
     #[test]

@@ -235,7 +235,8 @@ impl Writer {
             if preallocated.is_none() && lock(&nvme.preallocated).record_miss(sectors) {
                 self.sizes_to_preallocate.insert(sectors);
             }
-            let sector = preallocated.map(|slot| slot.sector).or_else(|| self.allocate(nvme, sectors));
+            let sector =
+                preallocated.map(|slot| slot.sector).or_else(|| self.allocate_for_record(nvme, sectors));
             let Some(sector) = sector else {
                 // Blocks that are being written can be evicted soon, and extents that are being discarded
                 // become free. Preallocated slots can be released after their commit.

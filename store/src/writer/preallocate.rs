@@ -13,9 +13,19 @@ use crate::tiers::victims::NvmeCandidates;
 const PREALLOCATED_SLOTS_STEP: usize = 128;
 
 impl Writer {
-    /// Allocates a slot of `sectors` on the device: free space, a new extent, the space of evicted blocks, or preallocated
-    /// slots for other record sizes.
-    pub(super) fn allocate(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+    /// Allocates a slot for a record that is written now. Unused slots of other record sizes yield before blocks are
+    /// evicted for it.
+    pub(super) fn allocate_for_record(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+        if let Some(sector) = self.allocate_free(nvme, sectors) {
+            return Some(sector);
+        }
+        let unused = lock(&nvme.preallocated).take_adjacent(sectors);
+        self.release_preallocated(nvme, unused);
+        self.allocate(nvme, sectors)
+    }
+
+    /// Allocates a slot of `sectors` in free space or in a new extent.
+    fn allocate_free(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
         let core = Arc::clone(&self.core);
         let on_refusal = &mut || core.counters.growth_failures.add(1);
         let grown = nvme.grow_next_stripe(sectors, core.clock.now_us(), on_refusal);
@@ -24,11 +34,20 @@ impl Writer {
             if let Some(sector) = lock(&nvme.space).allocate(sectors) {
                 return Some(sector);
             }
-            let now_us = core.clock.now_us();
-            if let Some(grown) = nvme.grow(now_us, on_refusal) {
-                self.next_batch.set_extent(Some(grown));
-                continue;
+            let grown = nvme.grow(core.clock.now_us(), on_refusal)?;
+            self.next_batch.set_extent(Some(grown));
+        }
+    }
+
+    /// Allocates a slot of `sectors` on the device: free space, a new extent, the space of evicted blocks, or preallocated
+    /// slots for other record sizes. Those are last, or two record sizes would take the slots from each other forever.
+    fn allocate(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+        let core = Arc::clone(&self.core);
+        loop {
+            if let Some(sector) = self.allocate_free(nvme, sectors) {
+                return Some(sector);
             }
+            let now_us = core.clock.now_us();
             core.expire_pins(now_us);
             let blocks = NvmeCandidates { core: &core, nvme, now_us };
             if lock(&nvme.evictor).free_space(&nvme.space, sectors, now_us, &blocks) {

@@ -130,10 +130,36 @@ async fn preallocated_slots_yield_to_other_sizes() {
     let (store, _) = open_changed(&config, |parts| StoreParts { preallocation: limits, ..parts });
     fill(&store, 1).await;
     // The record needs more space than all blocks have, so evictions alone are not enough.
-    let payload = vec![7; EXTENT_BYTES as usize - BLOCK_BYTES];
-    let mut slot = store.reserve(payload.len(), soon()).await.unwrap();
-    slot.copy_from_slice(&payload);
-    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
-    store.put(id(2), slot, meta, AckLevel::Durable, soon()).await.unwrap();
+    put_sized(&store, 2, EXTENT_BYTES as usize - BLOCK_BYTES).await;
     assert!(store.contains(&id(2)).nvme);
+}
+
+#[tokio::test]
+async fn unused_slots_yield_before_blocks_are_evicted() {
+    let dir = tempdir().unwrap();
+    // Two blocks and the slots that are preallocated after the second one fill the tier exactly.
+    let (sectors, slot_count) = (record_sectors(BLOCK_BYTES), BLOCKS_PER_EXTENT - 2);
+    let bytes_max = slot_count * EXTENT_BYTES / BLOCKS_PER_EXTENT;
+    let limits = PreallocationLimits { bytes_max, tier_divisor: 1, slots_min: 1 };
+    let config = super::config(&dir, 4, 1);
+    let (store, _) = open_changed(&config, |parts| StoreParts { preallocation: limits, ..parts });
+    for n in 0..2 {
+        put(&store, n, AckLevel::Durable, soon()).await.unwrap();
+    }
+    let nvme = store.core().nvme.as_ref().unwrap();
+    let unused_count = || lock(&nvme.preallocated).count(sectors) as u64;
+    while unused_count() < slot_count {
+        tokio::task::yield_now().await;
+    }
+    put_sized(&store, 2, 3 * BLOCK_BYTES).await;
+    assert!((0..3).all(|n| store.contains(&id(n)).nvme), "unused slots were enough for the larger block");
+    assert_eq!(unused_count(), slot_count - 3, "the other slots stay");
+}
+
+/// Puts a durable block of `len` bytes.
+async fn put_sized(store: &Store, n: u64, len: usize) {
+    let mut slot = store.reserve(len, soon()).await.unwrap();
+    slot.fill(7);
+    let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+    store.put(id(n), slot, meta, AckLevel::Durable, soon()).await.unwrap();
 }
