@@ -43,6 +43,7 @@ pub struct Placement {
     /// Requests that an engine should serve at a time.
     engine_requests: AtomicUsize,
     hearth: Option<Client>,
+    router_timeout: RwLock<Duration>,
     /// Tokens in a block, as the router has reported it; zero while it is unknown.
     block_tokens: AtomicU32,
     /// The rank that has answered the last request of each session.
@@ -99,6 +100,7 @@ impl Placement {
             engines: RwLock::default(),
             engine_requests: AtomicUsize::new(usize::MAX),
             hearth,
+            router_timeout: RwLock::new(PLACE_TIMEOUT),
             block_tokens: AtomicU32::new(0),
             last_ranks: Cache::builder()
                 .max_capacity(SESSIONS_MAX)
@@ -114,6 +116,16 @@ impl Placement {
         self.engine_requests.store(requests_max, Ordering::Relaxed);
         self.queue.set_running_max(engines.len().saturating_mul(requests_max).max(1));
         *self.engines.write().unwrap_or_else(PoisonError::into_inner) = engines;
+    }
+
+    /// Changes how long a request waits for the router. Tests lengthen it, so that a busy machine changes no placement.
+    #[doc(hidden)]
+    pub fn set_router_timeout(&self, timeout: Duration) {
+        *self.router_timeout.write().unwrap_or_else(PoisonError::into_inner) = timeout;
+    }
+
+    fn router_timeout(&self) -> Duration {
+        *self.router_timeout.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The engines.
@@ -256,7 +268,7 @@ impl Placement {
         candidates: &[&Arc<Engine>],
     ) -> Option<(EngineRank, (router::PlaceResponse, Reservation))> {
         let hearth = self.hearth.clone()?;
-        let deadline = Instant::now() + PLACE_TIMEOUT;
+        let deadline = Instant::now() + self.router_timeout();
         let chain = self.chain(&hearth, request).await?;
         // A router may have reserved an engine although its answer was late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
@@ -301,7 +313,7 @@ impl Placement {
             ..router::Chain::default()
         };
         if chain.block_size == 0 {
-            let found = hearth.routing().lookup(chain.clone(), Some(PLACE_TIMEOUT)).await;
+            let found = hearth.routing().lookup(chain.clone(), Some(self.router_timeout())).await;
             let found = found.inspect_err(|error| tracing::debug!(%error, "placed by the session instead"));
             chain.block_size = found.ok()?.block_size;
             self.block_tokens.store(chain.block_size, Ordering::Relaxed);

@@ -367,18 +367,12 @@ async fn check_placement_of_subagents(node: &Node, settings: &str) {
             && place(node, 512_000).await.contains("engine-")
     })
     .await;
-    // A quarter is near by chance. Late answers of the router separate some, so a round can be repeated.
-    let mut sessions = 0..;
-    until(async || {
-        let mut near = 0;
-        for session in sessions.by_ref().take(20) {
-            near += usize::from(is_subagent_near(&engines, session).await);
-        }
-        near >= 17
-    })
-    .await;
-    // The engines publish no events, so only the gateway knows which one has computed a new prefix.
     let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
+    placement.set_router_timeout(Duration::from_secs(60));
+    for session in 0..20 {
+        assert!(is_subagent_near(&engines, session).await, "session {session}");
+    }
+    // The engines publish no events, so only the gateway knows which one has computed a new prefix.
     let before = engines.received().len();
     release.send_replace(false);
     let messages = json!([{ "role": "user", "content": "A long task. ".repeat(10_000) }]);
