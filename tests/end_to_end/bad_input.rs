@@ -134,7 +134,7 @@ async fn the_wrong_cluster_is_refused_with_both_ids() {
     let error = run_refused(folder.path(), &["--join", &address, "--cluster-id", other]);
     assert_contains_all(&error, &[&own, other, &address, "correct --join or --cluster-id"]);
     let wanted = Some(own.parse().expect("an id as the cluster prints it"));
-    let config = ClientConfig { cluster: wanted, ..ClientConfig::new([address.clone()]) };
+    let config = ClientConfig { cluster: wanted, deadline: TIMEOUT, ..ClientConfig::new([address.clone()]) };
     let client = Client::connect(config).await.expect("it is the right cluster");
     let workers = hearth_workload::worker_clients(&client).await.expect("the node answers");
     assert!(workers.len() == 1 && workers.iter().all(|worker| worker.config().cluster == wanted));

@@ -401,7 +401,10 @@ async fn with_tls_only_clients_with_a_certificate_are_served() {
         authority.issue_role("hearth", "hearth://node").expect("a certificate is issued"),
         authority.issue_role("engine-7", "hearth://namespace/default").expect("a certificate is issued"),
     );
-    let extra = vec!["--tls-dir".into(), own.path().to_str().expect("a printable path").to_owned()];
+    let extra = vec![
+        format!("--tls-dir={}", own.path().display()),
+        format!("--resp-timeout-ms={}", TIMEOUT.as_millis()),
+    ];
     let options = NodeOptions { resp: true, extra, ..NodeOptions::default() };
     let node = NodeProcess::start(folder.path().to_owned(), None, options).expect("it starts");
     let port = node.resp_port;
@@ -483,7 +486,8 @@ async fn redis_cli_and_redis_benchmark_work_unchanged() {
 
 #[tokio::test]
 async fn slow_values_neither_displace_other_values_nor_flush_the_memory() {
-    let node = NodeOptions { resp: true, host_capacity: "512MiB".into(), ..NodeOptions::default() };
+    let extra = vec![format!("--resp-timeout-ms={}", TIMEOUT.as_millis())];
+    let node = NodeOptions { resp: true, host_capacity: "512MiB".into(), extra, ..NodeOptions::default() };
     let cluster = start_nodes_with(1, node).await;
     let mut client = connect(&cluster.nodes[0]).await;
     let bytes = value(1, 64 << 10);

@@ -6,7 +6,7 @@ use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client, PrefillDe
 use hearth_proto::limits::{REPLICAS_MAX, SECTOR_BYTES};
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{AckLevel, Priority, Retention};
-use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
 use hearth_tests::{NodeOptions, OVERRUN_MAX, TIMEOUT, TestCluster, measure_overrun};
 use serde_json::Value;
 
@@ -94,7 +94,7 @@ async fn one_waiter_takes_over_a_dead_claim_and_the_others_load() {
         node.wait_ready(TIMEOUT).await.expect("all of them serve");
     }
     let reader = cluster.client((winner + 1) % 3).await.expect("the node answers");
-    let got = get_all(&reader, &missing, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+    let got = get_until_found(&reader, &missing, BLOCK).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), missing.len(), "{:?}", got.misses);
     assert_eq!(
         client.release_claim(&new_grant, None).await,
@@ -108,6 +108,7 @@ async fn a_block_lost_with_its_only_replica_can_be_claimed() {
     let mut cluster = start_nodes(3).await;
     let lost = chain(2, 3);
     cluster.put_on(2, &lost, BLOCK, AckLevel::Host).await.expect("stored on node 2");
+    cluster.wait_committed_blocks(3).await.expect("the directory is replicated");
     let [first, second] = [0, 1].map(|home| cluster.client(home));
     let (first, second) = (first.await.expect("the node answers"), second.await.expect("the node answers"));
     let present = first.claim(&lost, b"a", TIMEOUT, None).await.expect("the cluster has a leader");
@@ -146,8 +147,7 @@ async fn pins_and_retentions_survive_crashes() {
         cluster.put_on(replica_node, chain, len, AckLevel::Durable).await.expect("stored");
     }
     let operator = cluster.client(other).await.expect("the node answers");
-    wait_until("the blocks are known", async || operator.lookup(&pinned, None).await.held_prefix() == 32)
-        .await;
+    cluster.wait_committed_blocks(3 * 32).await.expect("the directory is replicated");
     let ttl = Duration::from_secs(3_600);
     let answer = operator.pin([7; 16], &pinned, ttl, None).await.expect("within the quota");
     assert_eq!((answer.pinned_bytes, answer.absent_blocks), (32 << 20, 0));

@@ -224,6 +224,19 @@ impl TestCluster {
         Ok(status.groups.iter().filter(|group| group.group_id != 0).map(|group| group.blocks).sum())
     }
 
+    /// Waits until the committed directory of every node has `count` blocks. A lookup may find a block earlier, because
+    /// nodes announce their blocks, but claims, drains and removals depend on the directory.
+    ///
+    /// # Errors
+    /// The cluster's timeout has passed.
+    pub async fn wait_committed_blocks(&self, count: u64) -> anyhow::Result<()> {
+        for index in 0..self.nodes.len() {
+            let has_all = async || self.committed_blocks(index).await.is_ok_and(|blocks| blocks == count);
+            Self::wait_until("the directory has the blocks", self.timeout, has_all).await?;
+        }
+        Ok(())
+    }
+
     /// Waits until both Raft groups have had `count` voters for `VOTER_CHANGE_MAX`.
     ///
     /// A change of voters has two steps, which the status does not distinguish. Between them, the previous voters are

@@ -83,8 +83,7 @@ async fn acknowledged_metadata_survives_a_crash_of_the_leader() {
     let leader = cluster.wait_leader(1).await.expect("the directory has a leader");
     let (replica_node, other) = ((leader + 1) % 3, (leader + 2) % 3);
     let before = chain(4, 128);
-    let writer = cluster.client(replica_node).await.expect("the node answers");
-    put_all(&writer, &before, BLOCK, AckLevel::Durable).await.expect("stored");
+    let writer = cluster.put_on(replica_node, &before, BLOCK, AckLevel::Durable).await.expect("stored");
     let reader = cluster.client(other).await.expect("the node answers");
     let committed = async |blocks| cluster.committed_blocks(other).await.is_ok_and(|count| count >= blocks);
     wait_until("the report is committed", async || committed(128).await).await;

@@ -167,8 +167,14 @@ async fn names_are_resolved_again_after_all_addresses_have_changed() {
         for process in &mut nodes {
             process.wait_ready(TIMEOUT).await.expect("the nodes find each other by their names");
         }
-        let known = hearth_ok(&nodes[0].control_address(), &["nodes"]).all_text();
-        assert!(!known.contains("down") && known.matches("node-").count() >= 3, "{known}");
+        // The first node may apply the registrations of the others after they are ready.
+        let mut known = String::new();
+        let are_up = async || {
+            known = hearth_ok(&nodes[0].control_address(), &["nodes"]).all_text();
+            !known.contains("down") && known.matches("node-").count() >= 3
+        };
+        let waited = TestCluster::wait_until("all nodes are up", TIMEOUT, are_up).await;
+        waited.unwrap_or_else(|error| panic!("{error}: {known}"));
         nodes.iter_mut().for_each(|process| process.kill().expect("the node runs"));
     }
 }
@@ -182,8 +188,8 @@ async fn a_clock_that_is_an_hour_off_ends_no_pin() {
     let node = NodeOptions { clock: Some(clock), ..NodeOptions::default() };
     let options = ClusterOptions { node, ..ClusterOptions::default() };
     let mut cluster = TestCluster::start_together(options).await.expect("three nodes form a cluster");
-    let (client, blocks) = (cluster.client(0).await.expect("the cluster answers"), chain(3, 2));
-    put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    let blocks = chain(3, 2);
+    let client = cluster.put_on(0, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     client.pin([3; 16], &blocks, Duration::from_secs(1_800), None).await.expect("within the quota");
     // The clock jumps while the node leads, and then all nodes restart, so that the clocks of the voters decide.
     let leader = cluster.wait_leader(0).await.expect("the control group has a leader");

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use hearth_proto::{AckLevel, v1};
-use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::blocks::{chain, get_until_found, put_all};
 use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
@@ -61,7 +61,7 @@ async fn a_drained_and_removed_node_stops_with_the_reason() {
         wait_voters(&cluster, index, &[1, 2]).await;
     }
     let client = cluster.client(0).await.expect("node 1 answers");
-    let got = get_all(&client, &blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES");
+    let got = get_until_found(&client, &blocks, BLOCK).await.expect("INV-BYTES");
     assert_eq!(got.hits.len(), 20, "other nodes have the blocks: {got:?}");
     let more = chain(2, 20);
     put_all(&client, &more, BLOCK, AckLevel::Durable).await.expect("the remaining nodes accept blocks");
@@ -113,7 +113,7 @@ async fn blocks_put_during_a_drain_and_a_removal_are_kept() {
     let stored = writes.await.expect("the writer does not panic");
     let reader = cluster.client(0).await.expect("node 1 answers");
     for blocks in &stored {
-        let got = get_all(&reader, blocks, BLOCK, TIMEOUT).await.expect("INV-BYTES");
+        let got = get_until_found(&reader, blocks, BLOCK).await.expect("INV-BYTES");
         assert_eq!(got.hits.len(), blocks.len(), "acknowledged blocks were lost with the node: {got:?}");
     }
 }
@@ -123,6 +123,7 @@ async fn a_drain_waits_until_another_node_can_take_the_blocks() {
     let cluster = start_nodes(2).await;
     let address = cluster.nodes[0].control_address();
     cluster.put_on(1, &chain(1, 5), BLOCK, AckLevel::Durable).await.expect("stored on node 2");
+    cluster.wait_committed_blocks(5).await.expect("the directory is replicated");
     for node in ["1", "2"] {
         hearth(&address, &["node", "drain", node]).assert_printed(0, "is being drained");
     }

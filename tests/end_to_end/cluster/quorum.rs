@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::blocks::{chain, get_all};
 use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get};
 
 use crate::support::{start_nodes, wait_until, wait_visible};
@@ -15,15 +15,15 @@ const BLOCK: usize = 64 << 10;
 async fn a_node_without_a_quorum_serves_its_own_blocks() {
     let mut cluster = start_nodes(3).await;
     let blocks = chain(1, 40);
-    let client = cluster.client(0).await.expect("node 0 answers");
-    put_all(&client, &blocks, BLOCK, AckLevel::Durable).await.expect("stored on the first node");
+    cluster.put_on(0, &blocks, BLOCK, AckLevel::Durable).await.expect("stored on the first node");
     for node in &mut cluster.nodes {
         node.kill().expect("the node was running");
     }
 
     let founder = &mut cluster.nodes[0];
-    founder.launch().expect("the first node starts alone");
     let (http, log) = (founder.http_port, founder.log_path());
+    std::fs::remove_file(&log).expect("the first run has left a log");
+    founder.launch().expect("the first node starts alone");
     wait_until("the first node logs that it waits", async || {
         std::fs::read_to_string(&log).is_ok_and(|log| log.contains("waiting for a majority"))
     })

@@ -11,8 +11,8 @@ use hearth_client::{Client, ClientConfig, PutOptions};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{blocks, chain, get_all, put_all};
 use hearth_tests::{
-    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearthd_binary, http_get,
-    measure_overrun, sibling_binary,
+    NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, free_port, hearth_command, hearthd_binary,
+    http_get, measure_overrun,
 };
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
 use tokio::task::JoinSet;
@@ -151,6 +151,11 @@ impl LimitedNode {
         .await;
     }
 
+    fn client(&self) -> Client {
+        let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([self.control.clone()]) };
+        Client::new(config).expect("an address")
+    }
+
     fn pid(&self) -> Pid {
         Pid::from_raw(i32::try_from(self.child.id()).expect("a pid")).expect("a pid is not zero")
     }
@@ -200,7 +205,7 @@ async fn a_node_recovers_after_its_descriptors_ran_out() {
     }
     node.limit_descriptors(false);
     node.wait_readyz("ready").await;
-    let client = Client::new(ClientConfig::new(vec![node.control.clone()])).expect("an address");
+    let client = node.client();
     put_all(&client, &chain(1, 32), BLOCK, AckLevel::Host).await.expect("INV-RECOVER: stored");
     assert!(node.stop().await.success(), "a clean stop");
 }
@@ -209,7 +214,7 @@ async fn a_node_recovers_after_its_descriptors_ran_out() {
 async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let node = LimitedNode::start(&folder.path().join("data")).await;
-    let client = Client::new(ClientConfig::new(vec![node.control.clone()])).expect("an address");
+    let client = node.client();
     let held = chain(1, 32);
     put_all(&client, &held, BLOCK, AckLevel::Host).await.expect("stored");
 
@@ -222,10 +227,7 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     let stopped: Vec<_> = status.groups.iter().filter(|group| !group.stopped.is_empty()).collect();
     assert!(stopped.iter().any(|group| group.group_id == 1), "{status:?}");
     assert!(stopped.iter().all(|group| group.leader == 0), "{status:?}");
-    let output = Command::new(sibling_binary("hearth").expect("hearth is built"))
-        .args(["status", "--addr", &node.control])
-        .output()
-        .expect("hearth runs");
+    let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.contains("stopped here"), "the status shows the stopped group:\n{output}");
     let got = get_all(&client, &held, BLOCK, TIMEOUT).await.expect("all bytes are correct");

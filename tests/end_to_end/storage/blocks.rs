@@ -88,8 +88,7 @@ async fn durable_blocks_survive_kill_9_of_every_node_at_once() {
 async fn a_prefetch_brings_blocks_to_memory_and_to_another_node() {
     let mut cluster = start_nodes(3).await;
     let chain = chain(11, 60);
-    let writer = cluster.client(0).await.expect("node 0 answers");
-    put_all(&writer, &chain, BLOCK, AckLevel::Durable).await.expect("stored durably");
+    cluster.put_on(0, &chain, BLOCK, AckLevel::Durable).await.expect("stored durably");
     cluster.nodes[0].stop(TIMEOUT).await.expect("a stop is clean and bounded");
     cluster.nodes[0].launch().expect("the node restarts");
     cluster.nodes[0].wait_ready(TIMEOUT).await.expect("the node is ready again");

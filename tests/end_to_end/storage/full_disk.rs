@@ -196,7 +196,7 @@ async fn get_in_time(client: &Client, chain: &Chain) -> anyhow::Result<ChainGetR
 }
 
 fn client(node: &NodeProcess) -> anyhow::Result<Client> {
-    Ok(Client::new(ClientConfig::new(vec![node.control_address()]))?)
+    Ok(Client::new(ClientConfig { deadline: TIMEOUT, ..ClientConfig::new([node.control_address()]) })?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -236,6 +236,12 @@ async fn put_more_than_fits(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow:
     ensure!(!log.contains("refuses changes"), "metadata writes were refused");
     println!("a disk of 700 MiB has {hits} of 768 blocks of 1 MiB, {free_mib} MiB are free");
 
+    // The last put was not durable, and a node that stops gives up the writes that a slow disk has not begun.
+    TestCluster::wait_until("all blocks are written", TIMEOUT, async || {
+        let status = client.status(&node.control_address()).await;
+        status.is_ok_and(|status| status.store.is_some_and(|store| store.pending_writes == 0))
+    })
+    .await?;
     let status = node.stop(TIMEOUT).await?;
     ensure!(status.success(), "the node stops cleanly");
     node.launch()?;

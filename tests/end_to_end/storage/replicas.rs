@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
-use hearth_tests::blocks::{blocks, chain, get_all};
+use hearth_tests::blocks::{blocks, chain, get_all, get_until_found};
 use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, http_get};
 
 use crate::support::{start_nodes_with, wait_until};
@@ -102,8 +102,14 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
             "each block has exactly two copies"
         );
     }
-    let copied = sum_metric(&mut cluster, "hearth_replicated_blocks_total").await;
-    assert!(copied >= 280, "{copied}");
+    // A sender counts a copy after the receiver has reported it, and `/metrics` may return a recent text again.
+    let mut copied = 0;
+    let are_counted = async || {
+        copied = sum_metric(&mut cluster, "hearth_replicated_blocks_total").await;
+        copied >= 280
+    };
+    let counted = TestCluster::wait_until("the copies are counted", TIMEOUT, are_counted).await;
+    counted.unwrap_or_else(|error| panic!("{error}: {copied} of 280"));
     wait_until("copies are not in memory", async || {
         for chain in &chains {
             let lookup = reader.lookup(chain, None).await;
@@ -236,7 +242,7 @@ async fn a_drained_node_can_fail_without_losing_a_block() {
 
     cluster.nodes[2].kill().expect("node 2 was running");
     for chain in [&durable, &volatile, &fresh] {
-        let got = get_all(&reader, chain, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+        let got = get_until_found(&reader, chain, BLOCK).await.expect("all bytes are correct");
         assert_eq!(got.hits.len(), chain.len(), "no block was lost with the node: {:?}", got.misses);
     }
     assert!(

@@ -39,7 +39,7 @@ fn start(folder: &Path, certificates: &Path, join: Option<&NodeProcess>) -> Node
 /// Returns the configuration of a client without shared memory, as on another host.
 fn config(node: &NodeProcess, certificates: Option<&Path>) -> ClientConfig {
     let tls = certificates.map(|dir| Tls::read(dir).expect("the certificates are valid"));
-    ClientConfig { tls, socket_dir: None, ..ClientConfig::new([node.control_address()]) }
+    ClientConfig { tls, socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new([node.control_address()]) }
 }
 
 async fn wait_nodes(client: &Client, count: usize) {
