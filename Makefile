@@ -45,13 +45,14 @@ DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 # Folder for the kernel of the emulated machine (tests/lab/README.md).
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
-.PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
+.PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
 .PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-vllm-adapter test-vllm-restart test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
 	@echo "make demo    runs an agent workload on three nodes and verifies every byte (TRACE=path replays a trace file)"
 	@echo "make test    runs all Rust tests"
+	@echo "make test-repeat  runs the end-to-end tests RUNS=20 times and lists all failures (SLOW=disk: with a slow disk)"
 	@echo "make lint    formatting, wording, links in documents, clippy, ruff, mypy and cargo-deny (needs PyPI)"
 	@echo "make docs    writes the generated pages of docs/reference"
 	@echo "make ci-full runs all tests for a machine without a GPU, which takes hours"
@@ -183,11 +184,21 @@ miri:
 		cargo +nightly miri test --locked -j$(JOBS) -p hearth-router --lib -- \
 		$(or $(MIRI_TESTS),epoch:: index::run_filter index::copy index::runs index::tests::readers catalog::tests::threads)
 
-# The first command compiles the tests together with the binaries that they start.
+# The first command compiles the tests together with the binaries that they start. A failed test does not keep the
+# others from running.
 test: setup
 	cargo build $(CARGO_FLAGS) --workspace --lib --bins --tests
-	cargo test $(CARGO_FLAGS) --workspace
-	cargo test $(CARGO_FLAGS) $(SHUTTLE_TESTS)
+	status=0; \
+		cargo test $(CARGO_FLAGS) --no-fail-fast --workspace || status=1; \
+		cargo test $(CARGO_FLAGS) --no-fail-fast $(SHUTTLE_TESTS) || status=1; \
+		exit $$status
+
+# Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
+# arguments of the test program, such as the name of a test.
+test-repeat: setup
+	cargo build $(CARGO_FLAGS) --workspace --lib --bins --tests
+	scripts/repeat.sh $(or $(RUNS),20) $(if $(SLOW),scripts/slow.sh $(SLOW)) \
+		cargo test $(CARGO_FLAGS) --workspace --test end_to_end -- $(TEST_FLAGS)
 
 PYTHON_TESTS = cd client/python && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
 
