@@ -14,7 +14,7 @@ const HISTORY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The result of one seed.
 #[derive(Debug, Clone)]
 pub struct SeedResult {
-    /// The seed.
+    /// Seed with which the simulation ran. Pass it again to reproduce the run.
     pub seed: u64,
     /// The report that the simulation printed, as JSON.
     pub report: serde_json::Value,

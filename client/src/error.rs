@@ -18,9 +18,9 @@ pub enum RequestError {
     /// A block is larger than the limit.
     #[error("block {index} has {len} bytes and the limit is {BLOCK_BYTES_MAX}; use fewer tokens per block")]
     BlockTooLarge {
-        /// Its position in the request.
+        /// Position of the offending block in the request.
         index: usize,
-        /// Its length in bytes.
+        /// Length of the offending block in bytes.
         len: usize,
     },
     /// A block has no bytes.
@@ -82,7 +82,7 @@ pub enum DiscoveryError {
         /// The cause.
         problem: String,
     },
-    /// The node refuses the certificate of this client, or the client that of the node.
+    /// The node refuses this client's certificate, or the client refuses the node's certificate.
     #[error("cannot connect to {seed}: {refusal}")]
     Certificate {
         /// The address tried last.

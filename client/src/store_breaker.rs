@@ -54,7 +54,7 @@ impl StoreBreaker {
         Self { shared: Arc::new(SharedBreaker { client, state: Mutex::default() }) }
     }
 
-    /// The client.
+    /// Returns the wrapped client. Direct calls on it bypass the circuit breaker.
     pub fn client(&self) -> &Client {
         &self.shared.client
     }

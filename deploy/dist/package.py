@@ -107,7 +107,7 @@ class Release:
         run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z6", "--build", tree, self.output)
 
     def write_tarball(self) -> None:
-        """The same for other distributions."""
+        """Writes the programs and their systemd unit as a tarball, for distributions without dpkg."""
         name = f"hearth-{self.version}-linux-{self.architecture}"
         tree = self.work / "tarball" / name
         for program in PROGRAMS:

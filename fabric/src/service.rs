@@ -112,8 +112,8 @@ pub trait BlockService: Send + Sync + 'static {
 
     /// Returns the namespace of a caller, or the reason why it is refused, which the caller receives.
     ///
-    /// It depends on the caller's identity, never on data that the caller sends. It is evaluated for every request, and
-    /// the connection ends if the result changes.
+    /// The namespace depends on the caller's identity, never on data that the caller sends. The server calls this
+    /// method for every request, and closes the connection if the result changes.
     fn namespace(&self, caller: &Caller) -> Result<NamespaceId, String> {
         match caller {
             Caller::Certified(CertificateRole::Tenant(_)) => Err("this service has no namespaces".into()),
@@ -142,7 +142,8 @@ pub trait BlockService: Send + Sync + 'static {
         deadline: Instant,
     ) -> impl Future<Output = Result<GetHit<Self::Lease>, BlockStatus>> + Send;
 
-    /// Reserves memory of exactly `len` bytes for a block, and waits until it is free. `ack` is that of the put.
+    /// Reserves exactly `len` bytes of memory for a block, and waits until that memory is free. `ack` is the
+    /// acknowledgement level that the put requested.
     fn reserve(
         &self,
         namespace: NamespaceId,

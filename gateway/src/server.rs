@@ -38,7 +38,7 @@ const BODY_BYTES_MAX: usize = 64 << 20;
 const BODY_VALUES_MAX: usize = 1 << 20;
 /// Values are counted exactly only if a quick estimate exceeds this number.
 const ESTIMATED_VALUES_MAX: usize = 1 << 15;
-/// Memory that a value needs.
+/// Estimated memory of one parsed JSON value.
 const VALUE_BYTES: usize = 256;
 /// Limit of the memory for the values of all bodies, in kilobytes.
 const VALUES_KB_MAX: usize = 512 << 10;
@@ -46,9 +46,11 @@ const VALUES_KB_MAX: usize = 512 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time without an event after which a ping is sent. Claude Code ends a stream that is silent for five minutes.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for an engine to accept a request. Until then, an error has its own status code.
+/// Time for which the response headers wait for an engine to accept the request. An error within this time gets its own
+/// HTTP status; a later error is an event.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Events that wait for a client that reads slowly. The engine then waits too, for a limited time.
+/// Events that are buffered for a client that reads slowly. When the buffer is full, the engine's stream waits too, for
+/// a limited time.
 const EVENTS_MAX: usize = 1_024;
 /// Names the part of a prompt that changed since the last request of the session.
 const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
@@ -58,7 +60,7 @@ const CHANGED_HEADER: &str = "x-hearth-prefix-changed";
 pub struct ServerState {
     /// The models, sessions and tenants.
     pub gateway: Arc<Gateway>,
-    /// The metrics.
+    /// Renders the metrics for `/metrics`.
     pub prometheus: PrometheusHandle,
     /// Whether load balancers must send no further requests.
     pub is_stopping: Arc<AtomicBool>,
@@ -91,7 +93,8 @@ impl ServerState {
                 bytes.extend_from_slice(&part);
                 let missing = (bytes.len() >> 10).saturating_sub(memory.num_permits());
                 memory.merge(reserve(tenant, missing)?);
-                // A few kilobytes decompress to thousands of parts, none of which waits for the socket.
+                // A few compressed kilobytes can become thousands of chunks without any wait for the socket, so the
+                // task yields to others here.
                 tokio::task::yield_now().await;
             }
             Ok(())
@@ -109,12 +112,13 @@ impl ServerState {
             let message = format!("the body has {values} values; send at most {BODY_VALUES_MAX}");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
         }
-        // The turn comes first, so that waiting bodies do not occupy the memory that all tenants share.
+        // A long body waits for its tenant's turn first, so that it does not occupy the memory of all tenants while it
+        // waits.
         let turn = match bytes.len() > LONG_PROMPT_BYTES {
             true => Arc::clone(&tenant.memory().long_body).acquire_owned().await.ok(),
             false => None,
         };
-        // Complete bodies wait for each other. Their values need memory only for some milliseconds.
+        // This wait has no timeout, because parsed values occupy their memory only for some milliseconds.
         let values_kb = ((values * VALUE_BYTES) >> 10) as u32;
         let values = Arc::clone(&self.values).acquire_many_owned(values_kb).await.ok();
         Ok(ReadBody { bytes, _memory: (memory, values), _turn: turn })
@@ -136,10 +140,10 @@ struct ReadBody {
     _turn: Option<OwnedSemaphorePermit>,
 }
 
-/// Returns about how many values a JSON text has at most.
+/// Returns an upper estimate of the number of values in a JSON text.
 fn count_values(json: &[u8]) -> usize {
     let is_separator = |byte: u8| (byte == b',') | (byte == b'[') | (byte == b'{');
-    // This includes those within strings, but the compiler vectorises it.
+    // This estimate also counts separators inside strings, but it is fast because the compiler vectorises it.
     let count_chunk =
         |chunk: &[u8]| chunk.iter().fold(0, |sum: u8, byte| sum.wrapping_add(is_separator(*byte).into()));
     let bound: usize = json.chunks(128).map(|chunk| usize::from(count_chunk(chunk))).sum();
@@ -236,7 +240,8 @@ async fn show_metrics(State(state): State<ServerState>, headers: HeaderMap) -> S
 /// Finds the tenant by the key, which clients send as `Authorization: Bearer` or `x-api-key`.
 async fn check_key(State(state): State<ServerState>, mut request: Request, next: Next) -> Response {
     let tenants = &state.gateway.policy().tenants;
-    // Web pages have no key.
+    // The origin is checked only on a gateway without keys. With keys, a foreign web page is refused because it has
+    // none.
     let refusal = if tenants.have_keys() { None } else { state.hosts.refusal(&request) };
     let tenant = match refusal {
         Some(message) => Err(ApiError { message, kind: ErrorKind::Forbidden }),
@@ -270,7 +275,7 @@ async fn serve_messages(client: Client, body: Body) -> Response {
     serve(client, Protocol::Messages, body).await
 }
 
-/// Who sends a request.
+/// The sender of a request: its tenant and its headers.
 struct Client {
     state: ServerState,
     tenant: Arc<Tenant>,
@@ -391,7 +396,7 @@ async fn stream(
         // The request waits for an engine. Events keep the connection open.
         Err(_) => Some(Ok(ping.clone())),
     };
-    // The status is sent, so only the events that follow an error report it.
+    // The HTTP status has been sent by now, so an error reaches the client only as the events that follow it.
     let events = tokio_stream::iter(first).chain(ReceiverStream::new(receiver));
     let events = events.filter_map(Result::ok).map(Ok::<Event, Infallible>);
     Sse::new(events).keep_alive(KeepAlive::new().interval(PING_INTERVAL).event(ping)).into_response()

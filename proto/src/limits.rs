@@ -8,9 +8,9 @@
 pub const PREFIX_HASH_BYTES_MIN: usize = 8;
 /// Longest prefix hash that an engine may use.
 pub const PREFIX_HASH_BYTES_MAX: usize = 64;
-/// Raft groups that can share the directory of one cluster.
+/// Maximum number of Raft groups among which the directory of one cluster is divided.
 pub const DIRECTORY_GROUPS_MAX: u32 = 64;
-/// Blocks that one request may name.
+/// Maximum number of blocks that one request may name.
 pub const CHAIN_BLOCKS_MAX: usize = 4_096;
 /// Largest payload of one block.
 pub const BLOCK_BYTES_MAX: usize = 64 << 20;
@@ -76,7 +76,7 @@ pub const PURGE_RANGES: usize = 16;
 /// Largest Raft message or gRPC message.
 pub const GRPC_MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// Nodes of one cluster.
+/// Maximum number of nodes in one cluster.
 pub const NODES_MAX: usize = 1_024;
 
 /// Deadline of a client call for which the caller states none.
@@ -89,7 +89,7 @@ pub const DEADLINE_GRACE_MS: u64 = 50;
 pub const BREAKER_PAUSE_MS_MIN: u64 = 100;
 /// Steps in which clients resume their calls to a store that was unresponsive. Each step doubles the share of calls.
 pub const CLIENT_RAMP_STEPS: u32 = 3;
-/// Duration of one of these steps.
+/// Duration of each step in which a client resumes its calls to a store that was unresponsive.
 pub const CLIENT_RAMP_STEP_MS: u64 = 250;
 /// Memory that a client keeps for blocks that arrive over a network.
 pub const CLIENT_RECEIVE_BYTES_MAX: usize = 64 << 20;
@@ -97,7 +97,7 @@ pub const CLIENT_RECEIVE_BYTES_MAX: usize = 64 << 20;
 /// Time without a heartbeat after which the control leader declares a node down. Until then, lookups still name its
 /// blocks: a get from it is at worst a miss (INV-HARMLESS), and never returns wrong bytes (INV-FENCE).
 pub const NODE_DOWN_AFTER_MS: u64 = 3_000;
-/// Downtime after which another node votes in place of a voter.
+/// Time for which a Raft voter must be down before another node replaces it as a voter.
 pub const VOTER_LOST_AFTER_MS: u64 = 60_000;
 /// Longest Raft election timeout. A new leader is elected after at most twice this time and one round of votes,
 /// unless the first round fails. `hearth-bench failover` measures less than a second.
@@ -113,7 +113,8 @@ pub const PIN_TTL_MS_MIN: u64 = 1_000;
 pub const CLAIM_TTL_MS_MIN: u64 = 100;
 /// Longest name of a claimant.
 pub const CLAIMANT_BYTES_MAX: usize = 128;
-/// Attempts of one call to claim a block, if each chosen block is stored in the meantime.
+/// Maximum number of rounds in one call to claim a block. Another round is needed when the chosen block was stored in
+/// the meantime.
 pub const CLAIM_ROUNDS_MAX: usize = 8;
 /// Largest number of copies of one block in a policy.
 pub const REPLICAS_MAX: u32 = 8;
@@ -129,12 +130,12 @@ pub const EVENT_BUFFER_BYTES_MAX: usize = 64 << 20;
 pub const ROUTER_REQUEST_BYTES_MAX: usize = 8 << 20;
 /// Lifetime of a reservation for which the request states none.
 pub const RESERVATION_MS_DEFAULT: u64 = 600_000;
-/// Measurements in one report to a router.
+/// Maximum number of measurements in one report to a router.
 pub const ROUTER_MEASURES_MAX: usize = 256;
 
 /// Longest name of a model, a tenant, an adapter or an instance.
 pub const POOL_NAME_BYTES_MAX: usize = 256;
-/// Tokens of one block.
+/// Maximum number of tokens in one block.
 pub const BLOCK_TOKENS_MAX: u32 = 65_536;
 
 const _: () = {

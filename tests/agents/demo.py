@@ -119,7 +119,7 @@ def run_openai_agent(url: str) -> Iterator[Turn]:
 
 
 def run_anthropic_agent(url: str) -> Iterator[Turn]:
-    """The same through Messages, with another question. Its instructions are cached from the start."""
+    """Runs the agent through Messages, with another question. Its instructions are cached from the start."""
     client, function = anthropic.Anthropic(base_url=url, api_key="-"), READ["function"]
     tool = {"name": function["name"], "description": function["description"], "input_schema": function["parameters"]}
     messages: list[Any] = [{"role": "user", "content": "Which service is the slowest?"}]

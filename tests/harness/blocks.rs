@@ -97,7 +97,7 @@ pub async fn get_all(
 /// one only after the put has returned.
 ///
 /// # Errors
-/// Those of [`get_all`].
+/// The errors of [`get_all`].
 pub async fn get_until_found(client: &Client, chain: &Chain, len: usize) -> anyhow::Result<ChainGetResult> {
     let until = Instant::now() + TIMEOUT;
     loop {

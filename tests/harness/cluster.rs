@@ -16,7 +16,7 @@ use crate::node::{NodeNetwork, NodeOptions, NodeProcess};
 /// Maximum duration of a change of voters, from its first step to its last.
 const VOTER_CHANGE_MAX: Duration = Duration::from_millis(500);
 
-/// Options of a cluster.
+/// The size and configuration of a cluster that a test starts.
 #[derive(Debug, Clone)]
 pub struct ClusterOptions {
     /// Number of nodes.

@@ -17,7 +17,7 @@ use crate::ports::free_port;
 /// Timeout of a readiness request.
 const READY_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Options of a node.
+/// The configuration with which a test starts one node process.
 #[derive(Debug, Clone)]
 pub struct NodeOptions {
     /// Value of `--host-capacity`.

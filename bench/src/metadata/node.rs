@@ -88,7 +88,6 @@ pub(crate) enum NodeCommand {
     ReadMemory { rounds: u32, chain: u64, blocks: u64 },
 }
 
-/// The result of a command.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct CommandResult {
     pub(crate) elapsed_s: f64,

@@ -51,7 +51,7 @@ pub struct HostileOptions {
 pub struct TrafficResult {
     /// Their number.
     pub operations: usize,
-    /// Those that were refused, missed a block or took too long.
+    /// Number of operations that were refused, missed a block or took too long.
     pub failed: usize,
     /// 99th percentile of the time for one of them.
     pub p99: Duration,
@@ -81,7 +81,7 @@ pub struct AttackResult {
     pub probes: TrafficResult,
     /// The normal traffic during the attack.
     pub traffic: TrafficResult,
-    /// The same without an attack.
+    /// The normal traffic without an attack, for comparison.
     pub idle_traffic: TrafficResult,
     /// Whether a probe and an operation succeeded after the measurement, with retries, while the attack went on.
     pub is_serving: bool,

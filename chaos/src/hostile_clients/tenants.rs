@@ -45,7 +45,7 @@ pub struct TenantResult {
     pub kept_rate: f64,
     /// Its operations beside the greedy tenant.
     pub traffic: TrafficResult,
-    /// The same before.
+    /// The tenant's operations before the greedy tenant starts, for comparison.
     pub idle_traffic: TrafficResult,
 }
 

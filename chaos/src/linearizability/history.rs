@@ -20,7 +20,7 @@ pub enum Outcome {
     Replied {
         /// When the reply arrived, in nanoseconds since the start of the history.
         at_ns: u64,
-        /// The reply.
+        /// The answer that the client received.
         #[serde(rename = "said")]
         reply: Reply,
     },
@@ -35,11 +35,11 @@ pub struct Record {
     pub client: u32,
     /// Number of the object. Operations on different objects are independent.
     pub key: u64,
-    /// The operation.
+    /// The request that the client sent.
     pub operation: Operation,
     /// Start time, in nanoseconds since the start of the history.
     pub began_ns: u64,
-    /// The outcome.
+    /// The reply that the client received, or that the effect of the operation is unknown.
     pub outcome: Outcome,
 }
 
@@ -57,7 +57,7 @@ pub struct HistoryHeader {
 /// A complete history.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct History {
-    /// The header.
+    /// Description of the run, stored in the first line of the history file.
     pub header: HistoryHeader,
     /// The operations, sorted by start time.
     pub records: Vec<Record>,

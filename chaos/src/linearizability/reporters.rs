@@ -22,7 +22,6 @@ use super::command::Reporter;
 
 /// Interval of heartbeats. Several can be lost before a node counts as down.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS / 12);
-/// Timeout of a call.
 const CALL_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Number of attempts to commit a command, and the pause between them.
 const ATTEMPTS: u32 = 600;

@@ -32,7 +32,7 @@ const ANSWERS_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct LinearOptions {
     /// Seed of clients and faults. The interleaving depends on the machine.
     pub seed: u64,
-    /// Duration of the faults.
+    /// Length of the phase in which the run injects faults.
     pub faults_duration: Duration,
     /// Number of clients.
     pub clients: u32,
@@ -49,7 +49,7 @@ pub struct LinearOptions {
 /// The result of a run.
 #[derive(Debug)]
 pub struct LinearOutcome {
-    /// The result of the check.
+    /// Whether the recorded history is linearizable, and how many states the checker searched.
     pub check_result: CheckResult,
     /// Duration of the check.
     pub checked_in: Duration,

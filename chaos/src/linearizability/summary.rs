@@ -13,9 +13,9 @@ use super::run::{LinearOptions, LinearOutcome};
 pub struct Summary {
     /// Completely checked histories, including those with a violation.
     histories: u64,
-    /// Those in which clocks jumped.
+    /// Number of histories in which clocks jumped.
     histories_with_clock_jumps: u64,
-    /// Those with partitions.
+    /// Number of histories with network partitions.
     histories_with_partitions: u64,
     linearizable: u64,
     violations: Vec<String>,

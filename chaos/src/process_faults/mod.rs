@@ -32,7 +32,7 @@ const HEALING_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct ChaosOptions {
     /// Seed of the faults and the load.
     pub seed: u64,
-    /// Duration of the faults.
+    /// Length of the phase in which the run injects faults.
     pub faults_duration: Duration,
     /// Number of nodes.
     pub nodes: usize,

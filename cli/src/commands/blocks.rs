@@ -21,7 +21,7 @@ use crate::commands::sink::Sink;
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Limit of block bytes in one call.
+/// Largest total size of the blocks in one call. The command splits longer lists into several calls.
 const BATCH_BYTES: usize = 256 << 20;
 /// Size of the first buffer for a block. It grows until the block fits.
 const BUFFER_BYTES_FIRST: usize = 1 << 20;

@@ -115,7 +115,7 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
         store[name] = json!(value);
     }
     store["interface_v1"] = json!(1);
-    // For the eviction order of the pages.
+    // The store needs the keys of the preceding pages to determine the eviction order.
     store["hicache_storage_pass_prefix_keys"] = json!(true);
     // SGLang waits this many seconds, and this many for each 1024 tokens. Fast engines compute them in that time, so a slow
     // store does not delay requests much. Its defaults are 1 and 0.25.

@@ -16,7 +16,7 @@ use crate::job::{BlockOutcome, JobHandle, WRONG_SIZE};
 use crate::memory::{BlockMemory, Payload, PayloadRelease, gpus_of, payload_lease};
 use crate::request::{BlockOperation, PutJobOptions};
 
-/// Payload copies that a put holds at a time. A single block may be larger.
+/// Maximum total size of the payload copies that one put holds at a time. A single block may exceed the limit.
 const COPIES_BYTES_MAX: usize = 64 << 20;
 
 /// The state that all jobs of a client share.

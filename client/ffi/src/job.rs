@@ -19,7 +19,7 @@ use crate::memory::{BlockMemory, gpus_of};
 /// `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or [`WRONG_SIZE`].
 pub type BlockOutcome = Result<&'static str, &'static str>;
 
-/// The outcome of a block whose length differs from that of its memory.
+/// Outcome reported for a block whose length differs from the length of the caller's memory.
 pub const WRONG_SIZE: &str = "wrong_size";
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);

@@ -48,8 +48,8 @@ struct ProcessState {
     runtime: &'static Runtime,
     executor: Arc<JobExecutor>,
     job_permits: Arc<Semaphore>,
-    /// Permits of calls that send block names. They are separate from those of jobs, and a call without one
-    /// is skipped.
+    /// Limits the concurrent calls that send block names, independently of the limit for jobs. A call that gets no
+    /// permit is skipped.
     name_permits: Arc<Semaphore>,
     /// Opened GPUs by ordinal.
     gpus: BTreeMap<u32, Gpu>,

@@ -8,7 +8,7 @@ use tokio::sync::mpsc;
 
 /// The caller's memory for one block.
 pub trait BlockMemory: Send + 'static {
-    /// Length of the memory, which must equal that of the block.
+    /// Returns the length of the memory in bytes, which must equal the length of the block.
     fn block_bytes(&self) -> usize;
 
     /// The GPU with the memory, from [`JobClient::gpu`](crate::JobClient::gpu); `None` for host memory.

@@ -33,7 +33,7 @@ pub enum JobError {
     BlockTooLarge {
         /// Position of the block.
         index: usize,
-        /// Its length.
+        /// Length of the block in bytes.
         len: usize,
     },
     /// The GPU cannot be used, or the memory is not on it.
@@ -44,7 +44,7 @@ pub enum JobError {
     Closed,
 }
 
-/// Options of a put.
+/// Settings that apply to all blocks of one put job.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PutJobOptions {
     /// Number of blocks before the first of these in the prompt.

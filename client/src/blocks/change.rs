@@ -42,7 +42,8 @@ impl ClientState {
     ) -> Vec<ChangeResult> {
         let deadline = self.deadline(timeout);
         let fresh = self.lookup_fresh(chain, &Freshness::Linearizable, attempt_deadline(deadline, 2)).await;
-        // Without a linearizable lookup, the known replicas are removed and the result is unknown.
+        // If the linearizable lookup fails, the client removes the replicas that it knows of. Other replicas may exist,
+        // so the default result is `Unknown`.
         let (lookup, default_result) = match fresh {
             Ok(lookup) => (lookup, ChangeResult::NotStored),
             Err(_) => (self.lookup(chain, deadline).await, ChangeResult::Unknown),

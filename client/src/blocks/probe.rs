@@ -15,7 +15,7 @@ use crate::error::DiscoveryError;
 use crate::pool::{connection_options, parse_addresses};
 use crate::rpc::ClientState;
 
-/// Requests whose median latency is the round trip.
+/// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
 const ROUND_TRIPS: usize = 32;
 
 /// Size and time limit of a probe.
@@ -38,11 +38,11 @@ impl Default for ProbeOptions {
 /// The result of one transport to one node.
 #[derive(Debug)]
 pub struct TransportProbe {
-    /// The node.
+    /// The node to which the probe connected.
     pub node: NodeId,
     /// The address that was connected to.
     pub address: String,
-    /// The transport.
+    /// The transport whose speed the probe measured.
     pub transport: TransportKind,
     /// The measured speed.
     pub speed: Result<TransportSpeed, ProbeError>,

@@ -42,7 +42,7 @@ impl PutBlock {
     }
 }
 
-/// Options of a put.
+/// Settings of a single put call, such as the acknowledgement that it waits for.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct PutOptions {
     /// The acknowledgement that the put waits for.

@@ -8,8 +8,8 @@ use std::time::Instant;
 use hearth_fabric::{Connection, Locality, Transport, TransportKind};
 use tokio::task::JoinSet;
 
-/// Load above which calls prefer another connection. Smaller calls share one, because small blocks cost fewer
-/// system calls together.
+/// Load of a connection, in bytes, above which calls prefer another connection. Below it calls share one connection,
+/// because sending small blocks together takes fewer system calls.
 const BUSY_BYTES: u64 = 1 << 20;
 /// Limit of TCP connections to one node. More than four did not shorten small gets beside large ones (ADR 21).
 const TCP_CONNECTIONS_MAX: usize = 4;
@@ -21,7 +21,6 @@ pub(crate) enum TransportEndpoint {
     Shm,
     /// RDMA to the device at this address.
     Rdma(Arc<str>),
-    /// TCP.
     Tcp,
 }
 

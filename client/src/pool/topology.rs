@@ -50,8 +50,8 @@ impl Topology {
         Self { seeds, tls, known: RwLock::default() }
     }
 
-    /// Updates nodes from a response, except those of which a later registration is known. A changed address
-    /// closes the connections to the node.
+    /// Updates the known nodes from a response, but skips a node if the client already knows a later registration of
+    /// it. If a node's address has changed, the connections to the node are closed.
     pub(crate) fn update_nodes(&self, nodes: &[v1::Node]) {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
         for node in nodes {

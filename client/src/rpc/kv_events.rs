@@ -11,7 +11,7 @@ use hearth_proto::v1::events_client::EventsClient;
 use super::ClientState;
 use crate::pool::ControlPeer;
 
-/// Nodes to which an engine sends the names of blocks, its own first.
+/// Maximum number of nodes to which an engine sends block names. The engine's own node comes first.
 const KV_EVENT_NODES_MAX: usize = 16;
 /// How long an engine sends no names to a node that publishes nothing.
 const KV_EVENTS_DISABLED_PAUSE_MS: u64 = 300_000;

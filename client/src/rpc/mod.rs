@@ -26,7 +26,7 @@ use crate::trace::{self, current_trace, with_trace};
 pub use claims::{ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
 pub(crate) use state::ClientState;
 
-/// Attempts of one client call, the first included.
+/// Maximum number of attempts for one client call, including the first.
 pub(crate) const CALL_ATTEMPTS_MAX: u32 = 3;
 /// Response header with the reason of a refusal, by its protobuf name.
 const REFUSAL_HEADER: &str = "hearth-refusal";
@@ -229,7 +229,8 @@ pub(crate) async fn call_peer<Q, A, T>(
     request.set_timeout(until.saturating_duration_since(started));
     if let Some(Ok(mut value)) = current_trace().map(|trace| AsciiMetadataValue::try_from(trace.to_string()))
     {
-        // Each request has another value, which would only displace the others from the header table of HTTP/2.
+        // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
+        // indexing it would only displace useful entries.
         value.set_sensitive(true);
         request.metadata_mut().insert(TraceParent::HEADER, value);
     }

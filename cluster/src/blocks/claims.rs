@@ -56,7 +56,7 @@ pub enum WatchResult {
     /// The block is neither stored nor claimed: claim it. If several callers receive this result, one of them gets the
     /// claim.
     Free,
-    /// It was still claimed at the deadline.
+    /// The block was still claimed at the deadline.
     Held {
         /// The client that has the claim.
         claimant: Bytes,
@@ -96,7 +96,8 @@ impl LocalNode {
                 Kind::BlockPresent(_) => ClaimState::Present,
                 other => return Err(CommandError::unexpected(&other)),
             };
-            // A later wait or lookup on this node must see the entry behind this answer.
+            // The answer waits until this node has applied its log entry, so that a later wait or lookup on this node
+            // sees the claim.
             let is_seen = matches!(state, ClaimState::Granted(_))
                 || group.wait_applied(log_index, deadline).await == ApplyWaitResult::Reached;
             // The block was stored, but possibly only on a node that is dead by now. The claim is then repeated with

@@ -51,8 +51,8 @@ impl LocalNode {
             let serves = |node: &&v1::NodeRecord| control.serving_incarnation(NodeId(node.node_id)).is_some();
             (control.policy(), control.nodes().filter(serves).cloned().collect::<Vec<_>>())
         };
-        // The same clock as that of the stamps, so that a jump of the machine's clock does not change how long a node
-        // has been up.
+        // The group's replicated time is used, as for the nodes' timestamps, so that a jump of the machine's clock does
+        // not change how long a node has been up.
         let now_ms = self.control.known_time_ms();
         let storage_node = |record: v1::NodeRecord| {
             let node = NodeId(record.node_id);
@@ -109,7 +109,8 @@ impl LocalNode {
 
     pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
         let result = self.lookup(id.namespace, std::slice::from_ref(&id.key));
-        // Without a disk of its own, this node keeps blocks no better than the memory of another one.
+        // A replica in another node's memory counts only if this node has no disk either, because it is then as durable
+        // as the local one.
         let counts = |tier: Tier| tier.is_durable() || !self.has_disk();
         let elsewhere = |node: NodeId, tier: Tier| node != self.node_id() && counts(tier) && self.is_up(node);
         result.replicas.iter().flatten().any(|replica| elsewhere(replica.node, replica.tier))

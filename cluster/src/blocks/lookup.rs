@@ -19,7 +19,7 @@ use crate::state::{Control, Directory, Replica, State};
 
 /// How long the replicas of a node that is down stay in the directory, in case the node returns.
 const OFFLINE_REPLICAS_MS: u64 = 3_600_000;
-/// Nodes whose incarnation a lookup reads only once.
+/// Number of nodes whose incarnations one lookup caches, instead of reading the control state for each block.
 const INCARNATION_CACHE_SIZE: usize = 8;
 
 /// A replica that a lookup found. The reader must verify the incarnation and the bytes, because the information may be
@@ -94,8 +94,8 @@ pub struct LookupResult {
     pub replicas: ChainReplicas,
     /// The last log index that the result reflects, for each directory group that was searched.
     pub applied: Vec<(GroupId, LogIndex)>,
-    /// How old the result may be: it reflects everything that was committed before, in the groups that were searched.
-    /// `None` if one of them has had no contact with a leader since this node started.
+    /// Upper bound on the age of the result: it reflects everything that was committed that long ago, in the groups
+    /// that were searched. `None` if one of these groups has had no contact with a leader since this node started.
     pub staleness: Option<Duration>,
 }
 
@@ -103,7 +103,7 @@ pub struct LookupResult {
 #[derive(Clone, Copy, Debug)]
 struct DirectoryView<'a> {
     groups: DirectoryGroups,
-    /// In the order of [`DirectoryGroups::ids`].
+    /// The directory groups, in the order of [`DirectoryGroups::ids`].
     directories: &'a [Arc<Group>],
 }
 
@@ -201,7 +201,7 @@ fn lookup_in_group(
 fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Fingerprint]) -> ChainReplicas {
     let count = fingerprints.len();
     let mut chain = ChainReplicas::with_capacity(count);
-    // The blocks of a chain are on few nodes.
+    // The incarnations are cached, because the blocks of a chain are usually on few nodes.
     let mut known: SmallVec<[(NodeId, Option<Incarnation>); INCARNATION_CACHE_SIZE]> = SmallVec::new();
     directory.visit_replicas(fingerprints, |position, replica| {
         let Replica { node, incarnation, mut tiers } = replica;
@@ -234,9 +234,9 @@ fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Finge
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadNode {
     pub(crate) node: NodeId,
-    /// Its last incarnation.
+    /// The node's last incarnation.
     pub(crate) incarnation: Incarnation,
-    /// Whether it was removed and cannot return.
+    /// Whether the node was removed and cannot return.
     pub(crate) removed: bool,
 }
 
@@ -254,7 +254,7 @@ pub(crate) fn dead_nodes(control: &Control, directory: &Directory, now_ms: u64) 
     };
     let dead = directory.replica_nodes().filter_map(|(node, incarnation, claims)| {
         // This copy of the control state may not know the replica's incarnation yet, and then the node is not dead. An
-        // incarnation that is greater by one is the fence of an earlier purge.
+        // earlier purge leaves an incarnation that is greater by one, as a fence against late reports.
         let known = control.node(node)?;
         let removed = known.state() == NodeState::Removed;
         // A removed node is purged even without replicas, so that the directory forgets it.

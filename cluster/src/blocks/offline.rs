@@ -11,7 +11,7 @@ use crate::state::{Control, Directory, Replica, State};
 /// A replica on a node that is down, as the node last reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OfflineReplica {
-    /// The node.
+    /// The node that is down.
     pub node: NodeId,
     /// The fastest tier on which the node had the block.
     pub tier: Tier,

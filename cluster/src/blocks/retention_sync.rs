@@ -14,14 +14,15 @@ use crate::state::{Control, State};
 
 /// Interval at which the limits of namespaces are compared with those that the store has.
 const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
-/// The same while the store cannot apply them in full. Each attempt visits all its blocks.
+/// Replaces [`LIMITS_INTERVAL`] while the store cannot apply the limits in full. It is long, because each attempt
+/// visits all blocks of the store.
 const LIMITS_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Blocks whose pins or retentions are sent to the store in one step.
 const UPDATES_MAX: usize = 256;
 
 /// The node's store, as the receiver of pins and retentions. It ignores blocks that it does not have.
 pub trait RetentionTarget: Send + Sync + 'static {
-    /// The blocks that it keeps because of a pin.
+    /// Returns the blocks that the store keeps because of a pin.
     fn pinned_blocks(&self) -> Vec<BlockId>;
 
     /// Protects a block from eviction for `duration`, unless its namespace would then pin more than `quota_bytes` in this
@@ -35,7 +36,7 @@ pub trait RetentionTarget: Send + Sync + 'static {
     fn set_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceShare>) -> bool;
 }
 
-/// This node's share of the quota and the floor of a namespace, by its share of the cluster's capacity.
+/// This node's part of the quota and the floor of a namespace, in proportion to its part of the cluster's capacity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NamespaceShare {
     /// Maximum of stored bytes; `None` is unlimited.
@@ -130,7 +131,7 @@ impl RetentionUpdate {
 /// The shares of a node in the limits of all namespaces that have any. `None` before the node has registered its capacity.
 fn namespace_shares(control: &Control, node: NodeId) -> Option<BTreeMap<NamespaceId, NamespaceShare>> {
     let is_member = |record: &&v1::NodeRecord| record.state() != v1::NodeState::Removed;
-    // A store applies the limits to its last tier.
+    // A store applies the limits to its slowest tier, so the capacity of that tier determines its share.
     let capacity = |record: &v1::NodeRecord| match record.nvme_capacity_bytes {
         0 => u128::from(record.host_capacity_bytes),
         nvme => u128::from(nvme),

@@ -13,7 +13,7 @@ use crate::error::{CommandError, ProposeError};
 use crate::node::{Freshness, LocalNode};
 use crate::state::{Control, State, command};
 
-/// Result of a pin.
+/// The state of a pin that the cluster has granted, such as its expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PinResult {
     /// Replicated time at which the pin expires.
@@ -22,7 +22,7 @@ pub struct PinResult {
     pub pinned_bytes: u64,
     /// Bytes that the namespace may pin.
     pub pin_quota_bytes: u64,
-    /// Blocks that are not stored. They are pinned as soon as they are.
+    /// Number of the pin's blocks that are not stored. Each is pinned as soon as it is stored.
     pub absent_blocks: usize,
 }
 
@@ -261,7 +261,8 @@ impl LocalNode {
         Ok(PinCharge { size_bytes, absent_blocks })
     }
 
-    /// Reads this node's copy of the control state without waiting. Entries wait while `read` runs.
+    /// Reads this node's copy of the control state without waiting for a leader. No log entry is applied while `read`
+    /// runs.
     pub(crate) fn read_local_control<T>(&self, read: impl FnOnce(&Control) -> T) -> Option<T> {
         let replicated = self.control.replicated();
         match &replicated.state {

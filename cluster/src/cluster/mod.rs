@@ -148,7 +148,8 @@ impl Cluster {
         self.0.shutdown().await;
     }
 
-    /// Records a new value of the data folder's start counter. A copy of the folder from before is then recognised as old.
+    /// Records a new value of the data folder's start counter. A copy of the folder from before this call is then
+    /// recognised as outdated.
     pub fn set_start_count(&self, start_count: u64) {
         self.0.start_count.store(start_count, Ordering::Relaxed);
     }
@@ -163,7 +164,7 @@ impl Cluster {
         self.0.cluster_id()
     }
 
-    /// The id of this node.
+    /// Returns the id that identifies the local node among the members of the cluster.
     pub fn node_id(&self) -> NodeId {
         self.0.node_id()
     }
@@ -460,7 +461,8 @@ impl Cluster {
         self.0.namespaces()
     }
 
-    /// Registers an engine, whose KV events all routers then follow. A repetition means that the engine has restarted.
+    /// Registers an engine, whose KV events all routers then follow. Registering the same engine again means that it
+    /// has restarted.
     ///
     /// # Errors
     /// [`CommandError`]. The call may be repeated.

@@ -47,7 +47,7 @@ pub struct NodeIdentity {
 /// Membership of a node in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The cluster.
+    /// Id of the cluster that the node founded or joined.
     pub cluster_id: ClusterId,
     /// The epoch of the cluster when the node joined. The metadata has a later one after a recovery.
     pub epoch: ClusterEpoch,
@@ -80,7 +80,7 @@ struct FolderKey {
 /// A path in a data folder, and the key that encrypts the content there.
 #[derive(Clone, Debug)]
 pub struct FolderPath {
-    /// The path.
+    /// Location of the file or subfolder on the local file system.
     pub path: PathBuf,
     /// The key; `None` if the folder is not encrypted.
     pub data_key: Option<DataKey>,

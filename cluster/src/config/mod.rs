@@ -13,8 +13,8 @@ use crate::state::command;
 
 /// Proposals of one stream that may be in flight at a time. Each may be a full report to a directory group.
 pub(crate) const PROPOSALS_IN_FLIGHT_MAX: usize = 4;
-/// Hash ranges, of the 256 of a directory group, that one command compares when a node returns. Lookups wait while the
-/// command drops replicas.
+/// Number of hash ranges, of the 256 of a directory group, that one command compares when a node returns. It is small,
+/// because lookups wait while the command drops replicas.
 const RESYNC_RANGES: usize = 4;
 /// Flow-control window of a gRPC connection.
 pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
@@ -77,7 +77,8 @@ pub struct ClusterConfig {
     pub epoch: ClusterEpoch,
     /// Addresses, as `host:port`, at which the node looks for members when it has no leader.
     pub seeds: Vec<String>,
-    /// How many nodes form the cluster together. A new node is not ready before as many of them vote, up to three.
+    /// How many nodes form the cluster together. A new node is not ready until that many nodes vote, or three if the
+    /// number is larger.
     pub expected_nodes: u32,
     /// The groups that share the directory. Their number is fixed when the cluster is bootstrapped.
     pub directory_groups: DirectoryGroups,

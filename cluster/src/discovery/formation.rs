@@ -1,8 +1,8 @@
 //! Decides when nodes without a cluster form one: a pure function of what the seeds answered.
 //!
-//! Of the nodes that have found each other, the one with the lowest uuid forms the cluster, and the others join it. It
-//! first asks all of them to form none for some time. Two nodes cannot succeed at the same time, because each needs the
-//! consent of more than half of the seeds.
+//! Of the nodes that have found each other, the node with the lowest uuid forms the cluster, and the others join it.
+//! That node first asks all others to promise that they form no cluster for some time. Two nodes cannot succeed at the
+//! same time, because each needs this promise from more than half of the seeds.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -16,7 +16,7 @@ pub(super) struct FreshNode {
     pub(super) uuid: Vec<u8>,
     pub(super) name: String,
     pub(super) expected_nodes: u32,
-    /// It has promised the asking node to form no cluster for some time.
+    /// Whether the node has promised the asking node to form no cluster for some time.
     pub(super) holds: bool,
 }
 
@@ -25,7 +25,7 @@ pub(super) struct FreshNode {
 pub(super) struct SeedView {
     /// This node. Its `holds` is false if it has promised another node to form no cluster.
     pub(super) own: FreshNode,
-    /// The nodes behind those addresses that answered. This node may be among them.
+    /// The nodes without a cluster that answered at the seeds' addresses. This node may be among them.
     pub(super) fresh: Vec<FreshNode>,
     pub(super) failures: Vec<SeedFailure>,
 }
@@ -67,7 +67,7 @@ pub enum WaitReason {
         /// Seeds without an answer.
         failures: Vec<SeedFailure>,
     },
-    /// More than half of the seeds must answer.
+    /// Too few seeds answer: forming a cluster needs more than half of them.
     FewSeeds(Vec<SeedFailure>),
     /// Another node forms the cluster.
     AnotherForms {
@@ -133,7 +133,7 @@ impl SeedView {
             let reason = if others.is_empty() { WaitReason::OnlyItself } else { WaitReason::NoCluster };
             return Decision::Wait(reason);
         }
-        // The others only join.
+        // Nodes that expect no number of nodes only join clusters, so they do not take part in forming one.
         others.retain(|_, node| node.expected_nodes != 0);
         if let Some(node) = others.values().find(|node| node.expected_nodes != own.expected_nodes) {
             return Decision::Wait(WaitReason::ExpectedNodesDiffer {

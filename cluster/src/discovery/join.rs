@@ -15,7 +15,7 @@ use crate::error::JoinError;
 use crate::raft::{connect, endpoint};
 use crate::state::command;
 
-/// Pause after a refusal that may end by itself. Each one is an entry in the log.
+/// Pause after a refusal whose cause may end by itself. It is long, because each attempt adds an entry to the log.
 const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
 /// Properties of a node that requests to join.
@@ -42,7 +42,7 @@ pub struct JoinGrant {
     pub cluster_id: ClusterId,
     /// The current epoch of that cluster.
     pub epoch: ClusterEpoch,
-    /// Its id in that cluster.
+    /// The node's id in that cluster.
     pub node_id: NodeId,
     /// The groups that share the directory of that cluster.
     pub directory_groups: DirectoryGroups,
@@ -143,7 +143,8 @@ fn parse_response(
             Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id), directory_groups })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {
-            // Another node is about to bootstrap the cluster, or will soon be declared down.
+            // These refusals are transient: another node is about to bootstrap the cluster, or the node with this name
+            // will soon be declared down.
             RefusalReason::NotFounded | RefusalReason::NameTaken => {
                 Err(JoinError::NotAdmittedYet { seed: seed.to_owned(), detail: refusal.detail })
             }

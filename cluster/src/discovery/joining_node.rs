@@ -33,7 +33,7 @@ struct NewcomerState {
     seeds: Vec<String>,
     expected_nodes: u32,
     tls: Option<Tls>,
-    /// The node that may form a cluster, and until when no other one may.
+    /// The uuid of the node that has this node's promise to form no cluster, and the end of that promise.
     hold: Mutex<Option<(Vec<u8>, Instant)>>,
 }
 
@@ -132,14 +132,15 @@ impl JoiningNode {
         Ok(match (SeedView { own, fresh, failures }).decide() {
             Decision::Form => Round::Found(DiscoveryResult::NoCluster),
             Decision::RequestHolds if !requests_hold => Round::RequestHolds,
-            // Another node has their consent. It will form the cluster, or their promise ends.
+            // The other nodes have given their promise to another node. Either that node forms the cluster, or the
+            // promises expire.
             Decision::RequestHolds => Round::Wait(WaitReason::AnotherForms { name: "another node".into() }),
             Decision::Wait(reason) => Round::Wait(reason),
         })
     }
 
-    /// Asks one member after the other to admit this node. `is_complete` is true if all seeds belong to members, so that
-    /// a refusal of all of them is final.
+    /// Asks one member after the other to admit this node. `is_complete` is true if all seeds are members, so that a
+    /// refusal by all of them is final.
     async fn join_through(&self, members: &[String], is_complete: bool) -> Result<Round, JoinError> {
         let mut refusal = None;
         let mut delay = None;

@@ -21,7 +21,7 @@ pub(crate) enum Answer {
     Failure(SeedFailure),
 }
 
-/// Why a seed was of no use.
+/// Why a seed gave no usable answer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeedFailure {
     /// The seed as configured, or one of its addresses.

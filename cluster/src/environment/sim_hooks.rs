@@ -29,7 +29,7 @@ pub struct Hooks {
 /// The effect of one entry on one member.
 #[derive(Clone, Debug, PartialEq)]
 pub struct AppliedView {
-    /// The group.
+    /// The Raft group whose log contains the entry.
     pub group: GroupId,
     /// The entry's index.
     pub index: u64,

@@ -48,7 +48,7 @@ async fn expire_group_entries(group: &Group) {
                 Duration::ZERO
             }
         };
-        // The pause limits the number of proposals while the group accepts none.
+        // The pause has a lower limit, so that a group that accepts no proposals is not asked in a tight loop.
         tokio::time::sleep(wait.max(Duration::from_millis(EXPIRY_INTERVAL_MS_MIN))).await;
     }
 }

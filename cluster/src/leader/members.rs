@@ -36,7 +36,8 @@ impl LocalNode {
             let State::Control(control) = &replicated.state else { return };
             let is_crowded = control.pending_nodes() > PENDING_NODES_MAX / 2;
             let is_lost = |node: &&v1::NodeRecord| {
-                // A node that was admitted just now has not registered yet. Many of them are not real.
+                // A node that was admitted just now needs time to register. If too many such nodes are pending, they
+                // get only that time, because most of them then come from forged requests.
                 let limit = match node.incarnation {
                     _ if is_crowded && is_pending(node) => REGISTRATION_LIMIT,
                     0 => limit.max(REGISTRATION_LIMIT),

@@ -133,8 +133,8 @@ impl LocalNode {
     }
 }
 
-/// Proposes the command of a leader duty, and returns whether it was applied. If not, the leader at the next tick
-/// repeats it.
+/// Proposes the command of a leader duty, and returns whether it was applied. If it was not, the node that leads at the
+/// next tick proposes it again.
 async fn propose_to_group(group: &Group, body: Body) -> bool {
     let command = command::new(body);
     let proposal = group.propose(&command);

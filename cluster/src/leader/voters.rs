@@ -18,12 +18,12 @@ pub(super) struct VoterCandidate {
     pub(super) node: NodeId,
     pub(super) address: String,
     pub(super) zone: String,
-    /// Up, whether draining or not.
+    /// Whether the node is up, even if it is draining.
     pub(super) serving: bool,
     pub(super) draining: bool,
     pub(super) removed: bool,
     pub(super) never_votes: bool,
-    /// Down for so long that another node should vote instead.
+    /// Whether the node has been down for so long that another node should vote in its place.
     pub(super) lost: bool,
 }
 
@@ -169,8 +169,8 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             .then_some(MembershipStep::ChangeVoters { add: Some(add.node), remove: Some(remove) })
     }
 
-    /// The learner that should vote next: from the zone with the fewest voters, not counting `without`, the one with
-    /// the lowest id.
+    /// Returns the learner that should vote next: the learner with the lowest id in the zone with the fewest voters.
+    /// The voter `without` is not counted.
     fn best_learner(&self, without: Option<NodeId>) -> Option<&VoterCandidate> {
         let counts = self.zone_counts(without);
         let fit = self.candidates.iter().filter(|candidate| {

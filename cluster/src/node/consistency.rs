@@ -55,7 +55,7 @@ enum ReadIndexAttempt {
 }
 
 impl LocalNode {
-    /// Reads the control state once this node's copy is new enough. Entries wait while `read` runs.
+    /// Reads the control state once this node's copy is new enough. No log entry is applied while `read` runs.
     pub(crate) async fn read_control<T>(
         &self,
         freshness: &Freshness,

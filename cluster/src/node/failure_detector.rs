@@ -16,7 +16,7 @@ pub(crate) struct FailureDetector(Mutex<HeartbeatTable>);
 #[derive(Debug, Default)]
 struct HeartbeatTable {
     term: Option<u64>,
-    /// Start of the timeout of every node that has sent no heartbeat since.
+    /// When the timeout began for every node that has sent no heartbeat in this table.
     since: Option<Instant>,
     last_tick: Option<Instant>,
     nodes: FxHashMap<NodeId, LastHeartbeat>,
@@ -36,7 +36,7 @@ impl FailureDetector {
         table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
     }
 
-    /// Called at each tick of the leader duties. Without `term` this node does not lead.
+    /// Advances the detector at each tick of the leader duties. `term` is `None` if this node does not lead.
     pub(crate) fn tick(&self, term: Option<u64>, now: Instant) {
         let mut table = self.lock();
         let Some(term) = term else {
@@ -53,8 +53,8 @@ impl FailureDetector {
         table.last_tick = Some(now);
     }
 
-    /// Time since the last heartbeat of this incarnation, as far as this leader can know. One of a later incarnation counts
-    /// too, because it has replaced the record of the earlier ones.
+    /// Returns the time since the last heartbeat of this incarnation, as far as this leader can know. A heartbeat of a
+    /// later incarnation counts too, because it has replaced the record of the earlier ones.
     pub(crate) fn time_since_heartbeat(
         &self,
         node: NodeId,

@@ -16,7 +16,7 @@ use crate::state::State;
 
 /// Pause between two rounds of introductions.
 const INTRODUCTION_PAUSE: Duration = Duration::from_secs(1);
-/// Rounds without a leader after which the log mentions that. Elections are shorter.
+/// Number of rounds without a leader after which the node logs that it has none. An election ends sooner.
 const REPORTED_ROUNDS: u32 = 3;
 /// How long a restarted node waits for the other voters before it votes.
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -53,15 +53,16 @@ impl LocalNode {
     /// Returns once this node may vote: its data folder contains all votes and entries that it has acknowledged. If the
     /// folder was replaced by an older copy, the other members know of a later start, and the node never votes.
     ///
-    /// The node waits for a leader, or for the answers of all other voters. Some may be down for long, so after a while it
-    /// votes without them.
+    /// The node waits for a leader, or for the answers of all other voters. Some voters may stay down for a long time,
+    /// so the node votes without their answers after [`VERIFICATION_TIMEOUT`].
     async fn verify_folder(&self) {
         let is_restarted = self.config.start_count > 1;
         let deadline = Instant::now() + VERIFICATION_TIMEOUT;
         while is_restarted && self.all_groups().any(|group| !group.has_leader()) {
             let voters = self.all_groups().flat_map(|group| group.membership().voters);
             let mut silent: BTreeSet<NodeId> = voters.filter(|voter| *voter != self.node_id()).collect();
-            // Also without other voters: an old copy may be from before they joined.
+            // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
+            // they joined.
             for node in self.introduce_to_all().await {
                 silent.remove(&node);
             }
@@ -101,7 +102,8 @@ impl LocalNode {
                 self.peers.record_address(NodeId(node_id), control_address, start_count, true);
             }
         }
-        // The cluster may have been recovered by mistake, while the others continued without the node that recovered it.
+        // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
+        // continued without the node that ran it.
         if was_left_behind && !has_leader {
             self.left_behind.cancel();
         }
@@ -109,7 +111,8 @@ impl LocalNode {
     }
 
     fn record_introduction(&self, node: &v1::Introduction) {
-        // The recovery of a stopped node introduces it without an address.
+        // The address is empty if the introduction comes from the recovery command, which runs while its node is
+        // stopped.
         let has_address = !node.control_address.is_empty();
         if has_address && node.epoch == self.epoch().0[..] && node.node_id != self.node_id().0 {
             self.peers.record_address(
@@ -129,7 +132,7 @@ impl LocalNode {
             && self.read_local_control(|control| control.serving_incarnation(node)).flatten().is_some()
     }
 
-    /// The members that were not removed, without this one.
+    /// Returns the other members of the cluster that were not removed.
     fn others(&self) -> impl Iterator<Item = NodeId> + use<> {
         let replicated = self.control.replicated();
         let others: Vec<NodeId> = match &replicated.state {
@@ -151,7 +154,7 @@ impl LocalNode {
         Some((NodeId(member.node_id), member.control_address.clone()))
     }
 
-    /// Describes this node for others.
+    /// Returns the message with which this node introduces itself to other nodes.
     pub(crate) fn introduction(&self) -> v1::Introduction {
         let replicated = self.control.replicated();
         let own = match &replicated.state {
@@ -185,7 +188,7 @@ impl Discovery for ClusterService {
         }
         let mut response = v1::IntroduceResponse { node: Some(node.introduction()), ..Default::default() };
         let is_member = caller.epoch == node.epoch().0[..];
-        // Strangers do not learn the addresses of the members.
+        // Only members of this cluster receive the addresses of the other members.
         if is_member {
             response.members = node.peers.addresses(node.others(), false);
             response.has_leader = node.all_groups().all(|group| group.has_leader());

@@ -42,7 +42,7 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
 
-/// The owner of the metadata folder.
+/// Returns the identity that the metadata folder of this node must have.
 fn identity_of(config: &ClusterConfig) -> Identity {
     Identity {
         node: config.node_id,
@@ -74,7 +74,7 @@ pub(crate) struct LocalNode {
     was_complete: AtomicBool,
     /// Cancelled once another member has found that the data folder is an old copy.
     pub(crate) old_folder: CancellationToken,
-    /// Cancelled once a member of the recovered cluster has answered, which continues without this node.
+    /// Cancelled once a member has answered that the cluster was recovered and continues without this node.
     pub(crate) left_behind: CancellationToken,
     /// Cancelled when the groups stop, which ends the streams that peers hold open.
     pub(crate) stopping: CancellationToken,
@@ -137,7 +137,8 @@ impl LocalNode {
         if config.node_id != NodeId(1) {
             return Err(BootstrapError::NotFirst(config.node_id));
         }
-        // The first node calls this at every start, and must not wait for a leader then.
+        // The first node calls this function at every start. After its first registration the cluster exists, and the
+        // call must not wait for a leader.
         if self.has_registered() {
             return Ok(());
         }
@@ -206,7 +207,8 @@ impl LocalNode {
 
     pub(crate) fn failure(&self) -> Option<String> {
         let stopped = self.all_groups().filter_map(|group| Some((group.id(), group.stopped()?)));
-        // After the failure of one group the others are shut down. The failure is the reason to report.
+        // After the failure of one group, the others are shut down. The reason to report is that failure, which sorts
+        // first.
         let (group, reason) = stopped.min_by_key(|(_, reason)| *reason)?;
         Some(format!("group {group} {reason}"))
     }
@@ -244,7 +246,8 @@ impl LocalNode {
     /// Restarts the groups after one of them has stopped, once their files can be opened and written again.
     ///
     /// # Errors
-    /// `stopped` if the cause is permanent or the node is being shut down, or [`MemberError::Damaged`].
+    /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
+    /// [`MemberError::Damaged`].
     ///
     /// The groups share a disk, so if one has failed, none of them leads on this node until all run again.
     pub(crate) async fn restart_groups(&self, stopped: MemberError) -> Result<(), MemberError> {

@@ -62,7 +62,7 @@ impl ProposalStream {
     /// Returns the answer to the oldest proposal without one, or `None` when the stream has ended.
     ///
     /// # Cancel safety
-    /// No answer is lost.
+    /// Dropping the future loses no answer.
     pub(crate) async fn next(&mut self) -> Option<ProposalResult> {
         match self {
             Self::Local { outcomes, .. } => outcomes.next().await,
@@ -123,7 +123,8 @@ impl LocalNode {
         let group = self.group(GroupId(proposal.group_id));
         let group = group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
         let command = read_command(&proposal.command)?;
-        // The limit on admissions applies to single proposals only.
+        // Streams carry only block reports. Other commands, such as admissions, have limits that are enforced for
+        // single proposals only.
         if !matches!(command.body, Some(v1::command::Body::BlockReport(_))) {
             return Err(Status::invalid_argument("a stream of proposals may contain block reports only"));
         }

@@ -15,7 +15,8 @@ use crate::error::{ProposeError, UnreachableVoters};
 use crate::raft::{Group, ProposalResult};
 use crate::state::{Control, PeerCommand, ProcessAddress, State};
 
-/// How far the sequence number of a report may be ahead of the directory: decades of reports to other incarnations.
+/// How far the sequence number of a report may be ahead of the directory. Reports of other incarnations advance the
+/// number too, so the limit allows for decades of them.
 const SEQUENCE_LEAD_MAX: u64 = 1 << 40;
 /// How long the leader waits for the answer of a process that registers.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS / 2);
@@ -135,7 +136,8 @@ impl LocalNode {
         let check = |control: &Control| control.check_peer_command(command);
         let mut checked = self.read_local_control(check).unwrap_or(PeerCommand::Plausible);
         if let PeerCommand::Implausible(_) = checked {
-            // This node may not know the latest registrations.
+            // The check is repeated on the newest control state, because this node's copy may lack the latest
+            // registrations.
             let read = self.read_control(&Freshness::Linearizable, Instant::now() + limit, check);
             checked = read.await.map_err(|error| Status::unavailable(error.to_string()))?;
         }
@@ -163,12 +165,14 @@ impl LocalNode {
                         format!("another process with this identity runs at {address}; stop it first");
                     return Err(Status::unavailable(detail));
                 }
-                // Leaders connect to this address again and again, so it must be that of a node.
+                // The address is verified first, because leaders connect to it repeatedly. A forged address would
+                // direct that traffic at another service.
                 let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
                 if self.is_running(&new).await {
                     return Ok(());
                 }
-                // An earlier answer would show the caller whether a port is open.
+                // The refusal waits for the deadline, because an earlier answer would show the caller whether a port is
+                // open.
                 tokio::time::sleep_until(deadline).await;
                 Err(Status::unavailable(format!(
                     "the node does not answer at its address {:?}; check --advertise-host",
@@ -178,7 +182,7 @@ impl LocalNode {
         }
     }
 
-    /// Whether a process answers at its address, and confirms what is claimed about it.
+    /// Whether a process answers at its address with the expected boot id and start count.
     async fn is_running(&self, process: &ProcessAddress) -> bool {
         let request = v1::IntroduceRequest { caller: Some(self.introduction()), requests_hold: false };
         let addresses = [process.control_address.clone()];
@@ -267,7 +271,7 @@ fn check_sequence(group: &Group, command: &v1::Command) -> Result<(), Status> {
         Some(Body::ResyncNode(resync)) => (resync.node_id, resync.incarnation, resync.sequence),
         _ => return Ok(()),
     };
-    // Ordinary reports do not wait for the lock of the state.
+    // An ordinary report has a small sequence number, and is accepted without waiting for the lock of the state.
     if sequence <= SEQUENCE_LEAD_MAX {
         return Ok(());
     }

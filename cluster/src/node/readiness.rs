@@ -32,7 +32,8 @@ impl LocalNode {
         if self.was_complete.load(Ordering::Relaxed) || PlantedBug::MissingVotersIgnored.is_on() {
             return None;
         }
-        // Read before the control state is locked, which one of these calls locks too.
+        // The memberships are read before the control state is locked, because reading that of the control group takes
+        // the same lock.
         let memberships: Vec<(GroupId, Members)> =
             self.all_groups().map(|group| (group.id(), group.committed_membership())).collect();
         let replicated = self.control.replicated();
@@ -64,7 +65,8 @@ fn find_missing_voters(
     if has_restarted && PlantedBug::RestartedNodeReady.is_on() {
         return None;
     }
-    // The leader confirms a registration before this replica applies it. Until then, the node is no candidate below.
+    // The leader confirms a registration before this node's replica applies it. Until then, the check below would not
+    // count this node as a future voter.
     if own.state() == v1::NodeState::Down {
         return Some("has not replicated the registration of this node yet".into());
     }
@@ -82,7 +84,7 @@ fn find_missing_voters(
         if has_restarted {
             return node.state() != v1::NodeState::Removed;
         }
-        // A voter with the address of this node is the one that it replaces, which may still count as up.
+        // A voter with the address of this node is the lost node that this one replaces. It may still be listed as up.
         let is_replaced = node.node_id != own.node_id && node.control_address == own.control_address;
         is_serving(node) && !is_replaced
     });

@@ -35,13 +35,13 @@ pub struct Survivor {
 /// A node that the cluster loses when it is recovered.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormerMember {
-    /// Its id before the recovery.
+    /// The node's id before the recovery.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name, as in `hearth status`.
     pub name: String,
-    /// Its last known address, as `host:port`.
+    /// The node's last known address, as `host:port`.
     pub address: String,
-    /// Whether it answers. It then joins the recovered cluster again.
+    /// Whether the node answers. A running node joins the recovered cluster again by itself.
     pub is_running: bool,
 }
 
@@ -103,7 +103,8 @@ impl Survivor {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             epoch: self.epoch.0.to_vec().into(),
             node_id: self.member.node_id.0,
-            // That of the next start, which is later than the last registration unless the folder is an old copy.
+            // The count that the next start would have. It exceeds the count of the last registration, unless the
+            // folder is an old copy.
             start_count: identity.start_count + 1,
             ..Default::default()
         };
@@ -168,7 +169,7 @@ impl Survivor {
         rewritten.map_err(|error| StartError::Io(error).into())
     }
 
-    /// The cluster.
+    /// The id of the cluster that is recovered.
     pub fn cluster_id(&self) -> ClusterId {
         self.member.cluster_id
     }

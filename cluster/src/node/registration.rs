@@ -50,8 +50,9 @@ impl LocalNode {
         }
     }
 
-    /// Sends the heartbeats of an incarnation that registers again. That takes long if the leader cannot open a new
-    /// connection to this node, which still serves on its existing ones. The registration decides how the node continues.
+    /// Keeps sending the heartbeats of an incarnation while it registers again. The registration takes long if the
+    /// leader cannot open a new connection to this node, and the node must not be declared down meanwhile, because it
+    /// still serves on its existing connections.
     async fn stay_up(&self, incarnation: Option<Incarnation>) -> Infallible {
         let Some(incarnation) = incarnation else { return std::future::pending().await };
         let mut interval = heartbeat_interval();
@@ -173,8 +174,8 @@ impl LocalNode {
         }
     }
 
-    /// Sends one heartbeat to the control leader, and to the leader that it names if it no longer leads. Without an
-    /// answer it asks the next known member, another one each time.
+    /// Sends one heartbeat to the control leader. If that node no longer leads, the heartbeat goes to the leader that
+    /// it names. Without an answer, it goes to the next known member, which is a different one each time.
     async fn send_heartbeat(
         &self,
         heartbeat: &v1::HeartbeatRequest,

@@ -63,7 +63,7 @@ impl ClusterRpc for ClusterService {
             Ok(Response::new(v1::JoinResponse { cluster_id, result, directory_groups, epoch }))
         };
         if !request.expected_cluster_id.is_empty() && request.expected_cluster_id[..] != own.0 {
-            // The cluster id is sufficient: the joining node compares it with its own and reports both.
+            // The response contains only the cluster id. The joining node compares it with its own and reports both.
             return respond(None);
         }
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
@@ -181,7 +181,7 @@ impl LocalNode {
         };
         let Some(known) = state.node(id) else { return HeartbeatReply::RegisterAgain(v1::RegisterAgain {}) };
         if known.state() == v1::NodeState::Removed {
-            // A group may need the removed node as long as it votes. The node is notified after that.
+            // A removed node is notified only after it has lost all its votes, because until then a group may need it.
             let votes = self.all_groups().any(|group| group.members().0.contains(&id));
             return match votes {
                 true => HeartbeatReply::RegisterAgain(v1::RegisterAgain {}),

@@ -10,23 +10,26 @@ use super::types::Vote;
 use crate::environment::now_ms;
 use crate::planted_bugs::PlantedBug;
 
-/// Largest difference to the time that this node knows.
+/// Largest difference between a time that another member reports and the time of the group as this node knows it.
 const STEP_MS_MAX: u64 = 3_600_000;
-/// The same before this node knows the time of the group, compared with its own clock.
+/// Replaces [`STEP_MS_MAX`] until this node knows the time of the group. The reported time is then compared with the
+/// machine's clock, which may be far off.
 const FIRST_STEP_MS_MAX: u64 = 10 * 366 * 24 * 3_600_000;
-/// Largest lead of an entry's stamp. It exceeds [`STEP_MS_MAX`], because a node that refuses entries stops replicating.
+/// How far the stamp of an entry may be ahead of the group's time. The limit exceeds [`STEP_MS_MAX`], because a node
+/// that refuses entries stops replicating.
 const STAMP_LEAD_MS_MAX: u64 = 24 * STEP_MS_MAX;
 /// How long a leader must report an implausible time until this node adopts it.
 const ADOPT_AFTER_MS: u64 = 5_000;
-/// Largest difference between the progress of that time and of the monotonic clock. It allows for delayed appends.
+/// While a leader reports an implausible time: the largest difference between the progress of that time and the
+/// progress of this node's monotonic clock. It allows for delayed appends.
 const DRIFT_MS_MAX: u64 = 2_000;
 
 /// The time of a group on this node. Clones share it.
 ///
-/// It advances with the leader's monotonic clock. Each append contains the leader's time, so the next leader continues
-/// from there, and steps of a machine's clock have no effect. Only if no voter has followed a leader since its start, as
-/// after a restart of the whole cluster, the clocks of the voters decide. Their median is right although one clock is
-/// wrong. Of two clocks the earlier one counts, so that nothing expires early.
+/// The time advances with the leader's monotonic clock. Each append contains the leader's time, so the next leader
+/// continues from there, and steps of a machine's clock have no effect. The clocks of the voters decide only if no
+/// voter has followed a leader since its start, as after a restart of the whole cluster. Their median is used, which is
+/// right even if one clock is wrong. Of two clocks the earlier one is used, so that nothing expires early.
 #[derive(Clone, Debug)]
 pub(super) struct GroupTime(Arc<Mutex<TimeState>>);
 
@@ -35,7 +38,7 @@ type Observation = (u64, Instant);
 
 #[derive(Debug)]
 struct TimeState {
-    /// `None` until this node has led the group or followed its leader.
+    /// The latest known time of the group; `None` until this node has led the group or followed its leader.
     latest: Option<Observation>,
     /// The clock of this machine when the process started, and those of the voters that answered this candidate.
     clocks: BTreeMap<NodeId, Observation>,
@@ -81,8 +84,8 @@ impl GroupTime {
         known_ms.unwrap_or(0).max(replicated_ms).max(now_ms()).saturating_add(lead_ms)
     }
 
-    /// Records the time that another member has sent. Zero stands for none. An implausible one is ignored, because it could
-    /// not be taken back: everything with a deadline would expire.
+    /// Records the time that another member has sent; zero means that it sent none. An implausible time is ignored,
+    /// because replicated time never goes back, and everything with a deadline would expire.
     pub(super) fn observe(&self, time_ms: u64, now: Instant) {
         let mut state = self.lock();
         let max_ms = state.plausible_ms_max(now);
@@ -126,7 +129,8 @@ impl GroupTime {
 }
 
 impl TimeState {
-    /// Continues from a later time. An equal one changes nothing, because each change rounds to whole milliseconds.
+    /// Continues from a later time. An equal time is not adopted, because each adoption rounds to whole milliseconds
+    /// and would slow the time down.
     fn advance(&mut self, time_ms: u64, now: Instant) {
         if self.latest.is_none_or(|latest| continue_until(latest, now) < time_ms) {
             self.latest = Some((time_ms, now));

@@ -131,7 +131,7 @@ impl StoredGroups {
                 let command = CommandBytes(command.encode_to_vec().into());
                 payloads.push(EntryPayload::Normal(Proposal { stamp_ms, command }));
             }
-            // They have the term of the last entry. The node commits them once it has won an election.
+            // The new entries have the term of the last entry. The node commits them once it has won an election.
             let ids = (group.last.index + 1..).map(|index| LogId::new(group.last.leader_id, index));
             let entries: Vec<Entry> =
                 ids.zip(payloads).map(|(id, payload)| Entry::new(id, payload)).collect();

@@ -15,13 +15,13 @@ pub(crate) struct FingerprintDelta {
     pub(crate) fingerprint: Fingerprint,
     pub(crate) tier: Tier,
     pub(crate) added: bool,
-    /// In bytes.
+    /// Length of the block's payload in bytes.
     pub(crate) payload_len: u32,
 }
 
 /// Packs deltas for the field `runs` of a block report, in the order given.
 pub fn pack_runs(deltas: impl ExactSizeIterator<Item = BlockDelta>) -> Bytes {
-    // There are usually few runs. If each has only one delta, the buffer grows once.
+    // The capacity assumes few runs, which is usual. Even if each run has only one delta, the buffer grows only once.
     let mut out: Vec<u8> = Vec::with_capacity(deltas.len() * Fingerprint::BYTES + 8 * RUN_BYTES);
     let mut run: Option<(RunHeader, usize)> = None;
     for delta in deltas {

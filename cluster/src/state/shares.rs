@@ -1,7 +1,7 @@
 //! Shares of namespaces in tables that all of them use, so that none can fill a table alone (INV-TENANT).
 //!
-//! A namespace may have as many entries as are free. One that is alone gets half of a table, two get a third each, and
-//! there is always space for another one.
+//! A namespace may have as many entries as the table has free ones. A single namespace therefore gets half of a table,
+//! two get a third each, and there is always space for another namespace.
 //!
 //! *Source*: Choudhury, Hahne, *Dynamic Queue Length Thresholds for Shared-Memory Packet Switches*, IEEE/ACM Transactions
 //! on Networking, 1998.

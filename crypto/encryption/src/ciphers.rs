@@ -64,7 +64,8 @@ impl SectorCipher {
         Self { data: cipher(data), tweak: cipher(tweak) }
     }
 
-    /// Encrypts whole sectors to another buffer of the same length. `offset` is that of the first one on its device.
+    /// Encrypts whole sectors into another buffer of the same length. `offset` is the position of the first sector on
+    /// its device.
     pub fn encrypt(&self, offset: u64, plain: &[u8], encrypted: &mut [u8]) {
         assert_eq!(plain.len(), encrypted.len());
         let sectors = plain.chunks_exact(SECTOR_BYTES).zip(encrypted.chunks_exact_mut(SECTOR_BYTES));
@@ -79,7 +80,7 @@ impl SectorCipher {
         }
     }
 
-    /// Decrypts whole sectors in place. `offset` is that of the first one on its device.
+    /// Decrypts whole sectors in place. `offset` is the position of the first sector on its device.
     pub fn decrypt(&self, offset: u64, sectors: &mut [u8]) {
         let sectors = sectors.chunks_exact_mut(SECTOR_BYTES);
         for (number, sector) in (offset / SECTOR_BYTES as u64..).zip(sectors) {

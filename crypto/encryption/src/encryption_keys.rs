@@ -29,7 +29,7 @@ const KEY_ID_BYTES: usize = 8;
 /// current key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeySource {
-    /// A file.
+    /// Path of a file that contains the keys.
     File(PathBuf),
     /// The standard output of a shell command.
     Command(String),

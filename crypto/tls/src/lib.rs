@@ -63,9 +63,10 @@ const CERTIFICATE_FILE: &str = "tls.crt";
 const KEY_FILE: &str = "tls.key";
 /// Shortest time between two checks whether the files have changed.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Checks in a row at which the files are unreadable before that is logged. A single one may fall into their replacement.
+/// Number of consecutive checks that find the certificate files unreadable before the failure is logged. A single check
+/// may fail because the files are just being replaced.
 const UNREADABLE_CHECKS_MAX: u32 = 2;
-/// Protocols on top of TLS. Clients of gRPC require the first one.
+/// Application protocols offered in the TLS handshake (ALPN). gRPC clients require `h2`.
 const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// A TLS connection that this process accepted.
@@ -101,14 +102,14 @@ struct CertificateFiles {
     key: Vec<u8>,
 }
 
-/// What is made from the files.
+/// The role, certificates and TLS configurations that are built from the certificate files.
 struct TlsIdentity {
     role: CertificateRole,
     own: Vec<CertificateDer<'static>>,
     client: TlsConnector,
     /// Requires a client certificate.
     server: TlsAcceptor,
-    /// Also accepts clients without a certificate.
+    /// The acceptor that also admits clients without a certificate.
     anonymous_server: TlsAcceptor,
     verifier: Arc<dyn ClientCertVerifier>,
     node_verifier: Arc<WebPkiServerVerifier>,

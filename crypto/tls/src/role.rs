@@ -110,7 +110,7 @@ fn uris(certificate: &X509Certificate<'_>) -> Result<Vec<String>, RoleError> {
         for name in &names.general_names {
             match name {
                 GeneralName::URI(uri) => uris.push((*uri).to_owned()),
-                // Its text is only for the message.
+                // The invalid name is converted to text only for the error message.
                 GeneralName::Invalid(_, bytes) => {
                     return Err(RoleError::UnknownUri(String::from_utf8_lossy(bytes).into_owned()));
                 }

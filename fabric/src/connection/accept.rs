@@ -8,8 +8,8 @@ use std::time::Duration;
 use hearth_proto::limits::ACCEPT_PAUSE_MS;
 use rustix::process::{Resource, getrlimit};
 
-/// Descriptors that connections of block clients leave free, if the limit allows that many. Without a free one RocksDB
-/// could not write, and the node could not read its slabs again after a fault.
+/// Number of file descriptors that connections of block clients must leave free, if the process limit allows that many.
+/// Without a free descriptor, RocksDB could not write and the node could not read its slabs again after a fault.
 const RESERVED_MAX: u64 = 512;
 
 /// Guards one listener.

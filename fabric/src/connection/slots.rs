@@ -18,10 +18,11 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
-/// Closed connections that a queue may contain in addition to twice the number of open ones.
+/// Number of entries for closed connections that a queue tolerates, in addition to twice the number of open
+/// connections.
 const CLOSED_MAX: usize = 16;
-/// Part of the connections and of the memory within which anonymous connections are not evicted first, as a divisor.
-/// Without it, each new connection would evict the previous one during its handshake.
+/// Anonymous connections are evicted first only if they use more than 1/N of the connections or of the memory, where N
+/// is this value. Without this allowance, each new connection would evict the previous one during its handshake.
 const ANONYMOUS_DIVISOR: usize = 8;
 /// Peers whose handshakes may use the CPU at the same time.
 const TURNS_MAX: usize = 4;
@@ -88,7 +89,7 @@ struct SlotState {
     owner: ConnectionOwner,
     usage: Arc<PeerUsage>,
     active_at_us: AtomicU64,
-    /// Since when the connection waits for a payload. `u64::MAX` if it does not.
+    /// Time at which the connection began to wait for a payload, or `u64::MAX` if it is not waiting.
     receiving_since_us: AtomicU64,
     held_bytes: AtomicUsize,
     is_anonymous: AtomicBool,
@@ -371,7 +372,8 @@ impl PeerTable {
 }
 
 impl PeerConnections {
-    /// When the first connection was queued. Of peers with equally many connections, the one that came last keeps them.
+    /// Returns the time at which the first connection in the queue was queued. Among peers with equally many
+    /// connections, the peer that arrived last keeps its connections.
     fn queued_at_us(&self) -> Option<u64> {
         self.queue.front().map(|(queued_at_us, _)| *queued_at_us)
     }
@@ -443,7 +445,7 @@ impl ConnectionSlot {
         self.slots.elapsed_since(&self.state.active_at_us)
     }
 
-    /// Whether requests occupy memory. Those of permanent connections do not count.
+    /// Returns whether requests currently occupy memory. Requests of permanent connections do not count.
     pub fn has_requests(&self) -> bool {
         self.state.held_bytes.load(Ordering::Relaxed) > 0 || self.state.is_permanent.load(Ordering::Relaxed)
     }
@@ -464,8 +466,8 @@ impl ConnectionSlot {
         self.state.evicted.is_cancelled()
     }
 
-    /// Counts memory of a request. If all connections together occupy too much, those of the greediest peer are evicted,
-    /// which may be this one.
+    /// Charges `bytes` of request memory to this connection. If all connections together exceed the limit, connections
+    /// of the peer that uses the most are evicted, possibly including this connection.
     pub fn hold(self: &Arc<Self>, bytes: usize) -> HeldBytes {
         let mut held = HeldBytes { slot: Arc::clone(self), bytes: 0, overtaking_bytes: 0 };
         held.grow(bytes);
@@ -540,7 +542,7 @@ impl HeldBytes {
         }
     }
 
-    /// Releases all memory, so that this can count that of another message.
+    /// Releases all charged memory, so that this value can be reused for the next message.
     pub fn clear(&mut self) {
         if self.overtaking_bytes > 0 {
             let bytes = std::mem::take(&mut self.overtaking_bytes);

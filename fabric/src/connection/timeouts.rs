@@ -24,8 +24,8 @@ const _: () = assert!(CALL_DEADLINE_MS_MAX <= CONNECTION_IDLE_MS_MAX);
 pub struct ConnectionTimeouts {
     /// Server: for the handshake of a new connection.
     pub handshake: Duration,
-    /// Both ends: for progress in the middle of a frame, read or written. A whole frame may take this long and the time
-    /// that its bytes need at `TRANSFER_BYTES_PER_SECOND_MIN`.
+    /// Timeout of both ends for progress in the middle of reading or writing a frame. A whole frame may take this long
+    /// plus the time that its bytes need at `TRANSFER_BYTES_PER_SECOND_MIN`.
     pub stall: Duration,
     /// Server: between two frames.
     pub idle: Duration,

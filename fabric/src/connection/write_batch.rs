@@ -12,7 +12,7 @@ use super::error::ConnectionError;
 use super::io::WriteHalf;
 use super::timeouts::transfer_time_max;
 
-/// Buffers that one vectored write takes.
+/// Maximum number of buffers in one vectored write.
 const WRITEV_BUFFERS_MAX: usize = 64;
 /// Payload bytes after which a batch of frames is written out.
 const WRITE_BATCH_BYTES: usize = 4 << 20;

@@ -10,9 +10,9 @@ use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 use crate::drivers::cuda::{CopyJob, CudaEvent, GpuError, Stream};
 
-/// Copies that may wait for one GPU and direction: the blocks of two long chains.
+/// Maximum number of queued copies for one GPU and direction. It allows all blocks of two chains of maximum length.
 const GPU_COPIES_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
-/// Copies in one batch.
+/// Maximum number of copies that are submitted to the GPU as one batch.
 const GPU_BATCH_COPIES_MAX: usize = 256;
 /// Batches that a GPU may have in flight, for one direction.
 const GPU_BATCHES_MAX: usize = 16;

@@ -58,7 +58,7 @@ type NewCopyJob<T> = fn(Vec<(T, ScatterList)>, OnCopied<T>) -> Box<dyn CopyJob>;
 impl Gpu {
     /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well.
     ///
-    /// It blocks the thread until the driver has started, which may take some hundred milliseconds.
+    /// The call blocks the thread until the CUDA driver has started, which may take several hundred milliseconds.
     ///
     /// # Errors
     /// `NoDriver` and `NoDevice` if this host lacks the driver or the GPU.

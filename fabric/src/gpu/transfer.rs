@@ -90,11 +90,12 @@ unsafe impl HostBytesMut for DownloadBuf {
 
 /// A block that has arrived on the host and will be copied to a GPU.
 pub(crate) enum ArrivedBlock {
-    /// In the memory of a node on this host, with a lease.
+    /// The block is in the shared memory of a node on this host, and a lease keeps it there.
     Leased(Arc<LeasedBytes>),
-    /// At the start of memory that the GPU can access directly, with this length.
+    /// The block is at the start of a staging buffer that the GPU can access directly. The number is the block's
+    /// length.
     Staged(StagingBuf, usize),
-    /// At the start of any other memory, with this length.
+    /// The block is at the start of an ordinary heap buffer. The number is the block's length.
     Plain(Vec<u8>, usize),
 }
 

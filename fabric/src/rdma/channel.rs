@@ -138,7 +138,8 @@ impl RdmaChannel {
     }
 
     fn state(&self) -> MutexGuard<'_, ChannelState> {
-        // Each change is complete before any call that could panic.
+        // A poisoned lock is safe to use, because each change of the state is complete before any call that could
+        // panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

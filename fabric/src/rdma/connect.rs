@@ -16,7 +16,7 @@ use crate::drivers::verbs::{
     CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, VerbsError, close_removed_devices, find_device,
 };
 
-/// RDMA connections that wait to be accepted.
+/// Maximum number of RDMA connections that wait to be accepted.
 const RDMA_BACKLOG: i32 = 128;
 /// Pause before a node checks whether a removed RDMA device is back.
 const RDMA_LISTEN_PAUSE_MS: u64 = 1_000;
@@ -171,7 +171,8 @@ impl RdmaListener {
     }
 
     fn state(&self) -> MutexGuard<'_, ListenerState> {
-        // Each change is complete before anything that could panic.
+        // A poisoned lock is safe to use, because each change of the state is complete before any call that could
+        // panic.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -227,7 +228,6 @@ pub(crate) struct ConnectionRequest {
 }
 
 impl ConnectionRequest {
-    /// Returns the address of the peer.
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         self.id.peer_address()
     }

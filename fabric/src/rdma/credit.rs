@@ -8,7 +8,8 @@
 //! of its credits in a signal cannot be sent more than the other half before it has read that signal and used the
 //! credits.
 
-/// Buffers for signals, in addition to those for messages: twice for credits, and once for the end of the stream.
+/// Number of receive buffers for signals, in addition to the buffers for messages: two for returned credits, and one
+/// for the end of the stream.
 pub(super) const SIGNALS: usize = 3;
 
 /// The highest bit of the number that comes with a message marks the end of the stream. The other bits return credits.

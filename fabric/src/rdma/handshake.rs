@@ -13,7 +13,8 @@ use hearth_proto::limits::{RDMA_MESSAGE_BYTES, RDMA_MESSAGES};
 
 /// The first four bytes of handshakes and refusals: `HRDM`.
 const MAGIC: [u8; 4] = *b"HRDM";
-/// Version of the messages and of the numbers that come with them. Frames have a version of their own.
+/// Version of the RDMA messages and of the numbers that accompany them. The frames inside the messages are versioned
+/// separately.
 const VERSION: u16 = 1;
 /// Length of a handshake in bytes.
 const BYTES: usize = 28;

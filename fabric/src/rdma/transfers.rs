@@ -22,7 +22,8 @@ use crate::buffer::BlockBuf;
 use crate::drivers::verbs::{BounceBuffer, ProtectionDomain, ReadGrant, VerbsError, WriteGrant};
 use crate::session::IncomingBlock;
 
-/// Shorter blocks and buffers are sent as bytes: copying them takes less time than registering their memory.
+/// Minimum size for a direct RDMA transfer. Shorter blocks and buffers are sent inside messages, because copying them
+/// takes less time than registering their memory.
 const RDMA_TRANSFER_BYTES_MIN: usize = 16 << 10;
 
 /// Bytes of bounce buffers that all connections of this process keep for reuse.
@@ -68,7 +69,7 @@ impl ExposedMemory {
         grant_write(&self.domain, buffer).ok()
     }
 
-    /// Returns a bounce buffer for a block: one that is registered already, if there is any.
+    /// Returns a bounce buffer of at least `len` bytes, and prefers a free buffer that is already registered.
     fn bounce_buffer(&self, len: usize) -> Option<BounceBuffer> {
         let mut free = self.free_buffers();
         let fitting = free.iter().enumerate().filter(|(_, bounce_buffer)| bounce_buffer.memory.len() >= len);

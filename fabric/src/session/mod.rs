@@ -278,7 +278,8 @@ impl<R: OutcomeSink> Session<R> {
             .map(|(request_id, keys)| (request_id, Body::Remove(keys)))
     }
 
-    /// Starts a `Demote` and returns its id and the frame to send. Its answer is that of a `Remove`.
+    /// Starts a `Demote` and returns its id and the frame to send. The node answers it in the same format as a
+    /// `Remove`.
     ///
     /// # Errors
     /// The status with which the request is refused.

@@ -17,9 +17,11 @@ use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
 use super::mapping::Mapping;
 use crate::copy_crc32;
 
-/// Staging memory that a node maps, for all clients together. It reads the rest with system calls.
+/// Maximum amount of client staging memory that a node maps, for all clients together. The node reads any further
+/// staging memory with system calls.
 const MAPPED_STAGING_BYTES_MAX: usize = 16 * STAGING_BYTES;
-/// Part of the arena, as a divisor, that clients may have leased. Beyond it, the bytes are sent.
+/// Clients may lease at most 1/N of the arena, where N is this value. Beyond this limit, the node sends the bytes of a
+/// block over the socket.
 const LEASED_ARENA_DIVISOR: usize = 4;
 
 /// Memory of a node that clients on its host can map.

@@ -21,7 +21,7 @@ pub struct Locality {
 pub enum Proximity {
     /// The host.
     Machine,
-    /// The NUMA node.
+    /// Both locations are on the same NUMA node.
     NumaNode,
     /// The root complex of PCI Express, below which devices reach each other without a processor.
     PcieRoot,

@@ -16,34 +16,35 @@ use super::PendingRequest;
 use crate::protocols::conversation::ToolCall;
 use crate::protocols::{ApiError, OutputEvent};
 
-/// Limit of an event.
+/// Largest size of one server-sent event from an engine.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 /// Limit of the text of an answer, which the gateway keeps until its end. A million tokens have about 5 MB.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Limit of consecutive lines that add nothing to an answer, such as comments, empty events and unknown ones.
 const EMPTY_LINES_MAX: u32 = 65_536;
-/// Time between two parts of an answer after which an engine counts as failed. Before the first one, the request may wait in its queue.
+/// Time between two chunks of an answer after which an engine counts as failed. It does not apply before the first
+/// chunk, because the request may still wait in the engine's queue.
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// The same if the engine does not answer other questions either.
+/// Replaces [`SILENCE_MAX`] while the engine also fails its health checks.
 const DOWN_SILENCE: Duration = Duration::from_secs(10);
 
-/// A part of an answer.
+/// One chunk of an engine's streamed answer.
 #[derive(Debug, Default)]
 pub struct Chunk {
     /// Text that a parser splits into reasoning, text and tool calls.
     pub text: String,
-    /// What the engine has parsed itself.
+    /// Events that the engine has already parsed from the model's output.
     pub events: Vec<OutputEvent>,
-    /// `stop` or `length`, in the last part.
+    /// `stop` or `length` in the last chunk; `None` in all others.
     pub finish_reason: Option<String>,
     /// The stop sequence that ended the answer.
     pub stop_sequence: Option<String>,
-    /// The tokens of the whole request, at the end.
+    /// Token counts of the whole request. Only the last chunk has them.
     pub usage: Option<EngineUsage>,
 }
 
 impl Chunk {
-    /// The memory that it adds to an answer.
+    /// Returns the memory that this chunk adds to the answer.
     fn size_bytes(&self) -> usize {
         let sizes = self.events.iter().map(|event| match event {
             OutputEvent::Reasoning(text) | OutputEvent::Text(text) | OutputEvent::Arguments(text) => {
@@ -59,7 +60,7 @@ impl Chunk {
 /// Tokens of a request, as the engine counts them.
 #[derive(Debug, Clone, Copy, Deserialize)]
 pub struct EngineUsage {
-    /// Tokens of the prompt.
+    /// Length of the whole prompt in tokens, including cached tokens.
     pub prompt_tokens: usize,
     /// Generated tokens.
     #[serde(default)]
@@ -84,11 +85,11 @@ impl EngineUsage {
 
 /// The events of an answer.
 ///
-/// Dropping it stops the engine's work on the request.
+/// Dropping the stream stops the engine's work on the request.
 pub struct AnswerStream {
     request: PendingRequest,
     lines: FramedRead<Pin<Box<dyn AsyncRead + Send>>, LinesCodec>,
-    /// The arrival of the last part up to the one with the `finish_reason`; `None` before the first.
+    /// Arrival time of the latest chunk, up to the chunk with the `finish_reason`; `None` before the first chunk.
     last_part_at: Option<Instant>,
     empty_line_count: u32,
     has_finished: bool,
@@ -105,7 +106,7 @@ impl AnswerStream {
         Self { request, lines, last_part_at: None, empty_line_count: 0, has_finished: false, answer_bytes: 0 }
     }
 
-    /// Returns the next part; `None` at the end.
+    /// Returns the next chunk; `None` at the end of the answer.
     ///
     /// # Errors
     /// As [`Engine::generate`](super::Engine::generate). vLLM validates some fields only after it has sent the status 200.
@@ -156,11 +157,11 @@ impl AnswerStream {
     async fn read_line(&mut self) -> Result<String, ApiError> {
         let (engine, has_begun) = (&self.request.0, self.last_part_at.is_some());
         let silence_end = self.last_part_at.unwrap_or_else(Instant::now) + SILENCE_MAX;
-        // An engine that has ended abruptly leaves the connection open.
+        // An engine that has crashed may leave the connection open, so its health checks end the wait too.
         let is_down = async {
             engine.wait_until_down().await;
             if has_begun {
-                // It may only be too busy for the questions of the gateway.
+                // The engine may only be too busy to answer health checks, so it gets more time for the next chunk.
                 tokio::time::sleep(DOWN_SILENCE).await;
             }
         };
@@ -186,9 +187,9 @@ fn read_chunk(event: &Value) -> Chunk {
         text: text(&choice["text"]),
         events: read_chat_delta(&choice["delta"]),
         finish_reason: choice["finish_reason"].as_str().map(str::to_owned),
-        // The names of vLLM and of SGLang.
+        // vLLM calls this field `stop_reason`, and SGLang `matched_stop`.
         stop_sequence: choice["stop_reason"].as_str().or(choice["matched_stop"].as_str()).map(str::to_owned),
-        // Larger numbers would overflow sums.
+        // Token counts beyond this limit are ignored, because they would overflow the sums of the gateway.
         usage: EngineUsage::deserialize(&event["usage"])
             .ok()
             .filter(|usage| u32::try_from(usage.prompt_tokens.max(usage.completion_tokens)).is_ok()),

@@ -15,7 +15,7 @@ const DIGITS: [u32; 1_000] = {
 /// The body of an engine's request.
 #[derive(Debug)]
 pub struct EngineBody<'a> {
-    /// All other fields: an object that is not empty.
+    /// All fields other than the prompt, as a JSON object that is not empty.
     pub fields: Value,
     /// The tokens of the prompt, unless the engine renders it.
     pub prompt: Option<&'a [u32]>,
@@ -44,7 +44,7 @@ fn write_token(json: &mut Vec<u8>, token: u32) {
         return json.extend_from_slice(format!("{token},").as_bytes());
     };
     let text = u64::from(*high) | u64::from(DIGITS[token as usize % 1_000]) << 24 | u64::from(b',') << 48;
-    // The sixth digit remains, also if it is a zero.
+    // The last of the six digits is never removed as a leading zero, so that the token 0 is written as `0`.
     let leading_zeros = (text ^ 0x30_3030_3030).trailing_zeros() as usize / 8;
     let end = json.len() + 7 - leading_zeros;
     json.extend_from_slice(&(text >> (8 * leading_zeros)).to_le_bytes());

@@ -19,7 +19,7 @@ const FAILURES_MAX: u32 = 3;
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Limit for the answer to a probe. An idle engine needs milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Every vocabulary has this token. SGLang treats a prompt of the token 0 as empty.
+/// The prompt of a probe. Every vocabulary has the token 1, and SGLang treats a prompt of the token 0 as empty.
 const PROBE_PROMPT: [u32; 1] = [1];
 
 /// Counts the failures of an engine in a row.

@@ -43,7 +43,7 @@ struct SglangInfo {
     dp_size: Option<u16>,
     attn_dp_size: Option<u16>,
     max_total_num_tokens: Option<u32>,
-    /// If true, the cache is a multiple of `max_total_num_tokens`.
+    /// If true, the capacity of the cache is a multiple of `max_total_num_tokens`.
     enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
 }
@@ -57,10 +57,10 @@ struct SglangEvents {
 }
 
 impl Engine {
-    /// Asks for its description, and updates its ranks. Call [`models`](Self::models) before.
+    /// Requests the engine's description, and updates the list of its ranks. Call [`models`](Self::models) first.
     ///
     /// # Errors
-    /// It does not answer, or the answer is invalid.
+    /// The engine does not answer, or its answer is invalid.
     pub async fn describe(&self) -> anyhow::Result<EngineDescription> {
         let is_sglang = self.state().models.iter().any(EngineModel::is_of_sglang);
         let mut description = if is_sglang {
@@ -83,7 +83,7 @@ impl Engine {
         Ok(description)
     }
 
-    /// The host in its address.
+    /// Returns the host part of the engine's address.
     fn host(&self) -> &str {
         let address = self.url.split('/').nth(2).unwrap_or_default();
         address.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).map_or(address, |(host, _)| host)
@@ -97,7 +97,7 @@ impl EngineDescription {
     }
 
     fn of_vllm(publishers: BTreeMap<u32, EventPublisher>, metrics: &str) -> Self {
-        // One line for each rank, also if the engine publishes no events.
+        // The metric has one line for each rank, even if the engine publishes no KV events.
         let caches = || metrics.lines().filter_map(|line| Some(line.split_once("cache_config_info{")?.1));
         let number = |labels: &str, name: &str| {
             let mut labels = labels.split(',').filter_map(|label| label.split_once("=\""));

@@ -36,22 +36,23 @@ pub use stall::StallDetector;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest time without a byte from an engine. Requests may wait for some minutes in its queue.
 const SILENCE_MAX: Duration = Duration::from_secs(600);
-/// Engines close connections that are idle for five seconds.
+/// Longest time for which an idle connection is reused. Engines close connections that are idle for five seconds.
 const IDLE_MAX: Duration = Duration::from_secs(3);
-/// Limit for the answer to a question about the engine itself.
+/// Timeout of a request for an engine's models, description or metrics.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts of the names of the metrics that describe the work of vLLM and SGLang.
 const WORK_METRICS: [&str; 2] = ["vllm:", "sglang:"];
-/// Limit of such an answer. The metrics of an engine with many ranks have some megabytes.
+/// Largest size of an engine's list of models, description or metrics. The metrics of an engine with many ranks have
+/// some megabytes.
 const DESCRIPTION_BYTES_MAX: usize = 32 << 20;
-/// Limit of the body of an error.
+/// Number of bytes that are read from the body of an error response.
 const ERROR_BYTES_MAX: usize = 64 << 10;
-/// Limit of an error message.
+/// Number of characters of an engine's error message that are passed on to the client.
 const ERROR_CHARACTERS_MAX: usize = 2_000;
 
-/// An inference engine.
+/// An inference engine: its address, its health, and the models and ranks that it reports.
 pub struct Engine {
-    /// The name under which Hearth's router knows it.
+    /// The name under which Hearth's router knows the engine.
     pub name: String,
     url: String,
     client: reqwest::Client,
@@ -67,7 +68,7 @@ struct EngineState {
     /// The header `Authorization` of all requests.
     authorization: Option<HeaderValue>,
     models: Vec<EngineModel>,
-    /// The numbers of its data-parallel ranks; empty if it reports none.
+    /// The numbers of the engine's data-parallel ranks; empty if it reports none.
     ranks: Vec<u32>,
     /// The last prompts of finished subagents, by the index of their rank. Engines accept hints only with requests, so the next
     /// request reports them.
@@ -90,7 +91,8 @@ impl Drop for PendingRequest {
     }
 }
 
-/// Whether the name of an engine is `name`, or that of one of the engines at the host `name`, which end with their address.
+/// Whether `name` selects the engine `engine`: the names are equal, or `engine` is one of the engines behind the host
+/// `name`, which are called `NAME-ADDRESS`.
 pub fn is_called(engine: &str, name: &str) -> bool {
     engine.strip_prefix(name).is_some_and(|rest| {
         rest.is_empty() || rest.strip_prefix('-').is_some_and(|address| address.parse::<IpAddr>().is_ok())
@@ -102,7 +104,7 @@ pub fn is_called(engine: &str, name: &str) -> bool {
 pub struct EngineModel {
     /// The name in requests.
     pub id: String,
-    /// Its folder, or its name on a model hub.
+    /// The model's folder, or its name on a model hub.
     #[serde(default)]
     pub root: Option<String>,
     /// The model of which this is a LoRA adapter.
@@ -140,7 +142,7 @@ impl Engine {
     /// # Errors
     /// The client cannot be created.
     pub fn http_client() -> reqwest::Result<reqwest::Client> {
-        // A proxy would see all prompts.
+        // Proxies from the environment are ignored, because a proxy would see all prompts.
         reqwest::Client::builder()
             .connect_timeout(CONNECT_TIMEOUT)
             .read_timeout(SILENCE_MAX)
@@ -150,12 +152,12 @@ impl Engine {
             .build()
     }
 
-    /// Whether requests can be sent to it.
+    /// Whether requests can be sent to the engine.
     pub fn is_available(&self) -> bool {
         *self.is_up.borrow() && self.breaker.is_closed()
     }
 
-    /// Records whether it answers.
+    /// Records the result of the engine's health checks.
     pub fn set_up(&self, is_up: bool) {
         self.is_up.send_replace(is_up);
     }
@@ -171,14 +173,14 @@ impl Engine {
 
     async fn wait_until_down(&self) {
         let mut is_up = self.is_up.subscribe();
-        // The sender exists as long as the engine.
+        // The wait cannot fail, because the engine owns the sender of the channel.
         let _down = is_up.wait_for(|is_up| !is_up).await;
     }
 
-    /// Returns the models that it serves.
+    /// Returns the models that the engine serves.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The engine does not answer.
     pub async fn models(&self) -> anyhow::Result<Vec<EngineModel>> {
         #[derive(Deserialize)]
         struct ModelList {
@@ -190,15 +192,15 @@ impl Engine {
         Ok(models)
     }
 
-    /// The number of this gateway's requests that it has.
+    /// Returns the number of this gateway's requests that are in flight on the engine.
     pub fn request_count(&self) -> usize {
         self.pending.load(Ordering::Relaxed)
     }
 
-    /// Returns the metrics that change while it works; `None` if it has none.
+    /// Returns the metrics that change while the engine works; `None` if it has no such metrics.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The engine does not answer.
     pub async fn work_metrics(&self) -> anyhow::Result<Option<String>> {
         let metrics = self.get_if_served("/metrics").await?.unwrap_or_default();
         let work: String =
@@ -243,7 +245,8 @@ impl Engine {
         if let Some(index) = rank_index {
             request = request.header("x-data-parallel-rank", index);
         }
-        // For the name of an adapter alone, SGLang uses the base model without an error.
+        // SGLang needs the name of the base model too. Given only the name of an adapter, it uses the base model
+        // without an error.
         if let Some(model) = self.state().models.iter().find(|model| body.fields["model"] == model.id)
             && let Some(base) = model.parent.as_ref().filter(|_| model.is_of_sglang())
         {
@@ -256,7 +259,7 @@ impl Engine {
                 request = request.header(TraceParent::HEADER, trace.to_string());
             }
         }
-        // SGLang answers only with the first token.
+        // SGLang sends its response headers only with the first token, so this wait can be long.
         let sent = tokio::select! {
             sent = request.header("content-type", "application/json").body(body.to_json()).send() => sent,
             () = self.wait_until_down() => return Err(self.failed(format_args!("does not respond any more"))),
@@ -274,13 +277,14 @@ impl Engine {
     /// Converts an error of the engine: a body or an event, and its status code.
     fn refused(&self, status: u64, text: &str) -> ApiError {
         let parsed: Value = serde_json::from_str(text).unwrap_or_default();
-        // Clients react to the engine's own words.
+        // The engine's message is passed on unchanged, because clients recognise errors by their text.
         let messages = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];
         let message = messages.into_iter().find_map(Value::as_str).unwrap_or(text);
         let message: String = message.chars().take(ERROR_CHARACTERS_MAX).collect();
         match status {
             429 | 503 | 529 => ApiError { message, kind: ErrorKind::Overloaded },
-            // The key, the path and the model are the gateway's choice.
+            // The statuses 401 and 403 to 405 concern the key, the path or the model. The gateway chose these, so the
+            // client is not at fault.
             400..500 if !matches!(status, 401 | 403..=405 | 408) => ApiError::invalid(message),
             _ => self.failed(format_args!("returned the status {status}: {message}")),
         }

@@ -7,20 +7,20 @@ use uuid::Uuid;
 use super::{AnswerStream, Engine, EngineBody};
 use crate::protocols::ApiError;
 
-/// Ended prompts that one request reports. Engines accept 64 hints in a request.
+/// Largest number of ended prompts that one request reports. Engines accept 64 hints in a request.
 const ENDED_PROMPTS_MAX: usize = 16;
 
 /// One rank of an engine.
 #[derive(Clone)]
 pub struct EngineRank {
-    /// The engine.
+    /// The engine that runs the rank.
     pub engine: Arc<Engine>,
     /// The position among the ranks of this server. The router's `dp_rank` also counts those of other servers.
     index: usize,
 }
 
 impl EngineRank {
-    /// Returns the rank with the router's number `dp_rank`; `None` if the engine has others.
+    /// Returns the rank with the router's number `dp_rank`; `None` if this engine does not run that rank.
     pub fn by_number(engine: &Arc<Engine>, dp_rank: u32) -> Option<Self> {
         let ranks = &engine.state().ranks;
         let index = if ranks.len() > 1 { ranks.binary_search(&dp_rank).ok()? } else { 0 };

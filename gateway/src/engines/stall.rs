@@ -1,11 +1,11 @@
-//! Finds engines that answer questions about themselves, but no request.
+//! Detection of engines that pass their health checks but make no progress on requests.
 
 use std::time::{Duration, Instant};
 
 /// Compares the metrics of an engine while it has requests.
 ///
-/// Every step of an engine changes its metrics, also while it computes a long prompt. Silence towards one client is no
-/// sign, because requests may wait for minutes in its queue.
+/// Every step of an engine changes its metrics, even while it computes a long prompt. A silent stream does not show a
+/// stall, because a request may wait for minutes in the engine's queue.
 pub struct StallDetector {
     metrics: Option<String>,
     /// The last time at which the engine worked, or had nothing to do.
@@ -21,8 +21,8 @@ impl StallDetector {
 
     /// Returns whether the engine has done nothing for `limit` although it had requests.
     ///
-    /// `metrics` are its current ones, if it has requests. A stalled engine gets none, and the metrics of an idle engine
-    /// do not change. It therefore gets another chance after the same time again.
+    /// `metrics` are the engine's current metrics, if it has requests. A stalled engine receives no requests, so its
+    /// metrics cannot show that it has recovered. It therefore receives requests again after another `limit`.
     pub fn record(&mut self, metrics: Option<String>, now: Instant, limit: Duration) -> bool {
         let is_retried = self.is_stalled && now.duration_since(self.worked_at) >= 2 * limit;
         if metrics.is_none() && !self.is_stalled || metrics != self.metrics || is_retried {
@@ -32,7 +32,7 @@ impl StallDetector {
         self.is_stalled
     }
 
-    /// Whether the engine needs metrics although it has no requests.
+    /// Whether the engine counts as stalled. The caller then reads its metrics even if it has no requests.
     pub const fn is_stalled(&self) -> bool {
         self.is_stalled
     }

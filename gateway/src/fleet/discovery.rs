@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::Deserialize;
 
-/// Start of addresses whose host has one address for each engine.
+/// Prefix of an engine's URL whose host name resolves to one address for each engine.
 const DNS: &str = "dns+";
 
 /// An engine, or a host name with several of them, as in the setting `engine`.
@@ -15,9 +15,9 @@ const DNS: &str = "dns+";
 pub struct NamedEngine {
     /// The name for Hearth's router.
     pub name: String,
-    /// Its address, such as `http://10.0.0.7:8000`.
+    /// The engine's URL, such as `http://10.0.0.7:8000`.
     pub url: String,
-    /// Whether each address of the host is an engine. Its name is followed by that address.
+    /// Whether each address of the host is a separate engine, which is then called `NAME-ADDRESS`.
     pub is_resolved: bool,
 }
 

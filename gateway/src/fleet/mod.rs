@@ -22,21 +22,22 @@ pub use discovery::NamedEngine;
 use discovery::Resolver;
 use model_files::ModelFiles;
 
-/// Time between two questions to an engine, and between two resolutions of names.
+/// Interval between two health checks of an engine, and between two resolutions of host names.
 const INTERVAL: Duration = Duration::from_secs(5);
-/// The same for engines that do not answer.
+/// Interval between two health checks of an engine that does not answer.
 const RETRY: Duration = Duration::from_secs(1);
-/// Questions without an answer after which an engine counts as down. A busy one may answer late.
+/// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
+/// late.
 const FAILURES_MAX: u32 = 3;
 
-/// The settings of the fleet.
+/// Which engines the gateway uses, and how it reaches them and the router.
 #[derive(Debug, Clone, PartialEq)]
 pub struct FleetSettings {
-    /// The engines.
+    /// The engines as the operator named them, before host names are resolved.
     pub engines: Vec<NamedEngine>,
-    /// The header `Authorization` for them.
+    /// The header `Authorization` of all requests to engines.
     pub authorization: Option<HeaderValue>,
-    /// HTTP address of the node at which they are registered.
+    /// HTTP address of the node at which the engines are registered.
     pub register_at: Option<String>,
     /// Folder with the tokenizer and the template. The default is what engines report.
     pub model_folder: Option<PathBuf>,
@@ -49,15 +50,15 @@ pub struct FleetSettings {
 /// A model, or one of its LoRA adapters, with its engines.
 #[derive(Clone)]
 pub struct ServedModel {
-    /// Its files.
+    /// The model's tokenizer and chat template.
     pub model: Arc<Model>,
-    /// Its engines.
+    /// Chooses one of the model's engines for each request.
     pub placement: Arc<Placement>,
     /// Limit of a prompt and its answer, if the engines report it.
     pub context_tokens: Option<usize>,
 }
 
-/// A model of an engine, whose files are read.
+/// A model of an engine, with its tokenizer and template loaded.
 #[derive(Clone)]
 struct ReadModel {
     name: String,
@@ -75,14 +76,15 @@ pub struct Fleet {
     http: reqwest::Client,
     hearth: Option<Client>,
     models: RwLock<HashMap<String, Arc<ServedModel>>>,
-    /// Requests may wait in them while all engines are replaced.
+    /// The placement of each model. It outlives the model's engines, because requests may wait in its queue while all
+    /// engines are replaced.
     placements: Mutex<HashMap<ModelName, Arc<Placement>>>,
     /// The engines of the settings, also those that have never answered.
     engines: Mutex<Vec<Arc<Engine>>>,
     files: ModelFiles,
 }
 
-/// An engine that is asked regularly.
+/// An engine whose health is checked regularly.
 struct FollowedEngine {
     fleet: Arc<Fleet>,
     engine: Arc<Engine>,
@@ -92,7 +94,7 @@ struct FollowedEngine {
     /// The last problem, which is logged only once.
     problem: String,
     stall: StallDetector,
-    /// The last one that it has reported.
+    /// The description that the engine reported last.
     description: EngineDescription,
 }
 
@@ -162,7 +164,7 @@ impl Fleet {
                 followed.entry(named).or_insert_with_key(|named| {
                     tracing::info!(engine = %named, "following an engine");
                     let engine = Arc::new(Engine::new(named.name.clone(), &named.url, self.http.clone()));
-                    // Until it answers.
+                    // A new engine counts as down until its first health check succeeds.
                     engine.set_up(false);
                     let (fleet, removed) = (Arc::clone(&self), CancellationToken::new());
                     let following = FollowedEngine {
@@ -229,7 +231,8 @@ impl Fleet {
 }
 
 impl FollowedEngine {
-    /// Checks the engine until it is removed and its requests have ended. They go to other engines if it fails meanwhile.
+    /// Checks the engine until it is removed and its requests have ended. If the engine fails meanwhile, these requests
+    /// go to other engines.
     async fn run(mut self) {
         let (fleet, engine) = (Arc::clone(&self.fleet), Arc::clone(&self.engine));
         let (removed, settings) = (self.removed.clone(), self.settings.clone());
@@ -282,13 +285,14 @@ impl FollowedEngine {
         if self.engine.request_count() > 0 || self.stall.is_stalled() {
             match self.engine.work_metrics().await {
                 Ok(current) => metrics = current,
-                // Without an answer, nothing changes.
+                // If the metrics cannot be read, the previous result stays valid.
                 Err(_) => return self.stall.is_stalled(),
             }
         }
         let limit = self.settings.borrow().stall_limit;
         let was_stalled = self.stall.is_stalled();
-        // A single request can also cause this, for example if its client reads slowly, or its grammar compiles for minutes.
+        // The metrics also stand still if the only request has a slow client or a grammar that compiles for minutes. A
+        // successful probe shows that the engine works.
         if self.stall.record(metrics, Instant::now(), limit)
             && !was_stalled
             && self.engine.probe().await.is_some_and(|result| result.is_ok())
@@ -325,7 +329,7 @@ impl FollowedEngine {
             return;
         }
         self.fleet.assign(&self.engine, &served, settings.engine_requests);
-        // Adapters have the blocks of their model.
+        // LoRA adapters are not registered, because the router tracks their blocks with those of the base model.
         for model in models.iter().filter(|model| is_described && model.parent.is_none()) {
             let registered = self.register(settings.register_at.as_deref(), &model.id);
             if let Some(Err(error)) = self.removed.run_until_cancelled(registered).await {

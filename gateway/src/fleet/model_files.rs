@@ -39,7 +39,7 @@ impl ModelFiles {
         let model = Arc::new(tokio::task::spawn_blocking(move || Model::load(&folder)).await??);
         let mut models = self.models();
         models.retain(|_, model| Arc::strong_count(model) > 1);
-        // Another engine may have asked for it at the same time.
+        // The model may have been loaded for another engine meanwhile. The first copy stays.
         Ok(Arc::clone(models.entry(version).or_insert(model)))
     }
 

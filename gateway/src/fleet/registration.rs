@@ -19,9 +19,9 @@ use crate::engines::EngineDescription;
 
 /// Limit for the answer of the node.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// Limit for its size. The list of engines is the longest one.
+/// Largest size of the node's answer. The longest answer is the list of engines.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Limit for a report. The next check of the engine's health waits for it.
+/// Timeout of reporting a cache size. It is short, because the next health check of the engine waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Makes a node's router follow the KV events of each rank of an engine, unless it does already: a second registration would

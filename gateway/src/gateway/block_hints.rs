@@ -14,9 +14,10 @@ use crate::protocols::GenerateRequest;
 use crate::protocols::hints::{RetainedPrefix, RetainedRange};
 use crate::sessions::SessionTurn;
 
-/// Tools that take longer have their blocks moved to memory before the next request. Disks need less than a second.
+/// Expected duration of a tool call from which the conversation's blocks are prefetched into memory. Reading them from
+/// disk takes less than a second.
 const PREFETCH_GAP_MIN: Duration = Duration::from_secs(10);
-/// Part of the expected duration of a tool after which that begins.
+/// Fraction of the expected duration of a tool call after which the prefetch begins.
 const PREFETCH_AFTER: f64 = 0.7;
 /// A conversation is retained for this multiple of the expected duration of its tools.
 const TOOL_GAP_FACTOR: u32 = 2;
@@ -24,7 +25,8 @@ const TOOL_GAP_FACTOR: u32 = 2;
 const TOOL_CALL_PRIORITY: u32 = 45;
 /// Eviction priority of tools and instructions, and the time after their last use for which it applies.
 const INSTRUCTIONS: (u32, Duration) = (60, Duration::from_secs(3_600));
-/// Limit of the markers that count, as in Anthropic's API. Each needs a rendering of its prefix.
+/// Largest number of cache markers that have an effect, as in Anthropic's API. Each marker costs one rendering of its
+/// prefix.
 const MARKERS_MAX: usize = 4;
 
 /// A hint that is off by default.
@@ -64,8 +66,8 @@ pub(super) struct BlockHints {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ContinuedPrompt {
     pub(super) id: Uuid,
-    /// The prompt that it continues. The blocks that only that one has are demoted, such as reasoning that the template
-    /// drops.
+    /// The prompt that this one continues. Blocks that only the previous prompt has are demoted, such as reasoning that
+    /// the template drops.
     previous: Option<Uuid>,
     /// The start of the tokens that a later request may demote.
     own_from: usize,
@@ -86,7 +88,7 @@ impl HintSources<'_> {
         let (hints, turn) = (&self.request.hints, self.turn);
         let items = self.request.conversation.items.iter();
         let instructions = items.take_while(|item| item.content.role() == "system").count();
-        // Other sessions have the same instructions.
+        // Other sessions use the same instructions, so these tokens count as shared.
         let count_shared = || prefix_tokens(instructions.max(turn.inherited_items));
         let urgency = match hints.urgency() {
             Urgency::Urgent if self.has_nodes => Some("urgent"),
@@ -137,7 +139,8 @@ impl BlockHints {
         let mut hints = Self::default();
         if enabled.contains(&OptionalHint::ToolCalls) {
             hints.retained.push(RetainedRange::prefix(None, TOOL_CALL_PRIORITY, gap * TOOL_GAP_FACTOR));
-            // That range would replace the retention of its parts.
+            // The range for the whole conversation would overwrite the retention of its parts, so they are repeated
+            // after it.
             hints.retained.extend(self.retained.iter().filter(|range| !range.is_pinned));
         }
         if enabled.contains(&OptionalHint::Prefetch) && gap >= PREFETCH_GAP_MIN {

@@ -17,7 +17,7 @@ use crate::protocols::{
 use crate::sessions::{CallIdWriter, SessionTurn};
 use crate::tenants::Tenant;
 
-/// Engines reserve some tokens of the context, for example for drafts.
+/// Tokens of the context that an answer must leave free, because engines reserve some, for example for draft tokens.
 const RESERVED_TOKENS: usize = 64;
 
 /// What an engine and the router need to know about a request.
@@ -25,7 +25,7 @@ pub(super) struct EngineRequest {
     pub(super) request: GenerateRequest,
     pub(super) served: Arc<ServedModel>,
     pub(super) tenant: Arc<Tenant>,
-    /// The names of its session and of that session's parent, which begin with the tenant's.
+    /// The name of the request's session, which begins with the name of the tenant.
     pub(super) session: String,
     pub(super) parent: Option<String>,
     pub(super) turn: SessionTurn,

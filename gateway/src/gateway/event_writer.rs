@@ -7,12 +7,13 @@ use tokio::sync::mpsc;
 
 use crate::protocols::{Answer, ApiError, ErrorKind, EventEncoder, OutputEvent};
 
-/// Total time for which an answer waits while its client's buffer is full. It occupies a place on an engine meanwhile.
+/// Total time for which an unfinished answer waits while its client's buffer is full. It is short, because the request
+/// occupies a slot on an engine meanwhile.
 const GENERATING_WAIT_MAX: Duration = Duration::from_secs(5);
-/// The same for the last events, when the answer has released that place.
+/// Time for which the last events of an answer wait for a slow client. The request no longer occupies an engine then.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(60);
 
-/// Receives the events of an answer. A closed channel means that the client has gone.
+/// Receives the events of an answer. A closed channel means that the client has disconnected.
 pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
@@ -56,7 +57,8 @@ impl EventWriter {
         self.send(events).await
     }
 
-    /// Reports an error. If `answer` has not started, the error itself precedes the events, for the status code.
+    /// Reports an error to the client. If `answer` has not started, the error is sent before any event, so that it
+    /// determines the HTTP status.
     pub(super) async fn fail(mut self, error: &ApiError, answer: &Answer) {
         self.remaining_wait = ENDING_WAIT_MAX;
         if !self.has_started {

@@ -32,7 +32,7 @@ pub use event_writer::EventWriter;
 
 /// Engines that are tried for a request before its first token.
 const ATTEMPTS: usize = 3;
-/// Limit of next prompts that engines compute in advance at a time.
+/// Largest number of next prompts that engines compute in advance at the same time.
 const NEXT_PROMPTS_MAX: usize = 4;
 
 /// All models, and what is known about clients.
@@ -50,7 +50,7 @@ pub struct Policy {
     pub priority_order: PriorityOrder,
     /// The optional hints that are on.
     pub hints: Vec<OptionalHint>,
-    /// The tenants.
+    /// The tenants, with their keys and limits.
     pub tenants: Tenants,
     /// Digests of the keys with which `/metrics` shows the names of models and engines.
     pub metrics_keys: Vec<blake3::Hash>,
@@ -86,12 +86,12 @@ pub struct PreparedRequest {
     pub trace: Option<TraceParent>,
 }
 
-/// An answer whose first part has arrived.
+/// An answer whose first chunk has arrived.
 struct StartedAnswer {
     placed: PlacedRequest,
     usage: UnfinishedUsage,
     stream: AnswerStream,
-    /// `None` if the answer is empty.
+    /// The first chunk; `None` if the answer is empty.
     first: Option<Chunk>,
 }
 
@@ -154,10 +154,11 @@ impl Gateway {
         check_max_tokens(&request)?;
         let served = self.model(&request.model, &tenant)?;
         if tenant.has_keys() {
-            // They could command the store, or name any address.
+            // The client's transfer parameters are dropped, because they could send commands to the store or name any
+            // address.
             request.hints.transfer_parameters = None;
         }
-        // Clients choose these names, so they only count for the same tenant.
+        // Clients choose the names of sessions, so a name is valid only within one tenant.
         let name = tenant.memory().sessions.continued_by(&request).unwrap_or_else(|| {
             format!("{}/{}", tenant.name, session_name(&request.hints, &request.conversation))
         });
@@ -177,7 +178,8 @@ impl Gateway {
         let free_context = count_free_context(&served, prompt.tokens.len())?;
         let is_rendered = served.model.can_render(&request);
         if !is_rendered {
-            // The tokens of the engine are unknown, so they cannot be counted.
+            // The engine renders this prompt, so its tokens are unknown and cannot be charged to the tenant's retention
+            // budget.
             hints.retained.clear();
         }
         tenant.admit_ranges(&request, &prompt.tokens, &mut hints.retained);
@@ -201,7 +203,8 @@ impl Gateway {
         Ok(PreparedRequest { engine_request, parser, changed, trace: None })
     }
 
-    /// Restores what the client left out or wrote anew, and adds the tenant's salt.
+    /// Restores the parts of the conversation that the client omitted or serialised differently, and adds the tenant's
+    /// cache salt.
     fn restore(request: &mut GenerateRequest, tenant: &Tenant) -> Result<(), ApiError> {
         if let Some(previous) = &request.reply.previous_response {
             tenant.memory().stored.resume(previous, &mut request.conversation)?;
@@ -288,7 +291,7 @@ impl Gateway {
         let placement = &prepared.served.placement;
         let turn =
             placement.enter(&tenant.name, &tenant.settings.engines, tenant.share(), precedence).await?;
-        // The requests before it in the queue may have used up the tokens.
+        // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
         tenant.check_tokens()?;
         let StartedAnswer { placed, mut usage, mut stream, first } = self.start(&prepared).await?;
         let first_token_s = began.elapsed().as_secs_f64();
@@ -306,7 +309,7 @@ impl Gateway {
             }
             next = stream.next().await?;
         }
-        // The engine has reported the exact number.
+        // The count that the engine has reported replaces the estimate.
         usage.tokens = answer.usage.computed_tokens();
         let rank = placed.rank.clone();
         drop((usage, placed, turn));
@@ -437,7 +440,8 @@ fn check_max_tokens(request: &GenerateRequest) -> Result<(), ApiError> {
     }
 }
 
-/// Limits the arguments of tool calls before they are parsed. They are strings, so the limit of a body's values misses them.
+/// Checks the size of tool call arguments before they are parsed. Arguments are JSON inside strings, so the limit on
+/// the values of a body does not cover them.
 fn check_arguments(conversation: &Conversation) -> Result<(), ApiError> {
     let lengths = conversation.items.iter().map(|item| match &item.content {
         ItemContent::ToolCall(call) => call.arguments.len(),
@@ -455,7 +459,7 @@ fn check_arguments(conversation: &Conversation) -> Result<(), ApiError> {
 /// Returns the number of tokens that an answer can have; `None` if the engines report no limit.
 fn count_free_context(served: &ServedModel, prompt_tokens: usize) -> Result<Option<usize>, ApiError> {
     match served.context_tokens {
-        // Clients compact the conversation after this message.
+        // Clients recognise this wording and then compact the conversation.
         Some(limit) if limit <= prompt_tokens => {
             Err(ApiError::invalid(format!("prompt is too long: {prompt_tokens} tokens > {limit} maximum")))
         }
@@ -471,7 +475,7 @@ pub(crate) fn record_stage(stage: &'static str, time: Duration) {
 /// Makes the current span a child of the client's, and returns the trace for calls to routers and engines.
 fn continue_trace(of_client: Option<TraceParent>) -> TraceParent {
     let span = tracing::Span::current();
-    // Fails if no traces are sent.
+    // Setting the parent fails if the export of traces is off, which is harmless.
     let _unused = span.set_parent(of_client.map(parent_context).unwrap_or_default());
     let own = span.context().span().span_context().clone();
     if !own.is_valid() {
@@ -481,7 +485,7 @@ fn continue_trace(of_client: Option<TraceParent>) -> TraceParent {
     TraceParent { trace_id, span_id, is_sampled: own.is_sampled() }
 }
 
-/// The tokens of a request so far, which its tenant is charged for, also if its client goes.
+/// The tokens that a request has used so far. Its tenant is charged for them even if the client disconnects.
 struct UnfinishedUsage {
     tenant: Arc<Tenant>,
     tokens: usize,

@@ -3,7 +3,8 @@
 //! Some templates leave out the reasoning of earlier turns. The prompt after an answer then differs from what the engine has
 //! generated, and would have to be computed from there on.
 //!
-//! Engines accept hints only with a request, so this one also has the hints that depend on the tools that an answer calls.
+//! Engines accept hints only with a request, so this request also carries the hints that depend on the tools that the
+//! answer calls.
 
 use super::Gateway;
 use super::block_hints::BlockHints;
@@ -13,7 +14,8 @@ use crate::protocols::AnswerItem;
 use crate::protocols::conversation::{Item, ItemContent, Part};
 
 impl Gateway {
-    /// Computes the part of the next prompt that is known after an answer. Nothing happens while other answers need it too.
+    /// Computes the part of the next prompt that is known after an answer. Does nothing if the limit of such
+    /// computations is reached.
     pub(super) async fn compute_next_prompt(
         &self,
         mut prepared: EngineRequest,
@@ -25,7 +27,7 @@ impl Gateway {
         let conversation = &mut prepared.request.conversation;
         conversation.items.extend(answer.iter().map(|item| Item { message: None, content: item.into() }));
         let known = conversation.items.len();
-        // Templates decide by the next message what they leave out.
+        // What a template omits depends on the kind of the next message, so a placeholder stands in for that message.
         let unknown = || vec![Part::Text("-".into())];
         let results: Vec<_> = answer
             .iter()

@@ -1,7 +1,8 @@
 //! Chooses an engine for each request.
 //!
-//! Hearth's router knows which engine has which blocks and estimates the cost on each of them. If it does not answer in
-//! time, a session stays on its last engine. A new one begins on that of its parent, or on the one that its name selects.
+//! Hearth's router knows which engine has which blocks, and estimates the cost of the request on each engine. If the
+//! router does not answer in time, a session stays on its last engine. A new session then begins on the engine of its
+//! parent, or on an engine that a hash of its name selects.
 
 mod prefills;
 mod queue;
@@ -24,11 +25,11 @@ use prefills::{PrefillPlan, Prefills};
 use queue::FairQueue;
 pub use queue::{TenantShare, Turn};
 
-/// Time for the answer of a router. The request does not wait longer.
+/// Timeout of the router's answer. After it, the request is placed without the router.
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Up to this many tokens, the limit of an answer is its expected length. Agents set limits that are a hundred times their
-/// usual answers, with which the expected time to decode would outweigh every cached prefix.
+/// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
+/// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
 /// Limit of the sessions whose last engine is remembered.
 const SESSIONS_MAX: u64 = 65_536;
@@ -37,7 +38,7 @@ const SESSIONS_MAX: u64 = 65_536;
 pub struct Placement {
     /// The model's name for the router.
     model: String,
-    /// The name of its LoRA adapter, or nothing.
+    /// The name of the model's LoRA adapter; empty for the base model.
     adapter: String,
     engines: RwLock<Vec<Arc<Engine>>>,
     /// Requests that an engine should serve at a time.
@@ -54,29 +55,29 @@ pub struct Placement {
 
 /// What a placement needs to know about a request.
 pub struct PlacementRequest<'a> {
-    /// The prompt.
+    /// The tokens of the prompt.
     pub tokens: &'a Arc<[u32]>,
-    /// The session of the request.
+    /// The name of the request's session.
     pub session: &'a str,
-    /// The session that has started it.
+    /// The name of the session that has started this session as a subagent.
     pub parent: Option<&'a str>,
     /// Whether the conversation has no answer of a model yet.
     pub is_first_turn: bool,
-    /// Its hints.
+    /// What the client reports about the request, such as its priority.
     pub hints: &'a RequestHints,
     /// Limit of the answer in tokens.
     pub output_tokens: Option<u32>,
-    /// Engines that may serve it; all if the list is empty.
+    /// Names of the engines that may serve the request; all engines if the list is empty.
     pub allowed: &'a [String],
     /// Engines that have failed to serve the request.
     pub excluded: &'a [String],
 }
 
-/// The place of a request. Its end is reported to the router when it is dropped.
+/// The rank that was chosen for a request. Dropping the value reports the end of the request to the router.
 pub struct PlacedRequest {
     /// The engine and its rank.
     pub rank: EngineRank,
-    /// Whether the router chose it.
+    /// Whether the router chose the rank. Otherwise the gateway chose it by the session.
     pub is_routed: bool,
     /// Tokens of the prompt that the engine has to compute, if the router knows it.
     pub computed_tokens: Option<usize>,
@@ -128,7 +129,7 @@ impl Placement {
         *self.router_timeout.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The engines.
+    /// Returns the engines that serve the model.
     pub fn engines(&self) -> Vec<Arc<Engine>> {
         self.engines.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -143,12 +144,13 @@ impl Placement {
         self.queue.counts()
     }
 
-    /// Whether Hearth's nodes are known.
+    /// Whether the gateway has addresses of Hearth's nodes, and can therefore ask their router.
     pub const fn has_router(&self) -> bool {
         self.hearth.is_some()
     }
 
-    /// Waits for the turn of a request, in which tenants alternate. A tenant has at most the places of its `allowed` engines.
+    /// Waits until a request may start. Tenants take turns, and a tenant runs at most as many requests as its `allowed`
+    /// engines serve at a time.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: no engine is available, or too many requests wait.
@@ -176,11 +178,13 @@ impl Placement {
         ApiError { message, kind: ErrorKind::Overloaded }
     }
 
-    /// Registers the prompt of a request, after others have computed what it shares with them.
+    /// Registers the prompt of a request. Waits first until other requests have computed the new prefix that they share
+    /// with it.
     pub async fn begin_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
         let salt = request.hints.cache_salt.as_deref();
         let prefill = self.prefills.open(request.tokens, salt, request.is_first_turn);
-        // Only a router that answers knows what is new in a later turn.
+        // In a later turn, only the router knows which part of the prompt is new. A known block size shows that the
+        // router answers.
         let is_routed = self.block_tokens.load(Ordering::Relaxed) != 0;
         if request.is_first_turn || is_routed { prefill.register().await } else { prefill }
     }
@@ -207,7 +211,8 @@ impl Placement {
         }
         let requests_max = self.engine_requests.load(Ordering::Relaxed);
         prefer(&mut candidates, |engine| engine.request_count() < requests_max);
-        // The router learns of the blocks that another request has just computed only some time later.
+        // The router receives the KV events for a prefix that was just computed only some time later, so the gateway
+        // remembers the rank itself.
         let computed_on = prefill.computed_on();
         let computed_on =
             computed_on.filter(|rank| prefer(&mut candidates, |engine| Arc::ptr_eq(engine, &rank.engine)));
@@ -216,7 +221,7 @@ impl Placement {
             Some((rank, placed)) => (computed_on.cloned().unwrap_or(rank), Some(placed)),
             None => {
                 let last = self.last_ranks.get(request.session);
-                // A subagent begins close to its parent, whose blocks it may share.
+                // A new subagent begins on the engine of its parent, because their prompts may share blocks.
                 let session = request.parent.filter(|_| last.is_none()).unwrap_or(request.session);
                 let mut preferred =
                     prefill.followed.clone().into_iter().chain(last).chain(self.last_ranks.get(session));
@@ -270,7 +275,8 @@ impl Placement {
         let hearth = self.hearth.clone()?;
         let deadline = Instant::now() + self.router_timeout();
         let chain = self.chain(&hearth, request).await?;
-        // A router may have reserved an engine although its answer was late.
+        // The reservation is created before the call, because the router may reserve an engine even if its answer
+        // arrives too late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
         let mut place = router::PlaceRequest {
             chain: Some(chain),
@@ -281,7 +287,8 @@ impl Placement {
         let routing = reservation.hearth.routing();
         let timeout = || Some(deadline.saturating_duration_since(Instant::now()));
         if let Some(parent) = request.parent.filter(|_| !self.last_ranks.contains_key(request.session)) {
-            // A new subagent has the affinity of its parent. Only a dry run leaves that of the parent unchanged.
+            // A new subagent is placed as its parent would be. The call is a dry run, so that it does not change the
+            // parent's affinity.
             let trial = router::PlaceRequest { session: parent.to_owned(), dry_run: true, ..place.clone() };
             if let Ok(chosen) = routing.place(trial, timeout()).await {
                 place.instances = vec![chosen.instance];
@@ -295,7 +302,7 @@ impl Placement {
             Err(error) => {
                 tracing::debug!(%error, "placed by the session instead");
                 if matches!(error, RouteError::Unknown { .. } | RouteError::Full { .. }) {
-                    // The engines may have restarted with another size.
+                    // The block size is requested again, because the engines may have restarted with another one.
                     self.block_tokens.store(0, Ordering::Relaxed);
                 }
                 None
@@ -325,7 +332,7 @@ impl Placement {
 }
 
 impl PlacementRequest<'_> {
-    /// Returns the question to the router, without the chain and the candidates.
+    /// Returns the request for the router, without the chain and the candidate engines.
     fn to_router_request(&self) -> router::PlaceRequest {
         let short_limit = self.output_tokens.filter(|limit| *limit <= SHORT_ANSWER_TOKENS);
         router::PlaceRequest {
@@ -367,11 +374,13 @@ fn select_engines<'a>(choice: &EngineChoice, mut engines: Vec<&'a Arc<Engine>>) 
     engines
 }
 
-/// Returns the same rank for a session, also if other engines come or go. There must be a candidate.
+/// Chooses a rank by rendezvous hashing, so that a session keeps its rank when other engines are added or removed.
+/// `candidates` must not be empty.
 fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
     let hash = |engine: &Engine| *blake3::hash(format!("{session}\0{}", engine.name).as_bytes()).as_bytes();
     let engine = candidates.iter().max_by_key(|engine| hash(engine)).expect("there is a candidate");
-    // The first bytes are large, because they have selected the engine.
+    // The rank depends on the last bytes of the hash. The first bytes are biased, because the engine with the largest
+    // hash was chosen.
     let [.., low, high] = hash(engine);
     EngineRank::by_hash(engine, u16::from_le_bytes([low, high]))
 }
@@ -379,7 +388,7 @@ fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
 impl Reservation {
     fn report(&self, stage: Stage) {
         let (hearth, id) = (self.hearth.clone(), self.request_id.clone());
-        // The answer does not wait for it, and the reservation expires without it.
+        // The end of the request is reported in the background. If the report is lost, the reservation expires.
         tokio::spawn(async move {
             let _reported = hearth.routing().complete(&id, stage, Some(COMPLETE_TIMEOUT)).await;
         });

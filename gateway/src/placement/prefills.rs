@@ -23,9 +23,11 @@ const PLAN_TIME: Duration = Duration::from_millis(25);
 const WAIT_MAX: Duration = Duration::from_secs(60);
 /// Limit of prompts that are compared with a new one.
 const PREFILLS_MAX: usize = 256;
-/// The speed of engines if no router reports it. It is low, because the first token ends the wait earlier.
+/// Assumed prefill speed of an engine if no router reports one. A low value is harmless, because the first token ends
+/// the wait earlier.
 const ESTIMATED_TOKENS_PER_S: f64 = 2_000.0;
-/// Waiting requests that move to the engine of the first one. After a cold start, all sessions would otherwise stay there.
+/// Largest number of waiting requests that follow the first one to its engine. Without a limit, all sessions would stay
+/// on one engine after a cold start.
 const FOLLOWERS_MAX: usize = 8;
 /// Limit of the computed prefixes that are remembered, and the time for which engines probably keep an unused one.
 const PREFIXES_MAX: u64 = 65_536;
@@ -43,26 +45,26 @@ struct RunningPrefill {
     tokens: Arc<[u32]>,
     cache_salt: Option<String>,
     is_first_turn: bool,
-    /// The time of its registration, after its own wait.
+    /// When the prompt was registered, which is after it has waited for other prompts.
     began: OnceLock<Instant>,
     plan: OnceLock<PrefillPlan>,
     planned: CancellationToken,
     done: CancellationToken,
-    /// Whether it has ended with a first token.
+    /// Whether the engine has returned the first token, and has therefore computed the whole prompt.
     is_computed: AtomicBool,
-    /// The rank that computes it.
+    /// The rank that computes the prompt.
     rank: Mutex<Option<EngineRank>>,
     followers: AtomicUsize,
 }
 
-/// What an engine does for a prompt.
+/// How much of a prompt an engine has cached, and how long it computes the rest.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PrefillPlan {
     /// Tokens at the start that are cached.
     pub(super) cached: usize,
-    /// Time to compute the others.
+    /// Time to compute the tokens that are not cached.
     pub(super) compute: Duration,
-    /// Whether it is from a router. Otherwise it is an estimate.
+    /// Whether the plan is from the router. Otherwise the gateway has estimated it.
     pub(super) is_routed: bool,
 }
 
@@ -84,7 +86,8 @@ impl Default for Prefills {
 }
 
 impl Prefills {
-    /// Returns a prompt that does not wait, and for which no other one waits.
+    /// Returns an unregistered prompt. Until [`Prefill::register`] is called, it neither waits for other prompts nor
+    /// makes them wait.
     pub(super) fn open(&self, tokens: &Arc<[u32]>, cache_salt: Option<&str>, is_first_turn: bool) -> Prefill {
         let prefill = Arc::new(RunningPrefill {
             tokens: Arc::clone(tokens),
@@ -136,7 +139,9 @@ impl Prefill {
         self
     }
 
-    /// Returns the rank that has just computed a prefix of the prompt, unless the rest may be cached elsewhere and is longer.
+    /// Returns the rank that computed the shared prefix for which this request waited. In later turns the prefix must
+    /// be at least half of the prompt. Otherwise the engine of the previous turn probably has more of the prompt
+    /// cached, and the result is `None`.
     pub(super) fn computed_on(&self) -> Option<&EngineRank> {
         let tokens_min = if self.prefill.is_first_turn { 1 } else { self.prefill.tokens.len() / 2 };
         self.followed.as_ref().filter(|_| self.followed_tokens >= tokens_min.max(1))
@@ -147,7 +152,7 @@ impl Prefill {
         *self.prefill.rank.lock().unwrap_or_else(PoisonError::into_inner) = Some(rank.clone());
     }
 
-    /// Reports what the engine does, if a router knows it.
+    /// Records the router's plan for the prompt, if the router has answered.
     pub(super) fn set_plan(&self, plan: Option<PrefillPlan>) {
         self.prefill.plan.get_or_init(|| plan.unwrap_or_else(|| self.estimate_plan()));
         self.prefill.planned.cancel();
@@ -193,11 +198,13 @@ impl RunningPrefill {
             None if same >= SHARED_TOKENS_MIN => PLAN_TIME,
             Some(plan) if same >= plan.cached + SHARED_TOKENS_MIN => {
                 let part = (same - plan.cached) as f64 / (self.tokens.len() - plan.cached) as f64;
-                // The estimate is too coarse to end the wait for a small part in time.
+                // Without the router's plan, only a first turn waits, and only for at least half of the new tokens. The
+                // estimate is too coarse to end the wait for a smaller part in time.
                 if !(plan.is_routed || other.is_first_turn && part >= 0.5) {
                     return None;
                 }
-                // Engines compute a prompt from its start, and may be busy.
+                // The shared part is computed first. Its time is doubled, because the engine may be busy with other
+                // requests.
                 (2 * plan.compute).mul_f64(part)
             }
             _ => return None,
@@ -211,7 +218,7 @@ impl RunningPrefill {
 
     /// Returns a digest of each prefix whose length is a multiple of [`SHARED_TOKENS_MIN`].
     fn prefix_digests(&self) -> impl Iterator<Item = u64> {
-        // After a collision, a new prefix is only computed several times.
+        // A weak hash is enough: after a collision, a new prefix is merely computed more than once.
         let salt = FxBuildHasher.hash_one(&self.cache_salt);
         self.tokens.chunks_exact(SHARED_TOKENS_MIN).scan(salt, |digest, tokens| {
             *digest = FxBuildHasher.hash_one((*digest, tokens));

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use crate::protocols::hints::Precedence;
 use crate::protocols::{ApiError, ErrorKind};
 
-/// Limit of waiting requests, and of those of one tenant.
+/// Largest number of waiting requests of all tenants together.
 const WAITING_MAX: usize = 8_192;
 const TENANT_WAITING_MAX: usize = 1_024;
 
@@ -33,26 +33,26 @@ struct QueueState {
 struct TenantQueue {
     share: TenantShare,
     running: usize,
-    /// By precedence and then by arrival.
+    /// The tenant's waiting requests, ordered by precedence and then by arrival.
     waiting: BTreeMap<(Reverse<Precedence>, u64), oneshot::Sender<()>>,
 }
 
 /// What a tenant may use of the engines.
 #[derive(Debug, Clone, Copy)]
 pub struct TenantShare {
-    /// Its share while requests wait, compared with the other tenants.
+    /// The tenant's share of the engines while requests wait, relative to the weights of the other tenants.
     pub weight: f64,
     /// Limit of requests at a time.
     pub running_max: usize,
 }
 
-/// The place of a request among the running ones. The next request starts when this is dropped.
+/// The permission of a request to run. The next waiting request starts when this value is dropped.
 pub struct Turn {
     queue: FairQueue,
     tenant: String,
 }
 
-/// A waiting request. If its client goes, it leaves the queue.
+/// A waiting request. It leaves the queue when its client disconnects.
 struct Waiting {
     queue: FairQueue,
     tenant: String,
@@ -68,8 +68,8 @@ impl FairQueue {
         state.start_next();
     }
 
-    /// Waits for the turn of a request. Of the tenants with waiting requests, the one starts next that has the fewest running
-    /// ones in relation to its weight.
+    /// Waits until a request may run. The next request is taken from the tenant that has the fewest running requests in
+    /// relation to its weight.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: too many requests wait.
@@ -100,7 +100,7 @@ impl FairQueue {
             state.start_next();
             Waiting { queue: self.clone(), tenant: tenant.to_owned(), position, turn }
         };
-        // The sender is kept until the turn.
+        // The wait cannot fail, because the queue keeps the sender until the request may run.
         let _turn = (&mut waiting.turn).await;
         Ok(Turn { queue: self.clone(), tenant: tenant.to_owned() })
     }
@@ -154,7 +154,7 @@ impl Drop for Waiting {
         if queue.is_some_and(|queue| queue.waiting.remove(&self.position).is_some()) {
             state.waiting -= 1;
         } else if self.turn.try_recv().is_ok() {
-            // Its turn came at the moment when the client went.
+            // The request was admitted just as its client disconnected, so its slot is released here.
             state.end(&self.tenant);
         }
     }

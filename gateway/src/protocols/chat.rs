@@ -110,7 +110,8 @@ fn parse_message(message: Value) -> Result<Vec<ItemContent>, ApiError> {
                 contents.push(ItemContent::Text(text));
             }
             let mut calls = fields.list("tool_calls")?;
-            // The older form has no id: its result has the name of the function.
+            // The deprecated field `function_call` has no id. Its result refers to the call by the name of the
+            // function.
             if let Some(function) = fields.take("function_call").filter(|_| calls.is_empty()) {
                 calls.push(json!({ "id": function["name"], "function": function }));
             }
@@ -155,7 +156,7 @@ pub(super) fn parse_tool(tool: Value) -> Result<Option<ToolDefinition>, ApiError
     }
     let mut definition = match fields.take(&kind) {
         Some(nested) => Fields::new(nested, "the definition of a tool")?,
-        // Responses has the same fields without nesting.
+        // The Responses API has the same fields, but does not nest them in `function`.
         None => fields,
     };
     let format = definition.take("format").unwrap_or_default();
@@ -405,7 +406,7 @@ impl EventEncoder for ChatEncoder {
     }
 }
 
-/// Returns a new id of an answer.
+/// Returns a new id for a chat completion, with OpenAI's prefix `chatcmpl-`.
 pub fn new_answer_id() -> String {
     new_id("chatcmpl-")
 }

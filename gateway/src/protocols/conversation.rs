@@ -27,11 +27,11 @@ pub struct Conversation {
 pub struct Item {
     /// Index of the message in the client's request; `None` for instructions outside of the messages.
     pub message: Option<usize>,
-    /// What it contains.
+    /// The kind and the content of the item.
     pub content: ItemContent,
 }
 
-/// The content of an [`Item`].
+/// One step of a conversation, such as instructions, a tool call or a tool's result.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum ItemContent {
     /// Instructions, where the client placed them.
@@ -46,9 +46,9 @@ pub enum ItemContent {
     ToolCall(ToolCall),
     /// What a tool returned.
     ToolResult {
-        /// The id of the call.
+        /// Id of the tool call that this result answers.
         call_id: String,
-        /// The result.
+        /// The text and media that the tool returned.
         parts: Vec<Part>,
     },
 }
@@ -56,16 +56,16 @@ pub enum ItemContent {
 /// A part of the input of a user, or of a tool's result.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Part {
-    /// Text.
+    /// Plain text.
     Text(String),
     /// An image, audio or video, in the form of chat completions. Engines process it.
     Media(Value),
 }
 
-/// A call of a tool.
+/// A model's request that the client runs a tool with certain arguments.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct ToolCall {
-    /// Identifies the call.
+    /// The id by which the result of the tool refers to this call.
     pub id: String,
     /// Name of the tool, as the model knows it.
     pub name: String,
@@ -213,7 +213,7 @@ impl Conversation {
         copy
     }
 
-    /// Whether tools have returned something since the last answer.
+    /// Whether the conversation has results of tools after the last answer of the model.
     pub fn ends_with_results(&self) -> bool {
         let mut new = self.items.iter().rev().take_while(|item| !item.content.is_generated());
         new.any(|item| matches!(item.content, ItemContent::ToolResult { .. }))

@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 
 use super::Fields;
 
-/// Clients ask for this duration if they name none.
+/// Duration of a cache marker that has no `ttl`.
 const CACHE_DURATION: Duration = Duration::from_secs(300);
 const CACHE_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Limit of a session's name in bytes. Longer names are replaced by their digest.
@@ -49,7 +49,7 @@ const NVEXT_FIELDS: [(&str, &[&str]); 5] = [
     ("session_control", &["action", "session_id", "timeout"]),
 ];
 
-/// The hints of a request.
+/// Optional information from the client that influences the scheduling, routing and caching of a request.
 #[derive(Debug, Clone, Default)]
 pub struct RequestHints {
     /// Name of the session; `None` if the client has none.
@@ -68,9 +68,9 @@ pub struct RequestHints {
     pub prompt_id: Option<String>,
     /// The names and durations of the tools since the last answer.
     pub tool_durations: Vec<(String, Duration)>,
-    /// Its place among waiting requests.
+    /// Sort key of the request in its tenant's queue.
     pub precedence: Precedence,
-    /// The engines that it asks for.
+    /// The engines that the request requires or prefers.
     pub engines: EngineChoice,
     /// Sampling parameters that replace those of the protocol.
     pub sampling: Map<String, Value>,
@@ -78,9 +78,9 @@ pub struct RequestHints {
     pub output_tokens: Option<u32>,
     /// Separates the cache of this client from those of others.
     pub cache_salt: Option<String>,
-    /// The parts of the prompt that the client marked for caching.
+    /// Prefixes that the client marked for caching, such as with `cache_control`. Ignored without `--hints marked`.
     pub retained: Vec<RetainedPrefix>,
-    /// The same by tokens.
+    /// Token ranges with an eviction priority, as in TensorRT-LLM. Ignored without `--hints marked`.
     pub ranges: Vec<RetainedRange>,
     /// Parameters for the KV connector of the engine.
     pub transfer_parameters: Option<Value>,
@@ -104,9 +104,9 @@ pub struct Precedence {
 /// The engines that a request asks for, by their names or those of their pools.
 #[derive(Debug, Clone, Default)]
 pub struct EngineChoice {
-    /// The engine that serves the request if it is available.
+    /// The engine that serves the request, if that engine is available.
     pub named: Option<String>,
-    /// The data-parallel rank that serves it, if the engine has it.
+    /// The data-parallel rank that serves the request, if the engine has that rank.
     pub dp_rank: Option<u32>,
     /// Names that the engine must have.
     pub required: Vec<String>,
@@ -117,7 +117,7 @@ pub struct EngineChoice {
 impl EngineChoice {
     fn read(nvext: &Value) -> Self {
         let first = |names: &[&str]| names.iter().map(|name| &nvext[name]).find(|value| !value.is_null());
-        // One engine computes both the prompt and the answer.
+        // Dynamo can name a prefill and a decode worker. Here one engine does both, so the first name counts.
         let named = first(&["backend_instance_id", "decode_worker_id", "prefill_worker_id"]);
         let constraints = &nvext["routing_constraints"];
         let required = constraints["required_taints"].as_array().into_iter().flatten();
@@ -147,15 +147,15 @@ pub enum RequestClass {
 /// The tokens of a prompt with an eviction priority of their own, as in TensorRT-LLM.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetainedRange {
-    /// The first token.
+    /// Index of the first token of the range.
     pub start: usize,
-    /// The end; `None` for that of the answer.
+    /// Index after the last token of the range; `None` extends the range to the end of the answer.
     pub end: Option<usize>,
     /// 0 to 100. Blocks with a lower priority are evicted first; the default is 35.
     pub priority: u32,
-    /// For how long.
+    /// How long the priority or the pin applies.
     pub duration: Duration,
-    /// Whether its blocks are not evicted at all meanwhile.
+    /// Whether the blocks of the range are protected from eviction for `duration`.
     pub is_pinned: bool,
 }
 
@@ -191,7 +191,7 @@ impl RetainedRange {
         configured.chain(directed).take(RANGES_MAX).collect()
     }
 
-    /// Whether its blocks are evicted later than others.
+    /// Whether the blocks of the range are evicted later than blocks with the default priority.
     pub const fn is_raised(&self) -> bool {
         self.priority > DEFAULT_PRIORITY
     }
@@ -202,7 +202,7 @@ impl RetainedRange {
 pub struct RetainedPrefix {
     /// Number of items in the prefix. All tools come before them.
     pub items: usize,
-    /// For how long.
+    /// How long the prefix is retained.
     pub duration: Duration,
     /// Whether the client asks for a pin.
     pub is_pinned: bool,
@@ -375,7 +375,7 @@ impl RequestHints {
         }
         self.parent = text(&["x-dynamo-parent-session-id"]).or(self.parent.take());
         for name in [&mut self.session, &mut self.parent].into_iter().flatten() {
-            // A common start of long names must not join their sessions.
+            // Long names are hashed and not truncated, because two names with a common start must remain two sessions.
             if name.len() > SESSION_BYTES_MAX {
                 *name = blake3::hash(name.as_bytes()).to_string();
             }

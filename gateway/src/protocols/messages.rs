@@ -152,7 +152,8 @@ fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, Api
                 _ => return Ok(None),
             }
         }
-        // Another provider's encrypted reasoning, and the calls that its servers made.
+        // Other blocks of an assistant are dropped: another provider's encrypted reasoning, and calls that its servers
+        // made.
         (Role::Assistant, _) => return Ok(None),
         (Role::User, Some("tool_result")) => ItemContent::ToolResult {
             call_id: block.required("tool_use_id")?,
@@ -211,7 +212,8 @@ fn block_of(item: &AnswerItem, stop: &StopReason) -> Option<OutputBlock> {
     })
 }
 
-/// Clients send reasoning back only with a signature. The text is complete, so it has no other purpose.
+/// Returns a signature for reasoning. Clients send reasoning back only if it has one. The gateway never verifies it,
+/// because the block contains the complete text.
 fn signature(text: &str) -> String {
     blake3::hash(text.as_bytes()).to_hex().to_string()
 }
@@ -291,7 +293,8 @@ impl EventEncoder for MessagesEncoder {
         let delta = match event.clone() {
             OutputEvent::Reasoning(thinking) => Some(Delta::ThinkingDelta { thinking }),
             OutputEvent::Text(text) => Some(Delta::TextDelta { text }),
-            // Other arguments are sent as an object when their block ends.
+            // Arguments that do not begin like an object are not streamed. They are sent as an object when their block
+            // ends.
             OutputEvent::Arguments(partial_json) => {
                 matches!(answer.items.last(), Some(AnswerItem::ToolCall(call)) if call.begins_object())
                     .then_some(Delta::InputJsonDelta { partial_json })

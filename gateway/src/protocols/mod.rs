@@ -111,13 +111,13 @@ pub enum ToolChoice {
     /// The model decides.
     #[default]
     Auto,
-    /// None.
+    /// The model must not call a tool.
     None,
-    /// At least one.
+    /// The model must call at least one tool.
     Required,
-    /// The tool with this name.
+    /// The model must call the tool with this name.
     Named(String),
-    /// At least one of the tools with these names.
+    /// The model must call at least one of the tools with these names.
     AnyOf(Vec<String>),
 }
 
@@ -152,13 +152,13 @@ pub enum StopReason {
 /// Tokens of a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Tokens of the prompt.
+    /// Length of the whole prompt in tokens, including cached tokens.
     pub prompt_tokens: usize,
-    /// Those of them that were not computed.
+    /// Tokens of the prompt that the engine found in a cache and did not compute.
     pub cached_tokens: usize,
     /// Generated tokens.
     pub output_tokens: usize,
-    /// Those of them that are reasoning. An estimate by the length of the text.
+    /// Generated tokens that are reasoning, estimated from the length of the text.
     pub reasoning_tokens: usize,
 }
 
@@ -172,26 +172,26 @@ impl Usage {
 /// A complete answer.
 #[derive(Debug, Clone)]
 pub struct Answer {
-    /// Its id in the form of the protocol.
+    /// The id of the answer, in the form of the protocol.
     pub id: String,
     /// The name of the model in the request.
     pub model: String,
     /// What the model generated: reasoning, text and tool calls.
     pub items: Vec<AnswerItem>,
-    /// Why it stopped.
+    /// Why the model stopped.
     pub stop: StopReason,
-    /// The tokens.
+    /// Token counts of the prompt and the answer.
     pub usage: Usage,
 }
 
 /// A part of an answer. Adjacent parts have different kinds, except tool calls.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AnswerItem {
-    /// Reasoning.
+    /// Reasoning that precedes a text or a tool call.
     Reasoning(String),
-    /// Text.
+    /// Text for the user.
     Text(String),
-    /// A tool call.
+    /// A call of a tool, with its complete arguments.
     ToolCall(ToolCall),
 }
 
@@ -226,13 +226,13 @@ impl Answer {
 /// Call [`start`](Self::start) once, [`push`](Self::push) for each event of the model, and then either
 /// [`finish`](Self::finish) or [`fail`](Self::fail). The answer that is passed contains all events so far.
 pub trait EventEncoder: Send + Sync {
-    /// Begins the answer.
+    /// Returns the events that begin the answer.
     fn start(&mut self, answer: &Answer) -> Vec<Event>;
-    /// Continues it.
+    /// Returns the events for one output event of the model.
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event>;
-    /// Ends it.
+    /// Returns the events that end a complete answer.
     fn finish(&mut self, answer: &Answer) -> Vec<Event>;
-    /// Ends it with an error.
+    /// Returns the events that end the answer with an error.
     fn fail(&mut self, error: &ApiError) -> Vec<Event>;
     /// An event without content, which prevents timeouts.
     fn ping(&self) -> Event;
@@ -244,7 +244,7 @@ pub trait EventEncoder: Send + Sync {
 pub struct ApiError {
     /// What went wrong, and how to fix it.
     pub message: String,
-    /// Its kind.
+    /// Determines the HTTP status and the error type in the client's protocol.
     pub kind: ErrorKind,
 }
 
@@ -268,7 +268,7 @@ pub enum ErrorKind {
     },
     /// No engine accepts requests now. Retry later.
     Overloaded,
-    /// An engine failed.
+    /// The engine that served the request failed before its answer was complete.
     EngineFailed,
     /// The client has closed the connection, so this error is not sent.
     ClientGone,
@@ -383,7 +383,7 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
         ("document", _, Some(source)) if source["type"] == "text" => {
             Ok(Part::Text(source["data"].as_str().unwrap_or_default().to_owned()))
         }
-        // The encoded file would have more tokens than any context.
+        // The content of a file is omitted, because its encoded bytes would have more tokens than any context.
         ("document" | "input_file" | "file", ..) => {
             Ok(Part::Text("[a document in a format that the model cannot read]".into()))
         }

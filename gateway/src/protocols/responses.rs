@@ -179,7 +179,7 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
                 "`item_reference` is not supported; send the item itself, as clients do with `store: false`",
             ));
         }
-        // Calls that OpenAI's servers made.
+        // Other items are dropped, such as calls that OpenAI's servers made.
         _ => return Ok(None),
     };
     Ok(Some(content))
@@ -444,7 +444,7 @@ impl EventEncoder for ResponsesEncoder {
     }
 
     fn fail(&mut self, error: &ApiError) -> Vec<Event> {
-        // Codex repeats the request after other codes.
+        // Codex repeats a request after a server error, so an invalid request needs the code `invalid_prompt`.
         let code = match error.kind {
             super::ErrorKind::InvalidRequest => api::ResponseErrorCode::InvalidPrompt,
             _ => api::ResponseErrorCode::ServerError,
@@ -462,7 +462,7 @@ impl EventEncoder for ResponsesEncoder {
     }
 }
 
-/// Returns a new id of an answer.
+/// Returns a new id for an answer of the Responses API, with OpenAI's prefix `resp_`.
 pub fn new_answer_id() -> String {
     new_id("resp_")
 }

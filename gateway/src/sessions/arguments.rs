@@ -1,7 +1,7 @@
 //! The arguments of tool calls, as the model generated them.
 //!
-//! Some clients parse arguments and write them anew for the next request. Other spaces or another order of the fields
-//! would change the prompt from there on.
+//! Some clients parse arguments and serialise them again for the next request. Different spaces or a different order of
+//! the fields would change the prompt from there on.
 
 use std::sync::Arc;
 
@@ -26,7 +26,7 @@ impl GeneratedCalls {
     /// Returns a table with one of `shares` equal parts of the memory for calls.
     pub fn new(shares: u64) -> Self {
         let weigher = |id: &String, arguments: &Arc<str>| (ENTRY_BYTES + id.len() + arguments.len()) as u32;
-        // The default policy refuses new entries when the cache is full.
+        // LRU, because the library's default policy may refuse new entries when the cache is full.
         let cache = Cache::builder().max_capacity(BYTES_MAX / shares).eviction_policy(EvictionPolicy::lru());
         Self { arguments: cache.weigher(weigher).build() }
     }

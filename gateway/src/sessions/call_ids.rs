@@ -25,7 +25,7 @@ pub(super) struct CallId<'a> {
     pub(super) called_at_s: u64,
     /// Whether the model wrote no space after the first colon of the arguments.
     pub(super) is_compact: bool,
-    /// Empty if the id has none.
+    /// The encoded order of the tools; empty if the id contains none.
     pub(super) tool_order: &'a str,
 }
 
@@ -79,7 +79,8 @@ impl CallIdWriter {
             }
             self.release(&mut ready);
             match event {
-                // The ids of engines stay, because some templates require their form.
+                // Only ids from the gateway's parsers are replaced. Ids from an engine stay, because some templates
+                // require their form.
                 OutputEvent::ToolCall(call) if call.id.starts_with("call_") && call.id.len() == ID_BYTES => {
                     self.held = Some(call);
                 }
@@ -106,7 +107,7 @@ impl CallIdWriter {
     }
 }
 
-/// Returns whether no space follows the first key of arguments; `None` if they end before.
+/// Returns whether no space follows the first key of the arguments; `None` if the text ends before that is known.
 pub(super) fn is_compact(arguments: &str) -> Option<bool> {
     let (_, value) = arguments.split_once("\":")?;
     Some(!value.chars().next()?.is_whitespace())

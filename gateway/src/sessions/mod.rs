@@ -33,7 +33,7 @@ const BYTES_MAX: u64 = 128 << 20;
 const SESSION_BYTES: usize = 1_024;
 /// Limit of the responses whose session is known. Each needs about 300 bytes.
 const RESPONSES_MAX: u64 = 1 << 16;
-/// Time without a request after which a session is forgotten. Its next request then begins a new one.
+/// Time without a request after which a session is removed. A later request with its name begins a new session.
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
 /// Start of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens
 /// after it.
@@ -41,7 +41,7 @@ const ATTRIBUTION: &str = "x-anthropic-billing-header:";
 
 /// The sessions of a tenant.
 pub struct Sessions {
-    /// Each with its size in bytes at its last request.
+    /// The sessions by name, each with its size in bytes at its last request.
     sessions: Cache<String, (SharedSession, u32)>,
     /// The names of sessions that clients have not named, by the ids of their stored responses.
     responses: Cache<String, String>,
@@ -58,7 +58,7 @@ struct Session {
     calls: Option<RunningCalls>,
 }
 
-/// The place of one request in its session.
+/// The state of a session as one of its requests uses it.
 pub struct SessionTurn {
     session: SharedSession,
     /// The order of tools for the id of the next call.
@@ -80,7 +80,7 @@ pub struct SessionTurn {
 impl Sessions {
     /// Returns a table with one of `shares` equal parts of the memory for sessions.
     pub fn new(shares: u64) -> Self {
-        // The default policy refuses new entries when the cache is full.
+        // LRU, because the library's default policy may refuse new entries when the cache is full.
         let cache = Cache::builder().max_capacity(BYTES_MAX / shares).eviction_policy(EvictionPolicy::lru());
         let cache = cache.weigher(|_, (_, bytes): &(SharedSession, u32)| *bytes).time_to_idle(IDLE);
         let responses =
@@ -115,7 +115,8 @@ impl Sessions {
         }
         let tool_order = session.tools.restore(conversation);
         let is_auxiliary = hints.class == RequestClass::Auxiliary;
-        // Clients ask further questions while tools run.
+        // An auxiliary request does not end the time of a tool call, because clients send such requests while tools
+        // run.
         if conversation.ends_with_results() && !is_auxiliary {
             self.tool_gaps.end(session.calls.take(), &hints.tool_durations);
         }
@@ -137,7 +138,8 @@ impl Sessions {
         if let Some((parent, _)) = parent.and_then(|parent| self.sessions.get(parent)) {
             common = common.max(parent.lock().history.count_common_items(&digests));
         }
-        // The other conversation also continues with the answer to its prompt.
+        // The other conversation continues with the model's answer to its prompt, so the items of that answer are
+        // inherited too.
         let answer = conversation.items[common..].iter().take_while(|item| item.content.is_generated());
         let inherited_items = if common == 0 { 0 } else { common + answer.count() };
         SessionTurn {

@@ -10,7 +10,8 @@ use uuid::Uuid;
 
 use crate::protocols::conversation::Conversation;
 
-/// Conversations of a session that are compared. Clients ask further questions in between, such as for a title.
+/// Number of recent conversations of a session with which a prompt is compared. One is too few, because clients send
+/// unrelated requests in between, such as for a title.
 const CONVERSATIONS_MAX: usize = 4;
 
 /// The latest prompts of a session, as the digests of their items.
@@ -28,13 +29,14 @@ struct RecordedPrompt {
 /// How the prompt of a request relates to earlier ones of its session.
 #[derive(Debug, Clone, Copy)]
 pub struct PromptOrigin {
-    /// Identifies the prompt.
+    /// The id by which hints for the engine refer to this prompt.
     pub id: Uuid,
     /// The prompt that this one continues without any change.
     pub previous: Option<Uuid>,
     /// What differs from the most similar prompt.
     pub changed: Option<ChangedPart>,
-    /// Number of its first tokens that other conversations use too, if that is known from the previous prompt.
+    /// Number of tokens at the start of the prompt that other conversations use too, if that is known from the previous
+    /// prompt.
     pub shared_tokens: Option<usize>,
 }
 
@@ -85,7 +87,8 @@ impl PromptHistory {
         if let Some(earlier) = self.find_related(&digests).and_then(|index| self.prompts.remove(index)) {
             let differing = digests.iter().zip(&earlier.digests).position(|(a, b)| a != b);
             origin.changed = differing.map(|position| changed_part(conversation, position));
-            // Otherwise it may be another conversation with the same name and instructions, which goes on.
+            // Only an unchanged continuation replaces the earlier prompt. A changed prompt may belong to another
+            // conversation with the same name and instructions, which is still running.
             if digests.starts_with(&earlier.digests) {
                 (origin.previous, origin.shared_tokens) = (Some(earlier.id), earlier.shared_tokens);
             }
@@ -99,10 +102,10 @@ impl PromptHistory {
         origin
     }
 
-    /// Returns the index of the earlier prompt with which a prompt has most parts in common, at any position.
+    /// Returns the index of the earlier prompt that has most parts in common with this prompt, at any position.
     ///
-    /// The prompt needs half of those parts. A shorter prompt also needs the last one: otherwise the client has started over
-    /// on purpose, for example with a summary.
+    /// The new prompt must contain at least half of the earlier prompt's parts. If it is shorter, it must also contain
+    /// the last of them. Otherwise the client has started over on purpose, for example with a summary.
     fn find_related(&self, digests: &[u64]) -> Option<usize> {
         if digests.starts_with(&self.prompts.front()?.digests) {
             return Some(0);

@@ -13,7 +13,7 @@ use crate::protocols::{Answer, ApiError, ErrorKind};
 const BYTES_MAX: u64 = 256 << 20;
 const DURATION: Duration = Duration::from_secs(24 * 3_600);
 
-/// The latest answers of a tenant with the conversations before them, without instructions and tools.
+/// The latest answers of a tenant, each with the conversation before it, but without instructions and tools.
 pub struct StoredResponses {
     conversations: Cache<String, Arc<Vec<Item>>>,
 }
@@ -26,7 +26,7 @@ impl StoredResponses {
             u32::try_from(bytes).unwrap_or(u32::MAX)
         };
         let cache = Cache::builder().max_capacity(BYTES_MAX / shares).time_to_live(DURATION).weigher(weigher);
-        // The default policy refuses new entries when the cache is full.
+        // LRU, because the library's default policy may refuse new entries when the cache is full.
         Self { conversations: cache.eviction_policy(EvictionPolicy::lru()).build() }
     }
 

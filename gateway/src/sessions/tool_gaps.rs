@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 
-/// Weight of the latest gap in the expected one.
+/// Weight of the latest gap in the moving average.
 const LATEST: f64 = 0.3;
-/// Longer gaps are those of people.
+/// Longest gap that counts as the duration of a tool. A longer gap probably includes a wait for the user.
 const GAP_MAX: Duration = Duration::from_secs(600);
 const TOOLS_MAX: u64 = 4_096;
 
 /// Learns how long each tool of a tenant takes.
 pub(super) struct ToolGaps {
-    /// By the digest of the tool's name.
+    /// The expected duration of each tool, by the digest of its name.
     expected: Cache<u64, Duration>,
     hasher: RandomState,
 }
@@ -41,7 +41,8 @@ impl ToolGaps {
         Some((RunningCalls { called_at: Instant::now(), slowest }, expected))
     }
 
-    /// Records the durations that a client has `reported`. Without any, the time since the calls is that of the slowest tool.
+    /// Records the durations that the client has `reported`. If it has reported none, the time since the calls counts
+    /// as the duration of the slowest tool.
     pub(super) fn end(&self, calls: Option<RunningCalls>, reported: &[(String, Duration)]) {
         for (tool, gap) in reported {
             self.record(self.hasher.hash_one(tool), *gap);

@@ -13,7 +13,7 @@ use crate::protocols::conversation::{Conversation, TOOLS_MAX, ToolDefinition};
 const ENCODED_TOOLS_MAX: usize = 128;
 const CHECKSUM_BYTES: usize = 3;
 
-/// The position of each tool, by the digest of its name. Names can have any size.
+/// The position of each tool, by the digest of its name. Digests bound the memory, because names can have any size.
 #[derive(Default)]
 pub(super) struct ToolOrder {
     positions: HashMap<u64, usize>,
@@ -72,7 +72,7 @@ fn encode(tools: &[ToolDefinition]) -> Option<String> {
     Some(BASE64.encode(bytes))
 }
 
-/// Sorts tools in an encoded order; `None` if it is that of other tools.
+/// Sorts tools in an encoded order. Returns `None` if the order was encoded for a different set of tools.
 fn apply(encoded: &str, tools: &mut [ToolDefinition]) -> Option<()> {
     let ((names, checksum), bytes) = (sorted_names(tools)?, BASE64.decode(encoded).ok()?);
     let ranks = bytes.strip_prefix(checksum.as_slice()).filter(|ranks| ranks.len() == names.len())?;

@@ -18,9 +18,9 @@ use crate::gateway::{OptionalHint, Policy, PriorityOrder};
 use crate::tenants::{TenantSettings, Tenants, read_keys};
 
 const PORT: u16 = 7500;
-/// vLLM runs up to 256 sequences at a time by default.
+/// Default of `--engine-requests`: vLLM runs up to 256 sequences at a time by default.
 const ENGINE_REQUESTS: usize = 256;
-/// Engines compile kernels for some models at the first request.
+/// Default of `--engine-stall-s`. It is long, because engines compile kernels for some models at the first request.
 const ENGINE_STALL: Duration = Duration::from_secs(120);
 
 /// Serves the protocols of agents (chat completions, Responses and Messages) with the engines of a cluster.
@@ -116,7 +116,8 @@ impl Flags {
         let text =
             std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         let file: Settings = toml::from_str(&text).map_err(|error| {
-            // Its own text has the whole line, which could have a key.
+            // The error names only the line number. The parser's own message quotes the whole line, which could contain
+            // a key.
             let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
             anyhow::anyhow!("{} is invalid in line {line}: {}", path.display(), error.message())
         })?;

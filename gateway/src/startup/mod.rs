@@ -28,18 +28,18 @@ use crate::server::{ServerState, routes};
 use config::{Flags, Settings};
 use node::LocalNode;
 
-/// Connections of clients. Those of HTTP/1 need one for each stream.
+/// Largest number of client connections. With HTTP/1, each streamed answer needs a connection of its own.
 const CONNECTIONS_MAX: usize = 16_384;
 /// Memory for requests and answers in progress.
 const REQUEST_BYTES_MAX: usize = 1 << 30;
-/// The limits that OpenTelemetry recommends for times of models, in seconds.
+/// Histogram buckets that OpenTelemetry recommends for the latency of models, in seconds.
 const BUCKETS_S: [f64; 14] =
     [0.01, 0.02, 0.04, 0.08, 0.16, 0.32, 0.64, 1.28, 2.56, 5.12, 10.24, 20.48, 40.96, 81.92];
-/// Limits for the gateway's own stages, in seconds.
+/// Histogram buckets for the gateway's own stages, in seconds.
 const STAGE_BUCKETS_S: [f64; 8] = [0.000_25, 0.001, 0.002_5, 0.005, 0.02, 0.1, 0.5, 2.5];
 /// Time in which load balancers notice that the gateway stops, before it refuses connections.
 const DRAIN_DELAY: Duration = Duration::from_secs(5);
-/// Longest time for the running requests after that.
+/// Longest time for which a stopping gateway waits for running requests, after [`DRAIN_DELAY`].
 const DRAIN_MAX: Duration = Duration::from_secs(900);
 /// Longest time for which the exporter stores the single samples of histograms.
 const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
@@ -189,7 +189,8 @@ impl Signals {
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
     }
 
-    /// Waits for a signal. Returns whether others may still send requests, which is not so if someone has pressed Ctrl-C.
+    /// Waits for a signal. Returns whether load balancers need time to notice the stop: true for SIGTERM, false for
+    /// Ctrl-C.
     async fn wait(&mut self) -> bool {
         tokio::select! {
             _ = self.terminate.recv() => true,

@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 
 /// A running node.
 pub(super) struct LocalNode {
-    /// Its addresses.
+    /// The addresses at which the node listens.
     pub(super) endpoints: Endpoints,
     stop: CancellationToken,
     task: JoinHandle<anyhow::Result<()>>,

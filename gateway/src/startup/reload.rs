@@ -10,7 +10,7 @@ use super::config::{Flags, Settings};
 use crate::fleet::FleetSettings;
 use crate::gateway::{Gateway, Policy};
 
-/// Time between two looks at the files.
+/// Interval at which the files are checked for changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads the settings again whenever a file has changed. Invalid ones are reported, and the previous ones stay,
@@ -28,7 +28,8 @@ pub(super) async fn follow_files(
         tokio::time::sleep(INTERVAL).await;
         let read = flags.read();
         let digest = digest_of(&flags, [&current, read.as_ref().unwrap_or(&current)]);
-        // While someone writes a file, it is different each time.
+        // A change is applied only after two checks have seen the same content, so that a file that is still being
+        // written is not read.
         let is_complete = std::mem::replace(&mut seen, digest) == digest;
         if Some(digest) == applied || !is_complete {
             continue;

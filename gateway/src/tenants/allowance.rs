@@ -6,20 +6,20 @@ use std::time::{Duration, Instant};
 const MINUTE: Duration = Duration::from_secs(60);
 const ROUNDING: f64 = 1e-6;
 
-/// What a tenant may still use. It grows continuously, up to the limit of a minute.
+/// A token bucket: the amount that a tenant may still use. It grows continuously, up to the limit for one minute.
 ///
-/// It can fall below zero, because the length of an answer is known only at its end. Until it has grown to one again, nothing
-/// more is allowed.
+/// The balance can fall below zero, because the length of an answer is known only at its end. Nothing more is allowed
+/// until the balance has grown to one again.
 #[derive(Default)]
 pub(super) struct Allowance {
     left: Mutex<Option<(f64, Instant)>>,
 }
 
 impl Allowance {
-    /// Takes an amount, whatever its size, if at least one is left.
+    /// Subtracts an amount of any size, if the balance is at least one.
     ///
     /// # Errors
-    /// The time after which one is left.
+    /// The balance is below one. The error is the time until it reaches one.
     pub(super) fn take(&self, amount: usize, per_minute: u32) -> Result<(), Duration> {
         self.take_at(amount, per_minute, Instant::now())
     }

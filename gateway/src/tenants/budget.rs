@@ -1,7 +1,7 @@
-//! The tokens whose blocks stay longer than others.
+//! The budget of a tenant for retained tokens, whose blocks are evicted later than others.
 //!
-//! Prefixes are counted by their content, as the store keeps them: a prefix of several prompts counts once, and no name that a
-//! client chooses releases any of them.
+//! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and
+//! a client cannot free any budget by reusing or changing the name of a session.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};

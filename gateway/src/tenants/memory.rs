@@ -9,22 +9,24 @@ use crate::sessions::{GeneratedCalls, Sessions, StoredResponses};
 
 /// Memory for the bodies that arrive, in kilobytes.
 const BODIES_KB_MAX: usize = 512 << 10;
-/// A tenant has at least this part of the memory, which holds the largest body.
+/// Largest number of parts into which the memory is divided. One part must hold the largest body.
 const SHARES_MAX: usize = 4;
 
 /// What the gateway keeps for a tenant.
 pub struct TenantMemory {
-    /// Its sessions.
+    /// The tenant's sessions.
     pub sessions: Sessions,
-    /// The arguments of its tool calls.
+    /// The arguments of the tenant's tool calls, as the model generated them.
     pub calls: GeneratedCalls,
-    /// Its answers that can be continued by their id.
+    /// The tenant's answers that can be continued by their id.
     pub stored: StoredResponses,
-    /// Its memory for bodies, in kilobytes.
+    /// The tenant's memory for request bodies, with one permit for each kilobyte.
     pub bodies: Arc<Semaphore>,
-    /// The turn of one long body. The others wait without a thread, and end when their client disconnects.
+    /// One permit, so that the tenant's long bodies are parsed one at a time. The others wait without occupying a
+    /// thread, and end when their client disconnects.
     pub long_body: Arc<Semaphore>,
-    /// Locked while a long prompt is tokenized. A short body can have one too, for example if it continues an answer.
+    /// Locked while a long prompt is tokenized. A short body can have a long prompt too, for example if it continues a
+    /// stored answer.
     pub long_prompt: Mutex<()>,
 }
 

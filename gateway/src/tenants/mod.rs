@@ -27,9 +27,10 @@ const RETAINED_TOKENS: usize = 1_000_000;
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TenantSettings {
-    /// File with the API keys of its clients, one per line.
+    /// File with the API keys of the tenant's clients, one per line.
     pub keys: PathBuf,
-    /// Separates its blocks from those of others. The default is its name; tenants with an empty salt share blocks.
+    /// Separates the tenant's blocks from those of other tenants. The default is its name; tenants with an empty salt
+    /// share blocks.
     pub cache_salt: Option<String>,
     /// Names of the engines that serve it, such as those with a namespace of their own in the store. The default is all.
     #[serde(default)]
@@ -42,26 +43,26 @@ pub struct TenantSettings {
     pub concurrent_requests: Option<usize>,
     /// Limit of tokens whose blocks are evicted later than others.
     pub retained_tokens: Option<usize>,
-    /// Its share while requests wait for engines, compared with the other tenants. The default is 1.
+    /// The tenant's share of the engines while requests wait, relative to the other tenants. The default is 1.
     pub weight: Option<f64>,
 }
 
 /// All tenants.
 #[derive(Default)]
 pub struct Tenants {
-    /// The tenants with a file of keys, also if it is empty.
+    /// The tenants that have a file of keys, even if that file is empty.
     named: Vec<Arc<Tenant>>,
     by_key: HashMap<blake3::Hash, Arc<Tenant>>,
     /// The tenant of clients without a key; `None` if each needs one.
     anonymous: Option<Arc<Tenant>>,
 }
 
-/// A tenant.
+/// A group of clients with common keys, limits and sessions.
 #[derive(Default)]
 pub struct Tenant {
-    /// Its name.
+    /// The name in the settings, metrics and logs.
     pub name: String,
-    /// Its settings.
+    /// The tenant's table in the file with the settings.
     pub settings: TenantSettings,
     usage: Arc<TenantUsage>,
 }
@@ -175,7 +176,7 @@ impl Tenants {
 /// Reads a file with a key in each line. Only their digests are kept.
 ///
 /// # Errors
-/// It cannot be read. An empty file is valid, so that the last key can be revoked.
+/// The file cannot be read. An empty file is valid, so that the last key can be revoked.
 pub fn read_keys(path: &Path) -> anyhow::Result<Vec<blake3::Hash>> {
     // Errors do not contain the path, because it may be a key by mistake.
     let text = std::fs::read_to_string(path)?;
@@ -190,25 +191,25 @@ impl Tenant {
         let salt = match requested.unwrap_or_default() {
             "" if own.is_empty() => return None,
             "" => own.to_owned(),
-            // Never the salt of another tenant, none of which has a slash.
+            // The result cannot equal the salt of another tenant, because their salts contain no slash.
             requested => format!("{own}/{requested}"),
         };
-        // vLLM refuses other salts.
+        // vLLM refuses salts that are longer or contain one of these characters.
         let is_accepted = salt.len() <= 128 && !salt.contains(['@', '/', '\\', '\0']);
         Some(if is_accepted { salt } else { blake3::hash(salt.as_bytes()).to_string() })
     }
 
-    /// Its sessions, and its memory for requests.
+    /// Returns the tenant's sessions and its memory for requests.
     pub fn memory(&self) -> &TenantMemory {
         &self.usage.memory
     }
 
-    /// Whether its clients need a key.
+    /// Whether the tenant's clients need a key.
     pub fn has_keys(&self) -> bool {
         self.settings.keys != Path::new("")
     }
 
-    /// Its share of the engines of a model.
+    /// Returns the tenant's share of the engines of a model.
     pub fn share(&self) -> TenantShare {
         TenantShare {
             weight: self.settings.weight.unwrap_or(1.0),

@@ -48,7 +48,7 @@ impl RawEngines {
         answer: impl Fn(Received) -> F + Clone + Send + Sync + 'static,
     ) -> Self {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // It writes the files of the model.
+        // The engine is started only because it writes the files of the model.
         ScriptedEngine::start(folder.path(), 0, call_twice).await;
         let (received, mut addresses) = (Arc::<Mutex<Vec<Received>>>::default(), Vec::new());
         for engine in 0..count {

@@ -64,7 +64,7 @@ pub(crate) struct ScriptedEngine {
 pub(crate) struct ScriptedRequest {
     /// The whole request.
     pub(crate) body: Value,
-    /// Its headers.
+    /// The HTTP headers of the request.
     #[allow(dead_code)] // Not every program with this module reads them.
     pub(crate) headers: HeaderMap,
     /// The prompt as text.

@@ -10,8 +10,8 @@ use fingerprint::hash_key;
 
 /// The number of Raft groups that share the directory of a cluster.
 ///
-/// Each group has a range of the hashes of block keys, all of equal length. The namespace does not count, so that the
-/// blocks of every tenant spread over all groups.
+/// Divides the directory among Raft groups, each of which owns an equally long range of block key hashes. The namespace
+/// is not part of the hash, so the blocks of every tenant spread over all groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(into = "u32", try_from = "u32")]
 pub struct DirectoryGroups(u32);

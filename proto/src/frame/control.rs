@@ -168,9 +168,9 @@ impl ReceivedBytes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum TracedOperation {
-    /// A get.
+    /// The traced request reads blocks from the node.
     Get = 1,
-    /// A put.
+    /// The traced request stores blocks on the node.
     Put = 2,
 }
 

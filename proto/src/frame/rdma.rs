@@ -64,7 +64,7 @@ impl GetInto {
 /// Answers one block of a [`GetInto`]. The block is at its destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacedBlock(
-    /// The same fields as in an answer with a payload; the status is `Ok`.
+    /// Key, generation, length and checksum, as in an answer with a payload. The status is `Ok`.
     pub GetBlock,
 );
 

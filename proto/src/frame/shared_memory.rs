@@ -12,7 +12,7 @@ use crate::limits::BLOCK_BYTES_MAX;
 /// whichever comes first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeasedBlock {
-    /// The same fields as in an answer with a payload; the status is `Ok`.
+    /// Key, generation, length and checksum, as in an answer with a payload. The status is `Ok`.
     pub block: GetBlock,
     /// Identifies the lease in [`ReturnLeases`].
     pub lease_id: u64,

@@ -1,6 +1,7 @@
 //! Recent use of the router, for the console: prefixes, sessions, and the latest miss of each reason.
 //!
-//! These have too many names for labels of metrics. The tables are bounded, and cover only the calls that this router answers.
+//! Prefixes and sessions have too many distinct names to be metric labels. The tables are bounded, and cover only the
+//! calls that this router answers.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -19,15 +20,16 @@ use serde::Serialize;
 use crate::Routing;
 use crate::pool_names::model_and_salt;
 
-/// Rows of a table. Each request searches them all.
+/// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
 const ROWS_MAX: usize = 256;
-/// Rows of a table in a report.
+/// Maximum number of rows of each usage table that a report includes.
 const REPORTED_ROWS_MAX: usize = 20;
 /// Time without a request after which a row expires.
 const ROW_LIFETIME_MS: u64 = 600_000;
 /// Characters that are kept of the name of a session.
 const SESSION_CHARS_MAX: usize = 128;
-/// Tokens that are hashed again for a request, on average. That takes about ten microseconds.
+/// Maximum average number of tokens per request that are hashed again for the usage tables. Hashing this many takes
+/// about ten microseconds.
 const HASHED_TOKENS_MEAN_MAX: usize = 8_192;
 /// Shortest time between two examples of one reason, because each one copies a chain.
 const EXAMPLE_INTERVAL_MS: u64 = 1_000;

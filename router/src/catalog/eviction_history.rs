@@ -17,15 +17,17 @@ use hearth_proto::Tier;
 
 use crate::events::EVENT_BLOCKS_MAX;
 
-/// Eviction records of a router, 16 bytes each. Beyond it new records replace the oldest.
+/// Maximum number of eviction records that a router keeps, at 16 bytes each. When the history is full, new records
+/// replace the oldest.
 const EVICTION_RECORDS_MAX: usize = 262_144;
 
 // The records of one event fit into the history.
 const _: () = assert!(EVENT_BLOCKS_MAX <= EVICTION_RECORDS_MAX);
 
-/// Slots of a set. A record can be in any slot of its set.
+/// Number of slots in each set of the set-associative table. A record can be in any slot of its set.
 const WAYS: usize = 8;
-/// shuttle and miri run thousands of times longer with the full size.
+/// Number of slots in the history. It is small under shuttle and miri, which would run thousands of times longer with
+/// the full size.
 const SLOTS: usize = if cfg!(any(feature = "shuttle", miri)) { 64 } else { EVICTION_RECORDS_MAX };
 const SETS: usize = SLOTS / WAYS;
 /// Size of a time in bits: 34 years in milliseconds since the router started.

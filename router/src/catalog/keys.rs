@@ -17,9 +17,9 @@ pub struct PoolKey {
 /// A pool as selected by a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PoolSelector<'a> {
-    /// The model.
+    /// Name of the model whose blocks the query searches.
     pub model: &'a str,
-    /// The tenant.
+    /// Name of the tenant whose blocks the query searches.
     pub tenant: &'a str,
     /// The adapter; an empty name means none.
     pub lora: Option<&'a str>,
@@ -93,12 +93,12 @@ impl PoolKey {
         })
     }
 
-    /// Returns the model.
+    /// Returns the name of the model that the workers of this pool serve.
     pub fn model(&self) -> &str {
         &self.model
     }
 
-    /// Returns the tenant.
+    /// Returns the name of the tenant that owns the blocks of this pool.
     pub fn tenant(&self) -> &str {
         &self.tenant
     }

@@ -43,11 +43,12 @@ pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Pools of one router.
+/// Maximum number of pools in one router.
 const POOLS_MAX: usize = 1_024;
-/// Workers of one pool.
+/// Maximum number of workers in one pool.
 const POOL_WORKERS_MAX: usize = 4_096;
-/// Blocks of one worker. Beyond it the least recently used are forgotten.
+/// Maximum number of blocks that the router tracks for one worker. Beyond this limit, it forgets the least recently
+/// used blocks.
 const WORKER_BLOCKS_MAX: usize = 1 << 22;
 
 const _: () = {

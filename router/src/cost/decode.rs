@@ -4,7 +4,8 @@ use super::fit::LeastSquaresFit;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_COUNT_MAX, PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
 
-/// Newer steps after which the weight of an older one has dropped to about a third.
+/// Window of the decode estimate: after this many newer steps, the weight of a measurement has dropped to about a
+/// third.
 const DECODE_WINDOW_REPORTS: u32 = 256;
 
 const _: () = assert!(DECODE_WINDOW_REPORTS > 1);

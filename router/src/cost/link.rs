@@ -8,9 +8,10 @@ use super::fit::LeastSquaresFit;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
 
-/// Newer transfers after which the weight of an older one has dropped to about a third.
+/// Window of the link estimate: after this many newer transfers, the weight of a measurement has dropped to about a
+/// third.
 const LINK_WINDOW_TRANSFERS: u32 = 64;
-/// Links that one router measures.
+/// Maximum number of links for which one router keeps measurements.
 const LINKS_MAX: usize = 65_536;
 /// Bytes in one transfer.
 pub(super) const LINK_TRANSFER_BYTES_MAX: u64 = 1 << 42;
@@ -117,7 +118,7 @@ impl LinkModel {
         self.in_flight_bytes = self.in_flight_bytes.saturating_sub(bytes);
     }
 
-    /// Returns the bytes in flight.
+    /// Returns the total size of the transfers that have started on this link and not yet ended.
     pub const fn in_flight_bytes(&self) -> u64 {
         self.in_flight_bytes
     }
@@ -159,7 +160,8 @@ pub enum LinkError {
     /// The link was not added. The caller adds it with its prior.
     #[error("the link is unknown: add it before its first report")]
     Unknown,
-    /// There are `LINKS_MAX` links. The caller removes those of removed workers.
+    /// The table already has `LINKS_MAX` links. The caller frees entries by removing the links of workers that no
+    /// longer exist.
     #[error("the router measures its maximum of {LINKS_MAX} links: remove those of removed workers")]
     Full,
 }

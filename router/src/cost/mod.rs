@@ -14,7 +14,7 @@ pub use prefill::{PrefillCurve, PrefillModel, PrefillReport, PrefillWork};
 pub use range::RangeError;
 pub(crate) use range::check_count;
 
-/// Tokens in one prompt, and cached tokens before the computed ones.
+/// Upper limit for the tokens of one prompt, and for the cached tokens that precede the computed ones.
 pub(crate) const PLACEMENT_TOKENS_MAX: u32 = 1 << 22;
 /// The longest duration that the cost model accepts.
 pub(crate) const PLACEMENT_SECONDS_MAX: f64 = 3_600.0;

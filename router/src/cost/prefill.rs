@@ -4,7 +4,8 @@ use super::fit::LeastSquaresFit;
 use super::range::{RangeError, check, check_count};
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN, PLACEMENT_TOKENS_MAX};
 
-/// Newer prefills after which the weight of an older one has dropped to about a third.
+/// Window of the prefill estimate: after this many newer prefills, the weight of a measurement has dropped to about a
+/// third.
 const PREFILL_WINDOW_REPORTS: u32 = 256;
 
 const _: () = assert!(PREFILL_WINDOW_REPORTS > 1);

@@ -77,7 +77,7 @@ pub struct StoredEvent {
 /// Blocks that an engine no longer holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemovedEvent {
-    /// Their hashes, except blocks of which the engine has other copies in the same tier.
+    /// Hashes of the removed blocks, without the blocks of which the engine has other copies in the same tier.
     pub hashes: Vec<u64>,
     /// The tier of the blocks.
     pub tier: Tier,

@@ -8,7 +8,8 @@ use super::event_layout::{EventFields, EventTag};
 use super::message_pack::{MessagePackReader, ParseError, ValueHeader};
 use super::{Batch, DropCounts, DropReason, Event};
 
-/// Events in one batch. SGLang publishes one for each page, which may be a single token.
+/// Maximum number of events in one batch. The limit is high because SGLang publishes one event per page, and a page may
+/// be a single token.
 pub(super) const EVENT_BATCH_EVENTS_MAX: usize = 1 << 18;
 
 /// The reason why a batch cannot be decoded. Its changes are lost, and a replay would return the same bytes. The

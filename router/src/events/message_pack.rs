@@ -1,6 +1,6 @@
 //! MessagePack reader for untrusted bytes.
 //!
-//! It does not build values, but skips them or reads them in place.
+//! The reader builds no tree of values. It skips each value or reads it in place.
 
 use rmp::Marker;
 

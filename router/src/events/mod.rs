@@ -29,7 +29,7 @@ pub use zmq_message::{EventMessage, FrameError, replay_request};
 
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX};
 
-/// Blocks in one event.
+/// Maximum number of blocks in one event.
 pub(crate) const EVENT_BLOCKS_MAX: usize = 1 << 18;
 
 const _: () = assert!(CHAIN_BLOCKS_MAX <= EVENT_BLOCKS_MAX && EVENT_BLOCKS_MAX < EVENT_BATCH_BYTES_MAX);

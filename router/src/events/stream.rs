@@ -13,7 +13,7 @@ use super::reorder_buffer::ReorderBuffer;
 
 /// Time without progress after which a replay has failed. vLLM checks for requests at least ten times per second.
 pub(super) const EVENT_REPLAY_STALL_MS: u64 = 2_000;
-/// Requests for one replay before its batches are considered lost.
+/// Maximum number of times that a replay is requested before its batches are considered lost.
 const EVENT_REPLAY_ATTEMPTS_MAX: u32 = 2;
 
 /// Puts the batches of one publisher in order.
@@ -280,7 +280,7 @@ pub enum StreamAction<T> {
     },
     /// Discard the publisher's blocks, because batches were lost that may have removed some of them.
     Clear {
-        /// The reason.
+        /// Why the blocks that the publisher reported are no longer reliable.
         reason: ClearReason,
     },
 }

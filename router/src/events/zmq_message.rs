@@ -15,7 +15,7 @@ pub enum EventMessage<'a> {
         /// The encoded batch, for [`decode`](super::decode).
         payload: &'a [u8],
     },
-    /// The end of a replay.
+    /// Marks that the publisher has sent all batches of a requested replay.
     ReplayEnd,
 }
 

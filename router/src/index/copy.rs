@@ -15,8 +15,8 @@ impl PrefixIndex {
         self.sweep(from, SweepAction::Copy(to), |locked| locked.copy_member(from, to))
     }
 
-    /// Adds those of `blocks` to `to` that `from` holds, in any order. Returns the number of blocks that `to` did not
-    /// hold before.
+    /// Adds to member `to` each block in `blocks` that member `from` holds. The blocks may be in any order. Returns the
+    /// number of blocks that `to` did not hold before.
     pub fn copy_blocks(&self, from: Member, to: Member, blocks: &[u64]) -> usize {
         let guard = &crossbeam_epoch::pin();
         blocks.iter().filter(|hash| self.copy_block(from, to, **hash, guard)).count()

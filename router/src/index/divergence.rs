@@ -67,8 +67,8 @@ impl Divergence<'_> {
 
     /// Returns the same number with few comparisons, beginning with the estimate.
     ///
-    /// It requires that one member holds all of these blocks and reported them in this order. Then equal hashes mean
-    /// that all blocks before them are equal.
+    /// This search requires that one member holds all of these blocks and reported them in this order. Only then do
+    /// equal hashes imply that all earlier blocks are equal too.
     #[inline]
     fn common_prefix_by_probes(&self, count: usize) -> usize {
         let count = count.min(self.hashes.len());

@@ -3,9 +3,10 @@
 use super::PrefixIndex;
 use crate::sync::atomic::Ordering;
 
-/// Runs from which one is chosen.
+/// Number of runs that are sampled to choose one for eviction.
 const SAMPLE: usize = 8;
-/// Run numbers that are checked for these runs. Many may be free after a worker was cleared.
+/// Maximum number of run numbers that are scanned to collect the sample. Many numbers may be unused after a worker was
+/// cleared.
 const NUMBERS_SCANNED_MAX: usize = 64;
 
 /// A run that may be evicted. The smallest candidate is evicted first.

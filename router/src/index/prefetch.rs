@@ -13,7 +13,7 @@ use super::table::BlockLocation;
 
 /// Number of samples.
 const SAMPLES: usize = 8;
-/// Shorter chains are searched without a prediction.
+/// Minimum length of a chain for which the run is predicted. Shorter chains are searched without a prediction.
 const CHAIN_MIN: usize = 64;
 
 /// The last sample that the table contains, and its location. The location is a guess, because another block may have

@@ -12,7 +12,7 @@ use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 
 const SHARDS: usize = 256;
-/// Locks for writers. There are only a few, because taking a lock costs as much as inserting two blocks.
+/// Number of locks for writers. There are only a few, because taking a lock costs as much as inserting two blocks.
 const LOCK_GROUPS: usize = 4;
 /// Maximum number of blocks that are inserted at once.
 pub(super) const BATCH: usize = 64;

@@ -13,7 +13,7 @@ use super::tie_break::rendezvous_weight;
 use super::worker::{Worker, WorkerId};
 use crate::cost::PLACEMENT_SECONDS_MAX;
 
-/// Candidates for one request.
+/// Maximum number of candidate workers for one request.
 const PLACEMENT_CANDIDATES_MAX: usize = 4_096;
 /// Ratio of working set to memory above which the cost of eviction stops growing. Such a worker loses most blocks
 /// before their next use.
@@ -22,7 +22,7 @@ const PRESSURE_MAX: f64 = 2.0;
 /// A worker that could serve a request.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Candidate<'a> {
-    /// The worker.
+    /// The worker's speed and state, from which the cost of the request is estimated.
     pub worker: &'a Worker,
     /// The blocks of the request's chain that it has or can load.
     pub prefix: WorkerPrefix,
@@ -54,7 +54,7 @@ pub struct CostTerms {
 pub struct Placement {
     /// The worker.
     pub worker: WorkerId,
-    /// Its position among the candidates.
+    /// Index of the chosen worker in the list of candidates.
     pub candidate_index: usize,
     /// The cost on this worker.
     pub terms: CostTerms,
@@ -165,7 +165,7 @@ pub struct Explanation {
 pub struct EvaluatedCandidate {
     /// The worker.
     pub worker: WorkerId,
-    /// Its position among the candidates.
+    /// Index of the evaluated worker in the list of candidates.
     pub candidate_index: usize,
     /// The cost, or the reason for the exclusion.
     pub outcome: Result<CandidateCost, ExclusionReason>,

@@ -54,13 +54,13 @@ pub use reservation_table::ReservationTable;
 pub use settings::{PlacementSettings, WhenFull};
 pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};
 
-/// Expected output tokens of one request.
+/// Upper limit for the expected output tokens of one request.
 pub(crate) const PLACEMENT_OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 /// Bytes of one block, over all ranks of a worker.
 pub(crate) const PLACEMENT_BLOCK_BYTES_MAX: u64 = 1 << 32;
-/// Sources from which one worker loads blocks of one chain.
+/// Maximum number of sources from which one worker loads the blocks of one chain.
 pub(crate) const LOAD_SOURCES_MAX: usize = 4;
-/// Reservations at a time.
+/// Maximum number of reservations that a router holds at a time.
 pub(crate) const RESERVATIONS_MAX: usize = 131_072;
 /// Longest lifetime of a reservation.
 pub(crate) const RESERVATION_MS_MAX: u64 = 3_600_000;

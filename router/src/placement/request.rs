@@ -19,7 +19,7 @@ pub struct Prompt {
 /// A request to be placed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PlacementRequest {
-    /// The prompt.
+    /// Size of the request's prompt, from which the cost of the prefill is estimated.
     pub prompt: Prompt,
     /// The urgency. Less urgent prefills do not delay the request.
     pub urgency: Urgency,

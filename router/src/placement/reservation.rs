@@ -16,11 +16,11 @@ pub struct RequestId(pub u128);
 /// expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reservation {
-    /// The request.
+    /// Id of the request whose expected load this reservation records.
     pub request: RequestId,
     /// The worker on which it was placed.
     pub worker: WorkerId,
-    /// The urgency.
+    /// Urgency of the request. Its prefill does not count as a delay for more urgent requests.
     pub urgency: Urgency,
     /// Tokens to compute; at least one.
     pub new_tokens: u32,

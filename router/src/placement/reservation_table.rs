@@ -13,8 +13,8 @@ use super::worker::{WorkerId, WorkerLoad};
 use super::{RESERVATION_MS_MAX, RESERVATIONS_MAX};
 use crate::cost::PrefillWork;
 
-/// Completed or unknown requests that are remembered to recognize late changes. Beyond it those that expire first are
-/// dropped.
+/// Maximum number of completed or unknown requests that the router remembers in order to recognize late changes. Beyond
+/// this limit, the entries that expire first are dropped.
 pub(super) const RESERVATION_MARKS_MAX: usize = 131_072;
 
 /// The reservations of a router, with their total for each worker.
@@ -39,7 +39,7 @@ enum ReservationState {
         /// The remaining prefill.
         work: PrefillWork,
     },
-    /// Only known: the prompt is computed.
+    /// The router knows that the prompt has been computed, but has no reservation for the request.
     Prefilled { forget_ms: u64 },
     /// The request is complete.
     Completed,

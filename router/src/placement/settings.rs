@@ -1,4 +1,4 @@
-//! Settings of placements.
+//! Parameters of the cost function with which the router chooses a worker for a request.
 
 /// Settings of placements.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -13,7 +13,8 @@ pub struct PlacementSettings {
     /// set just fills its memory. The cost is proportional to the working set. It exceeds 100, because sessions that do
     /// not fit into the memory together evict each other in every turn.
     pub eviction_percent: u32,
-    /// Longest wait. Workers with a longer queue are chosen only if all are like that.
+    /// Longest acceptable wait in a worker's queue, in seconds. A worker with a longer queue is chosen only if all
+    /// workers exceed the limit.
     pub queue_max_s: f64,
     /// Expected memory use, in percent of the worker's memory, above which a worker is chosen only if all are like
     /// that. It can exceed 100, because waiting for free memory is often faster than computing elsewhere, and because

@@ -19,7 +19,7 @@ impl fmt::Display for WorkerId {
 /// The state of a worker for placements.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Worker {
-    /// The id.
+    /// Identifies the worker in placements and reservations.
     pub id: WorkerId,
     /// The duration of prefills.
     pub prefill: PrefillCurve,

@@ -15,7 +15,7 @@ pub struct FamilyId(pub u64);
 pub struct WorkerRef {
     /// The worker.
     pub id: WorkerId,
-    /// The family.
+    /// The group of workers with the same model and tenant to which this worker belongs.
     pub family: FamilyId,
 }
 
@@ -33,7 +33,8 @@ impl FamilyId {
     }
 }
 
-/// Returns the id of a session.
+/// Hashes the name of a session to its id. The hash is seeded with the pool's family, so equal names in different
+/// families get different ids.
 pub fn session_id(pool: &PoolKey, session: &str) -> u64 {
     xxh3_64_with_seed(session.as_bytes(), FamilyId::of(pool).0)
 }

@@ -6,7 +6,8 @@ use crate::placement::{
     LinkError, LinkId, LinkModels, LinkSpeed, Origin, PathId, RangeError, TransferReport, WorkerId,
 };
 
-/// Distinguishes a worker's path from the cluster from the path within its machine.
+/// Arbitrary constant that is XORed with a worker's id, so that loads from the cluster and loads within the worker's
+/// machine have different path ids.
 const CLUSTER: u64 = 0x6a09_e667_f3bc_c908;
 
 /// A source of blocks for a worker.
@@ -33,7 +34,7 @@ impl SourceTier {
         Self { is_local: false, tier: Tier::Nvme },
     ];
 
-    /// Returns whether the source has the speed of memory, not that of a disk.
+    /// Returns whether loading from this source runs at the speed of memory rather than of a disk.
     pub(super) const fn is_memory(self) -> bool {
         match self.tier {
             Tier::Gpu | Tier::Host => true,

@@ -44,7 +44,7 @@ use crate::placement::{
 const ROUTER_WORKERS_MAX: usize = 65_536;
 /// Size of a block until a worker or a request states it.
 const BLOCK_BYTES_DEFAULT: u64 = 2 << 20;
-/// Capacity of a worker that has not reported it. Every request fits.
+/// Capacity in blocks that is assumed for a worker that has reported none. It is large enough for every request.
 const BLOCKS_MAX_UNKNOWN: u64 = u32::MAX as u64;
 
 const _: () = assert!(BLOCK_BYTES_DEFAULT <= PLACEMENT_BLOCK_BYTES_MAX);

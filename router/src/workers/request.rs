@@ -22,7 +22,7 @@ pub struct RoutingRequest {
     pub block_bytes: Option<u64>,
     /// Expected output tokens.
     pub output_tokens: Option<u32>,
-    /// The urgency.
+    /// Urgency of the request. Less urgent prefills on a worker do not count as a delay for it.
     pub urgency: Urgency,
     /// The id of the session.
     pub session: Option<u64>,
@@ -40,7 +40,7 @@ pub struct RoutingRequest {
 /// A worker that may serve a request, and the blocks of the chain that it holds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct WorkerCandidate {
-    /// The worker.
+    /// Ids of the candidate worker and of its family.
     pub worker: WorkerRef,
     /// The blocks that it holds.
     pub prefix: TierPrefix,

@@ -36,7 +36,7 @@ pub struct WorkerReport {
 pub struct ReportedLoad {
     /// Prefills that are waiting or running.
     pub waiting_requests: u64,
-    /// Their tokens.
+    /// Tokens of the prefills that are waiting or running.
     pub waiting_tokens: u64,
     /// Sequences in the decoding phase.
     pub running_sequences: u64,

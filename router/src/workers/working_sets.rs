@@ -10,15 +10,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::sessions::ROUTER_SESSIONS_MAX;
 use crate::placement::{RequestId, Reservation, WorkerId};
 
-/// Mean pauses for which an idle session counts. At most a third of all pauses can be longer.
+/// Time for which an idle session stays in the working set, as a multiple of the mean pause. At most a third of all
+/// pauses can be longer.
 const WINDOW_PAUSES: f64 = 3.0;
-/// A longer pause counts as this one, because the session of a person can continue after days.
+/// Longer pauses of a session are clamped to this duration, because a person can continue a session after days.
 const PAUSE_MS_MAX: u64 = 300_000;
 /// The mean pause until one is measured.
 const PAUSE_MS_PRIOR: f64 = 10_000.0;
-/// Newer pauses after which the weight of an older one has dropped to about a third.
+/// Window of the mean pause: after this many newer pauses, the weight of a pause has dropped to about a third.
 const PAUSE_WINDOW_COUNT: u32 = 256;
-/// Sessions that one call expires, because a placement waits for it.
+/// Maximum number of sessions that one call expires. The work is limited because a placement waits for the call.
 const EXPIRED_PER_CALL_MAX: usize = 1_024;
 
 /// The tokens of the active sessions of each worker.
@@ -34,7 +35,7 @@ pub struct WorkingSets {
     requests: BTreeMap<RequestId, u64>,
     /// Sessions by the end of their latest request.
     active: BTreeSet<(u64, u64)>,
-    /// Likewise. They are remembered to measure long pauses.
+    /// Inactive sessions by the end of their latest request. They are remembered to measure long pauses.
     inactive: BTreeSet<(u64, u64)>,
     tokens: BTreeMap<WorkerId, u64>,
     pause_mean_ms: f64,

@@ -2,7 +2,8 @@
 
 use tokio::sync::Semaphore;
 
-/// Computations that run at the same time. The other cores remain for blocks and Raft.
+/// Maximum number of blocking computations that run concurrently, so that the other cores remain free for block
+/// transfers and Raft.
 const COMPUTATIONS_MAX: usize = 4;
 
 static COMPUTATIONS: Semaphore = Semaphore::const_new(COMPUTATIONS_MAX);

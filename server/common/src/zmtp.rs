@@ -120,7 +120,7 @@ impl ZmtpSocket {
     /// Connects to a ROUTER socket at `host:port`, to send requests.
     ///
     /// # Errors
-    /// The same as for [`Self::connect_subscriber`].
+    /// The errors of [`Self::connect_subscriber`].
     pub async fn connect_dealer(authority: &str) -> Result<Self, ZmtpError> {
         Self::connect(authority, "DEALER").await
     }

@@ -13,7 +13,7 @@ use axum::response::{IntoResponse, Response};
 
 use super::HttpPeer;
 
-/// Ends of names that cannot be registered publicly.
+/// Host name suffixes that cannot be registered in the public DNS.
 const PRIVATE_SUFFIXES: [&str; 7] =
     [".localhost", ".local", ".internal", ".svc", ".cluster.local", ".lan", ".home.arpa"];
 /// Content types that web pages can send to other sites without asking them first.

@@ -10,7 +10,7 @@ use tonic::Status;
 
 use super::access::is_node_call;
 
-/// Longest request with the keys of a chain, or with less.
+/// Default size limit of a request. It allows the keys of a chain of maximum length.
 const KEYS_BYTES_MAX: usize = 64 * CHAIN_BLOCKS_MAX;
 /// Longest request with the names of a chain: 4,096 blocks of 64 tokens and 8 keys.
 const NAMES_BYTES_MAX: usize = 2 << 20;

@@ -15,9 +15,10 @@ use tonic::Status;
 
 use super::message_limits::MessageLimits;
 
-/// Memory of a request without its body.
+/// Memory that is charged for each request in addition to its body.
 const REQUEST_BYTES: usize = 16 << 10;
-/// Memory of a body, relative to its bytes: its values are larger than their encoding.
+/// Factor by which the memory charged for a body exceeds its length, because decoded values are larger than their
+/// encoding.
 const BODY_FACTOR: usize = 4;
 /// Memory of a decoded field of a message, even if it is empty.
 const FIELD_BYTES: usize = 64;

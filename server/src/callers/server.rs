@@ -58,12 +58,13 @@ struct Http2Limits {
     window_bytes: (u32, u32),
 }
 
-/// Callers without a role can only read health and metrics. The sizes are the defaults of the protocol.
+/// HTTP/2 limits for callers without a role, which can only read health and metrics. The sizes are the defaults of the
+/// protocol.
 const ANONYMOUS_LIMITS: Http2Limits =
     Http2Limits { streams: 4, frame_bytes: 16 << 10, window_bytes: (65_535, 65_535) };
 const CLIENT_LIMITS: Http2Limits =
     Http2Limits { streams: 1_024, frame_bytes: 16 << 10, window_bytes: (1 << 20, 2 << 20) };
-/// Nodes send snapshots and log entries.
+/// HTTP/2 limits for other nodes. Frames and windows are large because nodes send snapshots and log entries.
 const NODE_LIMITS: Http2Limits =
     Http2Limits { streams: 1_024, frame_bytes: 1 << 20, window_bytes: (8 << 20, 16 << 20) };
 
@@ -89,7 +90,7 @@ pub struct HttpServer {
 enum NextHeaders {
     /// No byte of them has arrived.
     Absent,
-    /// They are incomplete since this time.
+    /// The headers have been incomplete since this time.
     Begun(Instant),
     /// The connection uses HTTP/2, where a peer cannot answer keep-alive pings within headers.
     Multiplexed,
@@ -131,7 +132,7 @@ impl HttpServer {
         app: Router,
         stop: CancellationToken,
     ) {
-        // Otherwise each answer may wait 40 ms for the peer's delayed acknowledgement.
+        // Disables Nagle's algorithm. Otherwise each answer may wait 40 ms for the peer's delayed acknowledgement.
         if stream.set_nodelay(true).is_err() {
             return;
         }

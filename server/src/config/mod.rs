@@ -111,7 +111,7 @@ pub struct Config {
     pub tls_dir: Option<PathBuf>,
     /// Where the encryption keys come from, if data on disk is encrypted.
     pub encryption_keys: Option<KeySource>,
-    /// Format of the log.
+    /// How the node formats each event in its log.
     pub log_format: LogFormat,
     /// The events that are logged.
     pub log_level: LogLevel,
@@ -152,7 +152,7 @@ pub enum ConfigError {
         /// Position and problem, with the valid keys.
         source: toml::de::Error,
     },
-    /// A value is invalid.
+    /// A setting has a value that the node cannot use. The message names the flag and the problem.
     #[error("{setting}: {problem}")]
     InvalidValue {
         /// The flag.

@@ -12,7 +12,8 @@ use crate::callers::AccessControl;
 #[derive(Debug, Clone, Copy)]
 struct CallerNamespace(NamespaceId);
 
-/// Returns the namespace of a call: that of the tenant, or the default namespace for all others.
+/// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
+/// namespace.
 pub(crate) fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
     request.extensions().get::<CallerNamespace>().map_or(NamespaceId::DEFAULT, |caller| caller.0)
 }

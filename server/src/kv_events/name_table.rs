@@ -15,7 +15,8 @@ use super::PUBLISHED_BATCH_BYTES;
 use super::block_names::{BlockNames, NewBlockName};
 use super::tier_set::TierSet;
 
-/// Fraction of the memory, as a divisor, for names of blocks that are not stored on this node.
+/// Names of blocks that are not stored on this node may use at most 1/N of the memory of the name table, where N is
+/// this value.
 const ABSENT_NAMES_DIVISOR: usize = 8;
 /// Largest number of models whose blocks are published. Names for further models are rejected.
 pub(super) const PUBLISHED_MODELS_MAX: usize = 256;

@@ -40,7 +40,7 @@ pub(crate) struct StoreService {
     pub(crate) durable_budget: MemoryBudget,
 }
 
-/// Part of the arena for blocks that have to become durable, as a divisor.
+/// Blocks that still have to become durable may occupy at most 1/N of the arena, where N is this value.
 const DURABLE_ARENA_DIVISOR: u64 = 2;
 
 /// Memory of the arena for a block that a client sends.

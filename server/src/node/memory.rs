@@ -29,8 +29,8 @@ pub(crate) fn prefer_for_oom_kill() {
 /// Memory that a node needs besides the arena and the router's index: buffers of transfers, both RocksDB instances,
 /// threads and code.
 const PROCESS_BYTES: u64 = 320 << 20;
-/// Metadata for the blocks on disk, as a part of the disk tier (a divisor): about 200 bytes for each block, in the index of
-/// the store and in the directory. Blocks are usually larger than 128 KiB.
+/// The memory for the metadata of blocks on disk is estimated as 1/N of the disk tier, where N is this value. Each
+/// block needs about 200 bytes in the store's index and the directory, and blocks are usually larger than 128 KiB.
 const METADATA_DIVISOR: u64 = 512;
 
 /// The memory that a node needs.

@@ -100,7 +100,7 @@ pub enum NodeError {
     /// The TLS certificates cannot be used.
     #[error("--tls-dir: {0}")]
     Tls(#[from] TlsError),
-    /// The certificate is that of a client.
+    /// The certificate has a client's role instead of the role of a node.
     #[error("--tls-dir: the certificate has the role {role}; a node needs one with the URI hearth://node")]
     Role {
         /// The role in the certificate.
@@ -524,7 +524,8 @@ async fn follow_settings(
     Ok(())
 }
 
-/// Uses new certificates as soon as their files change, and reports one that other nodes refuse, until `stop` is cancelled.
+/// Reloads the certificates as soon as their files change, and reports a certificate that other nodes refuse. Runs
+/// until `stop` is cancelled.
 async fn follow_certificates(tls: Tls, stop: CancellationToken) -> Result<(), NodeError> {
     let mut reported_at = None;
     loop {

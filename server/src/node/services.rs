@@ -316,7 +316,8 @@ pub(super) async fn serve_probes(
         request_bytes_max: PROBE_REQUEST_BYTES_MAX,
         limits_read_bodies: false,
     };
-    // The runtime that registers a socket also reports its events, so it must be that of this task.
+    // A socket's events are delivered by the runtime that registered it, so the listener is registered again with this
+    // task's runtime.
     let listener = listener.into_std().and_then(TcpListener::from_std);
     let listener = listener.map_err(|error| listener_failed("probe", &error))?;
     server.serve(listener, http::probe_routes(health), stop).await;

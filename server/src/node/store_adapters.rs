@@ -70,7 +70,8 @@ pub(crate) struct StoreKeeper {
     store: Store,
     /// Set after the first warning about a pin that does not fit, so that the warning appears once.
     has_warned: AtomicBool,
-    /// The same for a disk tier that pins keep from becoming smaller.
+    /// Set after the first warning that pins keep the disk tier from becoming smaller, so that the warning appears
+    /// once.
     has_warned_of_capacity: AtomicBool,
 }
 

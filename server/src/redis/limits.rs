@@ -16,7 +16,7 @@ pub(super) const READ_AHEAD_BYTES: usize = 1 << 10;
 /// Largest value that is copied into a reply. For small values, a copy costs less than a separate part of
 /// a vectored write.
 pub(super) const COPIED_VALUE_BYTES_MAX: usize = 1 << 10;
-/// Concurrent lookups of one connection.
+/// Maximum number of concurrent lookups for one connection.
 pub(super) const LOOKUPS_IN_FLIGHT_MAX: usize = 16;
 /// Size of the queued replies of a connection above which no further command is read.
 pub(super) const QUEUED_REPLY_BYTES_MAX: usize = 256 << 10;
@@ -44,7 +44,7 @@ pub(super) const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle time after which TCP checks whether the client still exists.
 pub(super) const KEEP_ALIVE_IDLE: Duration = Duration::from_secs(300);
-/// Part of the arena for values that clients read, as a divisor.
+/// Values that Redis clients are reading may occupy at most 1/N of the arena, where N is this value.
 pub(super) const ARENA_DIVISOR: u64 = 4;
 /// Memory for values that arrive from other nodes.
 pub(super) const REMOTE_VALUE_BYTES_MAX: usize = 512 << 20;

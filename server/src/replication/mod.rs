@@ -82,7 +82,7 @@ const SEARCH_DELAY_MAX: Duration = Duration::from_millis(REPAIR_RESCAN_MS_MAX);
 /// Interval of periodic searches.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(REPAIR_SEARCH_INTERVAL_MS);
 const PLAN_AGE_MAX: Duration = Duration::from_millis(FREE_SPACE_AGE_MS_MAX);
-/// Idle time whose share of the rate can be used at once afterwards.
+/// Burst allowance of the rate limit: after an idle period, the bytes for this much time may be sent at once.
 const RATE_BURST: Duration = Duration::from_millis(125);
 
 /// The parts of the node that replication uses.

@@ -15,11 +15,14 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 use super::copy::send_copy;
 use crate::peers::BlockPeers;
 
-/// Blocks that this node prefetches at a time for all callers, so that engines keep most of the disk and the network.
+/// Maximum number of blocks that this node prefetches at a time for all callers. The limit leaves most of the disk and
+/// network bandwidth to engines.
 const IN_FLIGHT_MAX: usize = 8;
-/// The same for one namespace, so that its slow or numerous calls do not delay those of others (INV-TENANT).
+/// Blocks that this node prefetches at a time for one namespace, so that its slow or numerous calls do not delay those
+/// of other namespaces (INV-TENANT).
 const NAMESPACE_IN_FLIGHT_MAX: usize = IN_FLIGHT_MAX / 2;
-/// Part of a tier that one call may fill, as a divisor. With more, it would evict its own blocks.
+/// One prefetch call may fill at most 1/N of a tier, where N is this value. A larger call would evict the blocks that
+/// it has just loaded.
 const TIER_DIVISOR: u64 = 2;
 
 /// Moves blocks of this node on request.

@@ -10,7 +10,8 @@ use smallvec::SmallVec;
 
 /// Largest number of queued blocks. A later search finds the others.
 pub(super) const COPY_QUEUE_MAX: usize = 65_536;
-/// Delay before a new block is copied, so that the directory has the replicas on other nodes.
+/// Delay before a new block is copied, so that the directory has time to record the replicas that other nodes already
+/// store.
 const COPY_DELAY_MS: u64 = 200;
 /// Time for which a finished copy is remembered, until the directory has the replica.
 const COPY_SETTLE_MS: u64 = 10_000;

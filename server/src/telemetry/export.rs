@@ -49,7 +49,7 @@ pub(super) fn start(service: &'static str) -> Result<Option<SdkTracerProvider>, 
         ));
     }
     let otlp = opentelemetry_otlp::SpanExporter::builder().with_http().build().map_err(|e| e.to_string())?;
-    // Without a password.
+    // Removes the user information from the address, because it may contain a password.
     let collector = authority.as_str().rsplit('@').next().unwrap_or_default().to_owned();
     let provider = SdkTracerProvider::builder()
         .with_batch_exporter(ReportingExporter { otlp, collector })

@@ -52,7 +52,7 @@ impl LogLevel {
     /// Makes this the level of the process, if it logs.
     pub fn apply(&self) {
         if let Some((current, handle)) = &mut *LEVEL.lock().unwrap_or_else(PoisonError::into_inner) {
-            // Before the change, because the new level may hide it.
+            // Logged before the change, because the new level may hide this message.
             tracing::info!(from = %current, to = %self, "changing the log level");
             if handle.reload(self.targets.clone()).is_ok() {
                 *current = self.clone();
@@ -111,7 +111,8 @@ pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry>
     *LEVEL.lock().unwrap_or_else(PoisonError::into_inner) = Some((level.clone(), handle));
     let log = tracing_subscriber::fmt::layer()
         .with_writer(move || LogWriter(format))
-        // It would report a failed write with another one to stderr, and panic if that fails too, as on a full disk.
+        // Otherwise the layer would report a failed write by writing to stderr, and panic if that write fails too, as
+        // on a full disk.
         .log_internal_errors(false);
     let log = match format {
         LogFormat::Text => log.with_ansi(io::stderr().is_terminal()).boxed(),

@@ -44,7 +44,8 @@ impl Telemetry {
             let is_exported = |metadata: &tracing::Metadata<'_>| {
                 metadata.is_span() && metadata.target().starts_with("hearth_gateway")
             };
-            // With activation a span starts when it is entered, and its function could no longer set its parent.
+            // With context activation, a span would start as soon as it is entered, and the instrumented function could
+            // no longer set the span's parent.
             let spans =
                 tracing_opentelemetry::layer().with_context_activation(false).with_tracer(tracer.clone());
             spans.with_filter(filter::filter_fn(is_exported).with_max_level_hint(Level::INFO))

@@ -19,8 +19,8 @@ pub(crate) struct HostBlock {
     /// Number of leases. A leased block is not evicted. The memory itself stays allocated as long as there is
     /// any reference to the block.
     leases: AtomicU32,
-    /// Its position in the eviction queues of the arena, and whether it is there. Both change only while the queues are
-    /// locked, or before the block is in the index.
+    /// The block's position in the eviction queues of the arena. This field and `is_queued` change only while the
+    /// queues are locked, or before the block is in the index.
     queue_position: AtomicU32,
     is_queued: AtomicBool,
 }

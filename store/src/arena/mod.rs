@@ -74,7 +74,8 @@ impl Arena {
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
-    /// Like [`Arena::allocate`], with the reserved space if all its blocks have left.
+    /// Allocates a slot like [`Arena::allocate`], but only from the reserved range. Returns `None` until all blocks
+    /// have left that range.
     pub(crate) fn allocate_reserved(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         let sector = lock(&self.space).allocate_reserved(sectors)?;

@@ -55,7 +55,6 @@ impl Slot {
         self.sectors
     }
 
-    /// Sectors of the record.
     pub(crate) fn record_sectors(&self) -> u32 {
         self.record_sectors
     }

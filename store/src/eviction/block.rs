@@ -21,11 +21,11 @@ impl EntryHandle {
 /// Why a block is evicted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum EvictionGoal {
-    /// It has the lowest value.
+    /// The tier needs space, and this block has the lowest value.
     Space,
     /// Together with its neighbours it takes the space that a longer record needs.
     Window,
-    /// Its namespace exceeds its quota.
+    /// The block was evicted because its namespace exceeds its quota.
     Quota,
     /// The tier becomes smaller.
     Capacity,

@@ -18,7 +18,7 @@ impl PriorityLevel {
     pub(crate) const LOWEST: Self = Self(0);
     /// The level after the end of a retention.
     pub(crate) const DEFAULT: Self = Self::of(Priority::DEFAULT);
-    /// Never evicted.
+    /// Priority of pinned blocks, which are never evicted.
     pub(crate) const PINNED: Self = Self(u8::MAX);
 
     pub(crate) const fn of(priority: Priority) -> Self {

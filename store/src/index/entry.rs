@@ -13,7 +13,7 @@ use crate::sync::Clock;
 const ABSENT: u32 = u32::MAX;
 /// The `sector` of an entry whose replica on NVMe is being written.
 const PENDING: u32 = u32::MAX - 1;
-/// An index entry can name the sectors below this one.
+/// Exclusive upper limit of the sector numbers that an index entry can hold.
 pub(crate) const SECTORS_MAX: u32 = PENDING;
 const NO_HOST: u32 = u32::MAX;
 /// The `expires` of a retention without an end.
@@ -55,9 +55,10 @@ const _: () = assert!(size_of::<Option<IndexEntry>>() <= 76);
 pub(crate) enum NvmeReplica {
     /// There is none: no NVMe tier, not admitted, evicted there, or refused by the device.
     Absent,
-    /// It waits to be written, or is being written. Then the block stays in the arena, unless the disk is far behind.
+    /// The block is waiting to be written, or is being written. Meanwhile it stays in the arena, unless the disk is far
+    /// behind.
     Pending,
-    /// It is durable and begins at this sector.
+    /// The block is durable, and its record begins at this sector.
     Stored(u32),
 }
 

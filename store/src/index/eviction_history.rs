@@ -14,7 +14,7 @@ use crate::eviction::{EvictionGoal, is_worth_writing};
 
 /// Maximum number of records of all shards, 24 bytes each.
 const EVICTION_HISTORY_MAX: usize = 262_144;
-/// Records in a set.
+/// Number of records in each set of the set-associative table.
 const WAYS: usize = 8;
 /// Records of one shard.
 const ENTRIES: usize = EVICTION_HISTORY_MAX / SHARDS;
@@ -28,7 +28,7 @@ const _: () = assert!(size_of::<Option<HistoryEntry>>() == 24);
 pub struct EvictionRecord {
     /// The tier of its last replica.
     pub tier: Tier,
-    /// The reason.
+    /// The event or rule that removed the last replica of the block.
     pub reason: EvictionReason,
     /// The time, in milliseconds since 1970.
     pub at_ms: u64,
@@ -40,23 +40,25 @@ pub enum EvictionReason {
     /// Space was needed, no block of a lower priority could be evicted, and this one had the lowest rank
     /// within its priority.
     LowestRank(Priority),
-    /// The same, and the block was only in memory, because blocks of its priority are not written to NVMe.
+    /// The block had the lowest rank when space was needed. It was only in memory, because blocks of its priority are
+    /// not written to NVMe.
     NotWritten(Priority),
-    /// The same, and the block had not been written to NVMe yet, because the disk is slower than the puts.
+    /// The block had the lowest rank when space was needed. It had not been written to NVMe yet, because the disk is
+    /// slower than the puts.
     Unwritten(Priority),
     /// The namespace exceeded its quota, and the block had the lowest rank there.
     QuotaExceeded(Priority),
     /// The configured size of the tier was reduced.
     CapacityReduced(Priority),
-    /// A longer block needed its space and that of its neighbours.
+    /// A longer block needed the space of this block and of its neighbours.
     LongerBlock(Priority),
     /// Space was needed, and the retention of the block had ended.
     RetentionExpired,
-    /// Its record was damaged.
+    /// The block's record on disk was damaged.
     Corrupt,
-    /// Its slot held the record of another block, which is possible after a crash.
+    /// The block's slot held the record of another block, which is possible after a crash.
     Overwritten,
-    /// Its extent was taken out of service after an I/O error.
+    /// The extent that contained the block was taken out of service after an I/O error.
     ExtentFailed,
     /// A caller removed it.
     Removed,

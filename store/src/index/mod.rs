@@ -21,7 +21,7 @@ use crate::error::PutError;
 use crate::eviction::EntryHandle;
 use crate::sync::lock;
 
-/// Many, so that each shard is small and takes little time to grow.
+/// Number of shards of the index. There are many, so that each shard is small and takes little time to grow.
 pub(crate) const SHARDS: usize = 256;
 /// Entries that are allocated together.
 const CHUNK_ENTRIES: usize = 64;

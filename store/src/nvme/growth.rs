@@ -8,13 +8,14 @@ use std::io;
 
 use super::device::{Device, FileSystemSpace};
 
-/// Part of a file system, as a divisor, that the slab leaves free for metadata. An entry of the index takes
-/// about 120 bytes, so this is the index of a disk full of blocks of 16 KiB.
+/// The slab leaves 1/N of its file system free for metadata, where N is this value. An index entry takes about 120
+/// bytes, so the reserve holds the index of a disk full of 16 KiB blocks.
 const METADATA_RESERVE_DIVISOR: u64 = 128;
 /// Minimum free space that the slab leaves: for the longest write-ahead logs of both databases, for flushing
 /// them, and for a compaction.
 const METADATA_RESERVE_BYTES: u64 = 512 << 20;
-/// The same for file systems so small that a quarter of them is less than that.
+/// Smallest free space that the slab leaves on a small file system, where a quarter of the size is less than
+/// [`METADATA_RESERVE_BYTES`].
 const METADATA_RESERVE_BYTES_MIN: u64 = 64 << 20;
 /// Pause after growing a slab failed, before the next attempt.
 pub(crate) const GROWTH_RETRY_MS: u64 = 5_000;

@@ -17,7 +17,7 @@ use super::format::PreallocatedSlot;
 const PREALLOCATED_SLOTS_MAX: usize = 512;
 /// The smallest number of slots per record size that is worth preallocating.
 const PREALLOCATED_SLOTS_MIN: usize = 4;
-/// Part of the tier, as a divisor, that preallocated slots may take.
+/// Preallocated slots may occupy at most 1/N of the tier, where N is this value.
 const PREALLOCATED_TIER_DIVISOR: u64 = 64;
 
 /// Limits for the number of preallocated slots.

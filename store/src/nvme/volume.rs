@@ -19,7 +19,7 @@ use crate::sync::lock;
 /// One slab of a volume: a file or a device.
 pub(crate) struct VolumeSlab {
     pub(crate) device: Arc<dyn Device>,
-    /// Its number in its superblock, which never changes.
+    /// Number of the slab as recorded in its superblock. The number never changes.
     pub(crate) number: u16,
     /// Offset of the first extent.
     pub(crate) data_offset: u64,

@@ -127,7 +127,8 @@ fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
         lock(&world.medium.catalog).location_of(entry).expect("the store was closed without a crash");
     let at = match world.rng.below(4) {
-        // More often in footers and last sectors, which are a small part of a record.
+        // Footers and last sectors are chosen more often, because they are a small part of a record and would rarely be
+        // hit otherwise.
         0 => location.len - 1 - world.rng.index(FOOTER_BYTES),
         1 => location.len - 1 - world.rng.index(location.len.min(4_096)),
         _ => world.rng.index(location.len),

@@ -13,7 +13,7 @@ const CALLS: u32 = 24;
 /// Maximum number of crashes at one boundary. It limits the combinations if more than three writes are
 /// volatile.
 const CRASHES_PER_BOUNDARY_MAX: u64 = 128;
-/// Effects on one write: kept, lost, or torn in two ways.
+/// Number of effects that a crash can have on one write: it is kept, lost, or torn in one of two ways.
 const EFFECTS: u64 = 4;
 
 /// What was tested.

@@ -8,7 +8,7 @@ use super::oracle::history::BrokenInvariant;
 use super::rng::Rng;
 use super::world::{SimulationOptions, World};
 
-/// Counters of a simulation.
+/// Counts of the events in one simulation run, which show what the run exercised.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SimulationCounters {
     /// Steps of the simulation.
@@ -36,7 +36,7 @@ pub struct SimulationOutcome {
     pub seed: u64,
     /// Hash of every event in order.
     pub digest: u64,
-    /// The counters.
+    /// Counts of the events that occurred during the run.
     pub counters: SimulationCounters,
     /// The log of events, if it was requested.
     pub log: Vec<String>,

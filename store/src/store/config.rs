@@ -103,7 +103,7 @@ impl StoreConfig {
         usize::try_from(self.arena_bytes / TYPICAL_BLOCK_BYTES).unwrap_or(usize::MAX)
     }
 
-    /// The same for NVMe.
+    /// Estimated number of blocks on NVMe, if they have the typical size.
     pub(crate) fn nvme_blocks(&self) -> usize {
         let capacities = self.nvme.iter().flat_map(|nvme| &nvme.slabs).map(|slab| slab.capacity_bytes);
         let bytes = capacities.fold(0, u64::saturating_add);

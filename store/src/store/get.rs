@@ -46,7 +46,7 @@ pub enum MissReason {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Promotion {
     Always,
-    /// Only if another call waits for the same read.
+    /// The block enters the arena only if another call waits for the same read.
     IfAwaited,
 }
 

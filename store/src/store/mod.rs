@@ -163,7 +163,7 @@ impl Store {
     /// the device. Later calls do not change its place in that queue.
     ///
     /// # Errors
-    /// Those of [`Store::get`].
+    /// The errors of [`Store::get`].
     ///
     /// *Cancel safe*, as [`Store::get`] is.
     pub async fn get_with(

@@ -31,7 +31,8 @@ pub struct PutMeta {
 /// The result of a successful put.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PutOutcome {
-    /// The generation of the stored block: of this put, or of the earlier one that stored it.
+    /// Generation of the stored block. If an earlier put had already stored the block, this is the generation of that
+    /// put.
     pub generation: Generation,
     /// True if the block was already stored. The slot was then dropped, and the older bytes stay.
     pub existed: bool,

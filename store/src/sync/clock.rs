@@ -10,7 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 #[cfg(any(test, feature = "sim"))]
 use super::SimulatedTime;
 
-/// A century: later times count as never.
+/// Longest wait in microseconds, about a century. Any later deadline is treated as no deadline.
 const WAIT_US_MAX: u64 = 100 * 365 * 86_400 * 1_000_000;
 
 /// Microseconds since an origin that lies before every recovered block.

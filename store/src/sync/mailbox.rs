@@ -7,7 +7,7 @@ use super::lock;
 
 /// A queue into one thread.
 ///
-/// It has no bound of its own. Each message belongs to a permit, a reserved slot or a request in flight, and
+/// The queue has no bound of its own. Each message belongs to a permit, a reserved slot or a request in flight, and
 /// these are bounded where they are created (INV-BOUND).
 pub(crate) struct Mailbox<T> {
     state: Mutex<MailboxState<T>>,

@@ -47,10 +47,10 @@ struct EvictableNamespace {
     front: Front,
 }
 
-/// What is known of the block that a namespace evicts next. The lowest is evicted first.
+/// The known value of the block that a namespace would evict next. The namespace with the lowest value evicts first.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 enum Front {
-    /// Its queues have changed.
+    /// The namespace's queues have changed, so the value must be read again.
     #[default]
     Unknown,
     /// The value that it had at least.
@@ -123,8 +123,8 @@ impl Evictor {
 
     /// The least valuable first block of the namespaces for which `is_included` is true.
     ///
-    /// Reads only the queues of namespaces that may have it: a block becomes more valuable with each use, and other changes
-    /// of the queues reset what is known of their front.
+    /// Only the queues of namespaces that may contain that block are read. The remembered values are valid lower
+    /// bounds, because a use only makes a block more valuable, and any other change of the queues resets them.
     fn next_of(
         &mut self,
         is_included: fn(&EvictableNamespace) -> bool,

@@ -20,7 +20,8 @@ use crate::sync::{Clock, lock};
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 use crate::tiers::victims::{block_value, candidate_state};
 
-/// Sectors of a record: one, because the size does not matter if all are equal.
+/// Number of sectors of each record in the model. One is enough, because the size does not matter if all records are
+/// equally long.
 const SECTORS: u32 = 1;
 
 /// A tier of equal records, in which blocks are inserted and used as in a store.

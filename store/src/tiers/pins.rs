@@ -34,7 +34,7 @@ struct Pin {
     bytes: PinnedBytes,
 }
 
-/// Bytes that pins hold in each tier: those of the payloads, but at least a sector for each block.
+/// Bytes that pins hold in each tier. Each block counts with the length of its payload, but with at least one sector.
 #[derive(Clone, Copy, Default)]
 struct PinnedBytes {
     host: u64,
@@ -159,7 +159,7 @@ impl Core {
             let block_bytes = u64::from(entry.charged_bytes());
             let bytes = match entry.nvme() {
                 NvmeReplica::Absent => PinnedBytes { host: block_bytes, nvme: 0 },
-                // It stays in the arena until it is written.
+                // A pending block counts in both tiers, because it stays in the arena until it is written.
                 NvmeReplica::Pending => PinnedBytes { host: block_bytes, nvme: block_bytes },
                 NvmeReplica::Stored(_) => PinnedBytes { host: 0, nvme: block_bytes },
             };

@@ -231,7 +231,8 @@ impl Core {
         match &self.nvme {
             Some(nvme) => {
                 let blocks = NvmeCandidates { core: self, nvme, now_us };
-                // Otherwise a namespace with a high priority would displace all others from the arena.
+                // The limits of each namespace are scaled down to the size of the arena. Otherwise a namespace with a
+                // high priority would displace all others from the arena.
                 let (host_bytes, nvme_bytes) = (self.arena.len_bytes(), nvme.volume.capacity_bytes());
                 let scale = |bytes: u64| {
                     (u128::from(bytes) * u128::from(host_bytes) / u128::from(nvme_bytes.max(host_bytes)))

@@ -40,7 +40,8 @@ impl EvictionCandidates<EntryHandle> for HostCandidates<'_> {
         candidate_state(entry, position, is_free)
     }
 
-    /// Only counts if the arena is the last tier. Otherwise most of its blocks are also on NVMe.
+    /// Returns whether another node has a replica, but only if the arena is the last tier. With an NVMe tier the result
+    /// is false, because most blocks of the arena are also on NVMe.
     fn has_remote_replica(&self, block: EntryHandle) -> bool {
         self.core.nvme.is_none() && has_remote_replica(self.core, block)
     }

@@ -30,7 +30,7 @@ pub(super) struct Batch {
     waiters: Vec<oneshot::Sender<()>>,
     /// Blocks with a changed retention, each once.
     retention_changes: FxHashMap<BlockId, BlockVersion>,
-    /// By number, so that there are no more entries than extents.
+    /// Changed extents, keyed by extent number, so that the batch has at most one entry for each extent.
     extents: BTreeMap<u32, ExtentEntry>,
     /// True if one of the extents was taken out of service.
     has_failed_extents: bool,

@@ -24,7 +24,8 @@ impl Writer {
 
     /// Starts a commit if one is due.
     pub(super) fn start_commit(&mut self, nvme: &NvmeTier) {
-        // After a refusal, only commits with waiting calls are tried until another message has arrived.
+        // After the index has refused a commit, the writer retries only if a call waits for the commit or another
+        // message has arrived.
         if self.committing.is_some() || !self.may_commit && !self.next_batch.has_waiters() {
             return;
         }
@@ -93,7 +94,8 @@ impl Writer {
             lock(&nvme.space).release(slot.sector, None);
         }
         for record in std::mem::take(&mut batch.records) {
-            // The index may contain the entries all the same, and their slots are reused.
+            // The index may contain the entries although it refused the commit. They are deleted because their slots
+            // will be reused.
             batch.delete(record.job.version());
             self.release_slot(nvme, &record);
             record.job.give_up(&self.core, nvme, PutError::NotDurable);

@@ -37,7 +37,7 @@ use crate::tiers::nvme::write::{
 };
 use crate::tiers::{Core, NvmeTier};
 
-/// Slots that are tried for one block before it stays only in the arena.
+/// Maximum number of slots to which the writer tries to write one block. After that, the block stays only in the arena.
 const ATTEMPTS_MAX: u32 = 3;
 
 pub(crate) struct Writer {
@@ -285,8 +285,8 @@ impl Writer {
         self.next_batch.changes(&self.core, |sector| self.indexed_preallocations.contains_key(&sector))
     }
 
-    /// Discards the old contents of a free extent, one at a time. While blocks are written, only a tier that becomes
-    /// smaller does so.
+    /// Discards the old contents of one free extent, unless a discard is in flight. While blocks wait to be written,
+    /// extents are discarded only if the tier is shrinking.
     fn start_discard(&mut self, nvme: &NvmeTier) {
         let busy = !self.is_shrinking && lock(&nvme.pending_writes).len() > 0;
         if busy || self.discarding || self.discard_refused || self.stopping {

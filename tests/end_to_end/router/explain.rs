@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use super::engine::Engine;
 use crate::support::{start_nodes_with, wait_until};
 
-/// Tokens of a block.
 const BLOCK_TOKENS: u32 = 16;
 /// Size of a stored block. Eight blocks fill the smallest arena.
 const BLOCK_BYTES: usize = 15 << 20;

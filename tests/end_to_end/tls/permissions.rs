@@ -57,7 +57,7 @@ async fn refusal_of_blocks(mut stream: TlsStream<TcpStream>) -> Option<String> {
     }
 }
 
-/// The same for Redis.
+/// Sends a PING to the Redis port, and returns the error that refuses it; `None` if the port answers.
 async fn refusal_of_redis(stream: TlsStream<TcpStream>) -> Option<String> {
     let mut client = RespClient::new(stream);
     let _ = client.write_command(&[b"PING"]).await;

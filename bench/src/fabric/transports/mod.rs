@@ -56,7 +56,6 @@ impl TestBlocks {
 pub(super) trait BlockTransport {
     fn name(&self) -> &str;
 
-    /// Returns the process ids of the servers.
     fn server_process_ids(&self) -> Vec<u32>;
 
     /// Gets stored blocks, all at the same time.

@@ -10,7 +10,6 @@ use tokio::process::Command;
 
 use crate::measure::TransferSample;
 
-/// A job of fio.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FioJob<'a> {
     pub(crate) file: &'a Path,

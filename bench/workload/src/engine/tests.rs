@@ -23,7 +23,7 @@ enum Fault {
     TruncateBlock,
     /// Loses every 50th block between lookup and get.
     LoseBlock,
-    /// The same, and reports that the bytes were corrupt.
+    /// Loses every 50th block between lookup and get, and reports that its bytes were corrupt.
     ReportCorrupt,
     /// Fails every call.
     FailCalls,

@@ -17,7 +17,7 @@ pub struct BenchReport {
     pub command: String,
     /// The machine that the benchmark ran on.
     pub machine: Machine,
-    /// The figures.
+    /// Values that the run measured, each with its unit.
     pub figures: Vec<Figure>,
     /// Number of wrong answers, such as blocks with wrong bytes. Any value but 0 is a defect.
     pub wrong: u64,
@@ -31,7 +31,7 @@ pub struct BenchReport {
 pub struct Figure {
     /// What was measured.
     pub name: String,
-    /// Its unit.
+    /// Unit of the value, such as `GB/s`.
     pub unit: String,
     /// Value of Hearth; `None` if there is none, such as for a percentile without samples.
     pub ours: Option<f64>,

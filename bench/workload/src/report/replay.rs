@@ -32,14 +32,14 @@ pub struct ReplayReport {
     pub truncated: bool,
     /// Hit blocks in percent of requested blocks.
     pub hit_rate_percent: f64,
-    /// The same for an infinite cache. Concurrent requests for a new block keep the hit rate slightly below
-    /// it.
+    /// Hit blocks of an infinite cache in percent of requested blocks. Concurrent requests for a new block keep the
+    /// real hit rate slightly below this bound.
     pub bound_percent: f64,
     /// `hit_rate_percent` minus `bound_percent`.
     pub difference_points: f64,
     /// Tokens of hit blocks in percent of requested tokens.
     pub hit_rate_tokens_percent: f64,
-    /// The same for an infinite cache.
+    /// Tokens of hit blocks of an infinite cache in percent of requested tokens.
     pub bound_tokens_percent: f64,
     /// Blocks read per block written; `None` if no block was written.
     pub read_write_blocks: Option<f64>,
@@ -145,7 +145,7 @@ pub struct TierBytes {
 /// Failures of one kind.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ErrorCount {
-    /// The kind.
+    /// Name under which the report groups these failures.
     pub kind: &'static str,
     /// Number of failures.
     pub count: u64,
@@ -204,7 +204,7 @@ pub struct SeriesPoint {
     pub requests: u64,
     /// Hit blocks in percent of requested blocks; `None` without requests.
     pub hit_rate_percent: Option<f64>,
-    /// The same for an infinite cache.
+    /// Hit blocks of an infinite cache in percent of requested blocks; `None` without requests.
     pub bound_percent: Option<f64>,
     /// Read rate.
     pub get_gb_per_s: f64,
@@ -358,7 +358,7 @@ impl ReplayReport {
     /// without faults must pass.
     ///
     /// # Errors
-    /// Those of [`ReplayReport::check_served`], and [`CheckError::Failures`].
+    /// The errors of [`ReplayReport::check_served`], and [`CheckError::Failures`].
     pub fn check_no_failures(&self) -> Result<(), CheckError> {
         self.check_served()?;
         if !self.total.errors.is_empty() {

@@ -15,7 +15,6 @@ use crate::world::AppliedEvent;
 #[derive(Default)]
 pub(super) struct AppliedLog(BTreeMap<(GroupId, u64), AppliedEntry>);
 
-/// An applied entry.
 pub(super) struct AppliedEntry {
     pub(super) applied: AppliedView,
     /// Index of the machine that applied the entry first.

@@ -15,7 +15,6 @@ use tonic::{Request, Response, Status};
 use crate::world::network::connect;
 use crate::world::world;
 
-/// Timeout of a call.
 const CALL_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The gRPC clients of one node.

@@ -55,7 +55,7 @@ impl Verdict {
 /// A verdict, and the size of the search.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckResult {
-    /// The verdict.
+    /// Whether the history is linearizable, violates linearizability, or was too large to search.
     pub verdict: Verdict,
     /// Number of states searched, over all keys.
     pub states: u64,

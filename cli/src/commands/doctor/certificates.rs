@@ -12,7 +12,8 @@ use x509_parser::prelude::X509Certificate;
 use super::finding::{Finding, list};
 
 const DAY: Duration = Duration::from_secs(86_400);
-/// Remaining validity below which a certificate is reported. The log of a node uses the same time.
+/// `hearth doctor` reports a certificate that expires within this time. Nodes use the same threshold for the warning in
+/// their log.
 const VALIDITY_MIN: Duration = DAY.saturating_mul(14);
 const RENEW: &str = "issue a new certificate, and replace tls.crt and tls.key; no restart is needed";
 

@@ -13,7 +13,7 @@ use super::finding::{Finding, list};
 use super::transport::TransportFacts;
 use super::{certificates, clock, transport};
 
-/// Nodes that are asked at the same time. Each takes about five connections.
+/// Maximum number of nodes that are checked concurrently. Checking one node takes about five connections.
 const NODES_IN_FLIGHT_MAX: usize = 32;
 const OWN_VERSION: &str = env!("CARGO_PKG_VERSION");
 

@@ -22,9 +22,11 @@ const TRANSFERS_MAX: u64 = 16;
 const SYNCS_MAX: u64 = 8;
 /// Time after which each of the three parts of the speed test begins no further operation.
 const PART_DURATION: Duration = Duration::from_secs(1);
-/// Every NVMe device is faster, and a GPU recomputes the blocks of most models at about this rate.
+/// Disk read speed below which `hearth doctor` warns. Every NVMe device is faster, and a GPU recomputes the blocks of
+/// most models at about this rate.
 const READ_BYTES_PER_SECOND_MIN: f64 = 500e6;
-/// Raft syncs each change and each vote. Slower syncs take a large part of the election timeout.
+/// Longest acceptable duration of a disk sync. Raft syncs each log entry and each vote, so slower syncs take a large
+/// part of the election timeout.
 const SYNC_MAX: Duration = Duration::from_millis(50);
 
 /// File systems that do not suit a node, by their magic number, with the effect. *Source*: statfs(2).
@@ -42,7 +44,7 @@ const UNSUITABLE: [(u32, &str, &str); 7] = [
 pub(super) struct DiskFacts {
     /// Folders, files and devices that this user cannot write.
     unusable: Vec<(PathBuf, io::Error)>,
-    /// By device number.
+    /// The file systems to check, keyed by device number.
     file_systems: BTreeMap<u64, FileSystem>,
 }
 

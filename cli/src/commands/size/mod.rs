@@ -20,7 +20,8 @@ const DIRECTORY_BLOCK_BYTES: f64 = 96.0;
 /// Memory in the router for each block that an engine holds, and the default of `--router-memory`.
 const ROUTER_BLOCK_BYTES: f64 = 55.0;
 const ROUTER_BYTES_MIN: u64 = 256 << 20;
-/// An exbibyte. Below it, sums of sizes cannot overflow.
+/// Largest amount of stored data that the estimate accepts: one exbibyte. Below this limit, sums of sizes cannot
+/// overflow.
 const STORED_BYTES_MAX: f64 = (1u64 << 60) as f64;
 
 /// The result. All sizes from `host_capacity_bytes` on are for one node.
@@ -43,7 +44,7 @@ struct Sizing {
     disk_bytes: u64,
     disk_write_bytes_per_second: u64,
     disk_read_bytes_per_second: u64,
-    /// In each direction.
+    /// Network bandwidth that is needed in each direction.
     network_bytes_per_second: u64,
     hearthd_flags: String,
 }

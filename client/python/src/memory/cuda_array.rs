@@ -13,8 +13,8 @@ use crate::error::ClientError;
 
 /// The driver's default stream, which is used for arrays that do not name one.
 const LEGACY_STREAM: u64 = 1;
-/// Interface version since which an array names its stream. `None` means that no synchronization is
-/// necessary.
+/// First version of the CUDA Array Interface in which an array names its stream. A stream of `None` means that no
+/// synchronization is necessary.
 const STREAM_SINCE: u32 = 3;
 
 /// Returns the memory of a GPU array; `None` if the object is not one.

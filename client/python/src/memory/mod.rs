@@ -76,7 +76,7 @@ pub(crate) struct MemoryRequirements {
 }
 
 impl MemoryRequirements {
-    /// Checks the floating-point type of some memory against that of the layout.
+    /// Checks that the floating-point type of the caller's memory matches the type that the layout expects.
     pub(crate) fn check(self, found: Option<FloatType>) -> Result<(), ClientError> {
         match (self.float, found) {
             (Some(expected), Some(found)) if expected != found => Err(ClientError::Memory(format!(

@@ -27,7 +27,7 @@ use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
 use crate::trace;
 use batch::{Batch, PendingBlock};
 
-/// Portions of an RDMA get that are in flight at a time.
+/// Maximum number of portions of one RDMA get that are in flight at a time.
 const PORTIONS_IN_FLIGHT: usize = 2;
 
 /// A block that was read: exactly the bytes that were put (INV-BYTES), verified by checksum on arrival.
@@ -91,7 +91,7 @@ pub enum GetResult {
     },
 }
 
-/// Options of a get.
+/// Settings of a single get call, such as its time limit.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct GetOptions {
     /// Time limit of the call; `None` uses the client's deadline.

@@ -15,23 +15,24 @@ use smallvec::SmallVec;
 const RAMP_MS_DEFAULT: u64 = 300_000;
 /// Weight of a node that has just started, as a fraction of its full weight.
 const RAMP_WEIGHT_MIN: f64 = 1.0 / 16.0;
-/// Number of steps in which a node's free capacity counts, so that its weight does not change with every block.
+/// Number of steps to which a node's free capacity is rounded, so that its weight does not change with every block.
 const FREE_STEPS: u64 = 16;
-/// Steps that count for a full node, which can store a block by evicting others.
+/// The free capacity, in steps, with which a full node is weighted. It is above zero, because a full node can store a
+/// block by evicting others.
 const FULL_STEP: f64 = 0.25;
 
 /// A node that serves blocks, with the properties that placement uses.
 #[derive(Clone, Debug)]
 pub struct StorageNode {
-    /// The node.
+    /// The node's id in the cluster.
     pub node: NodeId,
     /// Failure domain of the node.
     pub zone: String,
     /// False while the node is drained: it provides blocks but accepts none.
     pub accepts_blocks: bool,
-    /// True if it has a durable tier.
+    /// True if the node has a durable tier.
     pub durable: bool,
-    /// Capacity of its durable tier, or of its memory if it has no durable tier.
+    /// Capacity of the node's durable tier, or of its memory if it has no durable tier.
     pub capacity_bytes: u64,
     /// The used part of that capacity.
     pub used_bytes: u64,
@@ -42,11 +43,11 @@ pub struct StorageNode {
 /// The replicas of a block on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NodeReplica {
-    /// The node.
+    /// The node that stores the block.
     pub node: NodeId,
-    /// Whether the block is in its memory.
+    /// Whether the block is in the node's memory.
     pub host: bool,
-    /// Whether the block is on its NVMe.
+    /// Whether the block is on the node's NVMe.
     pub nvme: bool,
 }
 
@@ -58,7 +59,7 @@ pub type NodeList = SmallVec<[NodeId; 4]>;
 pub struct ReplicaShortage {
     /// The node that creates the missing replicas.
     pub responsible: NodeId,
-    /// The nodes with a replica that counts.
+    /// The nodes whose replicas count towards the required number.
     pub settled: NodeList,
     /// Number of missing replicas, limited by the number of nodes that can store them.
     pub missing: usize,
@@ -79,7 +80,7 @@ pub struct ReplicaPlacement {
 struct WeightedNode {
     node: NodeId,
     zone: usize,
-    /// Whether its replicas remain, because it is not being drained.
+    /// Whether the node's replicas remain, because it is not being drained.
     keeps_blocks: bool,
     accepts_blocks: bool,
     /// Whether replicas in memory count as durable, because no node has NVMe.
@@ -120,9 +121,9 @@ impl ReplicaPlacement {
         Self { nodes, by_id, accepting_count }
     }
 
-    /// The nodes that should store a block. First are those of `current_nodes` that can keep it, in their order, which
-    /// begins with the writer's own node. The best other nodes follow, up to `replicas`, in different zones if
-    /// possible. Nodes in `avoid` are not chosen.
+    /// Returns the nodes that should store a block. The list begins with those of `current_nodes` that can keep the
+    /// block, in their order, which begins with the writer's own node. The best other nodes follow, up to `replicas`,
+    /// in different zones if possible. Nodes in `avoid` are not chosen.
     ///
     /// *Source*: rendezvous hashing (Thaler, Ravishankar 1996), weighted by exponential races. Adding or removing a
     /// node moves only the replicas that this node gains or loses.
@@ -200,13 +201,13 @@ impl ReplicaPlacement {
         Some(ReplicaShortage { responsible, settled, missing, durable })
     }
 
-    /// Whether the block is lost with the drained nodes: no other node has it as durably as they have. It does not
-    /// matter whether another node could store it.
+    /// Whether the block would be lost when the draining nodes are removed, because no other node has an equally
+    /// durable replica. It does not matter whether another node could store the block.
     pub fn is_only_on_draining(&self, copies: &[NodeReplica]) -> bool {
         self.settled(copies).0.is_empty()
     }
 
-    /// The nodes with a replica that counts, and whether any replica is durable.
+    /// Returns the nodes whose replicas count towards the required number, and whether any replica is durable.
     fn settled(&self, copies: &[NodeReplica]) -> (NodeList, bool) {
         let durable = self.live(copies).any(|(copy, candidate)| candidate.is_durable(copy));
         let settled = self
@@ -256,7 +257,7 @@ fn weight(candidate: &StorageNode, ramp_ms: u64) -> f64 {
 
 /// The time at which a node finishes the race for a block. A node with twice the weight is twice as fast.
 fn race_time(fingerprint: &Fingerprint, candidate: &WeightedNode) -> f64 {
-    // Strictly between zero and one.
+    // A uniform random number that is strictly between zero and one, so that its logarithm is finite.
     let uniform = ((mix(fingerprint, candidate.node) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
     -uniform.ln() / candidate.weight.max(f64::MIN_POSITIVE)
 }

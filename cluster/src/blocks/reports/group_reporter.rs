@@ -24,8 +24,8 @@ use crate::raft::{Group, ProposalResult};
 use crate::state::deltas::pack_runs;
 use crate::state::{InventoryDigests, State, command};
 
-/// Shortest interval between two reports to a directory group, unless the second one is full. Under load a log entry
-/// costs more than its content.
+/// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
+/// cost of a log entry exceeds the cost of the changes in it.
 const REPORT_LINGER_MS: u64 = 5;
 
 /// The directory's answer to a report.
@@ -109,7 +109,8 @@ impl GroupReporter<'_> {
             move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
         let visit = spawn_blocking(move || send_inventory(&*source, is_wanted, &sender));
         while let Some(batch) = batches.recv().await {
-            // New changes wait: a batch may be older than a change, and must not be reported after it.
+            // New changes are not included, because a later batch of the inventory may be older than a change and would
+            // then undo it.
             match self.report(batch, false).await? {
                 ReportOutcome::Applied => {}
                 other => return Ok(other),
@@ -123,8 +124,9 @@ impl GroupReporter<'_> {
         }
     }
 
-    /// Reports these changes, and with `include_new` also those that arrive meanwhile. Full reports are sent without
-    /// waiting for answers. A report that is not full waits for the answers, and grows meanwhile.
+    /// Reports these changes, and with `include_new` also the changes that arrive meanwhile. Full reports are sent
+    /// without waiting for answers. A report that is not full waits until the earlier reports are answered, and
+    /// collects more changes meanwhile.
     pub(super) async fn report(
         &mut self,
         deltas: Vec<BlockDelta>,
@@ -133,8 +135,8 @@ impl GroupReporter<'_> {
         let group = &self.node.directories[self.position];
         let linger = Duration::from_millis(REPORT_LINGER_MS);
         let mut deltas = VecDeque::from(deltas);
-        // Sent again, in their order, whenever the stream to the leader ends. Their sequence numbers make that safe
-        // (INV-IDEMPOTENT).
+        // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence
+        // numbers make that safe (INV-IDEMPOTENT).
         let mut unanswered: VecDeque<Bytes> = VecDeque::new();
         let mut last_response = Instant::now();
         loop {
@@ -197,7 +199,8 @@ impl GroupReporter<'_> {
                         match self.report_outcome(kind)? {
                             ReportOutcome::Applied => {}
                             other => {
-                                // Answers to reports that were sent after it must not be assigned to later reports.
+                                // The stream is closed, because answers to reports that are still in flight would be
+                                // mistaken for answers to later reports.
                                 self.stream = None;
                                 return Ok(other);
                             }

@@ -24,9 +24,9 @@ use crate::node::LocalNode;
 use crate::state::InventoryDigests;
 use crate::state::command::COMMAND_BYTES_MAX;
 
-/// Changes in one report.
+/// Largest number of changes in one report.
 const REPORT_DELTAS_MAX: usize = 8_192;
-/// Changes that may wait to be reported. Beyond that number, no more are taken from the store.
+/// Largest number of changes that wait to be reported. Beyond that number, no more are taken from the store.
 const REPORT_QUEUE_MAX: usize = 1 << 18;
 /// How long a directory group that accepts nothing may delay the others. Its queue is then dropped, and its inventory
 /// is compared once it accepts reports again. Longer than an election.
@@ -40,7 +40,8 @@ const _: () = {
 };
 
 impl LocalNode {
-    /// Reports the blocks of one incarnation of this process after the other.
+    /// Reports this node's blocks, and starts again with the inventory whenever the node registers with a new
+    /// incarnation.
     pub(crate) async fn report_blocks(&self, source: &Arc<dyn BlockSource>) -> MemberError {
         let mut registered = self.registered.subscribe();
         loop {
@@ -99,9 +100,10 @@ impl LocalNode {
                 continue;
             }
             let source = Arc::clone(source);
-            // The store may have millions of blocks, and heartbeats must continue meanwhile.
+            // The inventory is read on another thread, because the store may have millions of blocks and heartbeats
+            // must continue meanwhile.
             let taken = spawn_blocking(move || {
-                // With more groups, each of them has fewer blocks.
+                // With more groups, each group has fewer blocks and needs fewer digests, so the total stays bounded.
                 let parts = (InventoryDigests::PARTS_MAX / groups.count() as usize).max(1);
                 let parts = parts.next_power_of_two();
                 let mut digests = vec![InventoryDigests::new(parts); groups.count() as usize];
@@ -155,7 +157,8 @@ impl LocalNode {
             if lost {
                 inventory_missing.notify_one();
             }
-            // A store that always has changes must not delay the reports.
+            // The task yields, because a store that always has changes would otherwise keep the reports from being
+            // sent.
             tokio::task::yield_now().await;
         }
     }

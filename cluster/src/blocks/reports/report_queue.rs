@@ -26,7 +26,7 @@ struct QueueState {
     /// Changes since the read of the inventory began.
     deltas: Vec<BlockDelta>,
     inventory: InventoryState,
-    /// When the group last accepted something.
+    /// When the group last accepted a report.
     progress: Instant,
 }
 
@@ -72,7 +72,8 @@ impl ReportQueue {
                     return true;
                 }
                 let until = state.progress + self.stall_timeout;
-                // Reading an inventory always ends, however long it takes.
+                // A group that waits for the inventory is not stalled, because reading the inventory always ends,
+                // however long it takes.
                 let is_stalled =
                     until <= Instant::now() && !matches!(state.inventory, InventoryState::InProgress);
                 if is_stalled {
@@ -80,7 +81,7 @@ impl ReportQueue {
                 }
                 until.max(Instant::now() + self.stall_timeout / 10)
             };
-            // The state is checked again in either case.
+            // The result is ignored, because the loop checks the state again after both a notification and a timeout.
             let _ = tokio::time::timeout_at(until.into(), self.emptied.notified()).await;
         }
     }
@@ -99,7 +100,7 @@ impl ReportQueue {
         }
     }
 
-    /// Records that the group has accepted something.
+    /// Records that the group has accepted a report.
     pub(super) fn record_progress(&self) {
         self.lock().progress = Instant::now();
     }
@@ -112,7 +113,8 @@ impl ReportQueue {
         self.emptied.notify_one();
     }
 
-    /// Returns whether the inventory has to be read for this group, after this call.
+    /// Returns whether the group needs the inventory. If so, the caller reads the inventory after this call, and the
+    /// queue collects changes from now on.
     pub(super) fn start_inventory(&self) -> bool {
         let mut state = self.lock();
         let is_missing = matches!(state.inventory, InventoryState::Missing);

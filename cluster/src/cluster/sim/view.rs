@@ -20,7 +20,7 @@ pub type RecordBytes = (Vec<u8>, Vec<u8>);
 /// One group of one member at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupView {
-    /// The group.
+    /// The Raft group whose state this view shows.
     pub group: GroupId,
     /// The leadership of this member, if it leads.
     pub leads: Option<LeaderView>,
@@ -117,7 +117,7 @@ impl Cluster {
         self.0.group(group).map_or(0, |group| group.replicated().state.time_ms())
     }
 
-    /// The Raft state of every group on this member, for people.
+    /// Returns the Raft state of every group on this member, as text for a failure report.
     pub fn describe(&self) -> Vec<String> {
         let describe = |group: &std::sync::Arc<crate::raft::Group>| {
             format!("group {}: {}", group.id(), group.describe())

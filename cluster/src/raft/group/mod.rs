@@ -47,7 +47,7 @@ const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
 const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
 /// Timeout of sending and installing one snapshot.
 pub(in crate::raft) const SNAPSHOT_SEND_MS: u64 = 120_000;
-/// Log entries by which a learner may lag behind the leader and still become a voter.
+/// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
 /// Pause before a snapshot is requested again while another one is being written.
 const SNAPSHOT_RETRY_MS: u64 = 100;
@@ -321,7 +321,8 @@ impl Group {
         self.may_vote.load(Ordering::Relaxed)
     }
 
-    /// Locks the replicated state for reading. Entries wait meanwhile, so callers hold the lock as short as possible.
+    /// Locks the replicated state for reading. No log entry is applied meanwhile, so callers hold the lock only
+    /// briefly.
     pub(crate) fn replicated(&self) -> RwLockReadGuard<'_, ReplicatedState> {
         read_state(&self.replicated)
     }
@@ -391,7 +392,7 @@ impl Group {
     /// Resolves once this node knows that `leader` no longer leads, whether another node leads or none.
     pub(crate) async fn leader_changed(&self, leader: NodeId) {
         let mut receiver = self.raft().metrics();
-        // Callers detect in another way that the group has stopped.
+        // If the group stops, this future never resolves. Callers detect that separately.
         while receiver.borrow_watched().current_leader == Some(leader.0) {
             if receiver.changed().await.is_err() {
                 return std::future::pending().await;
@@ -628,7 +629,7 @@ fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
         max_in_snapshot_log_to_keep: tuning.snapshot_keep_entries,
         replication_lag_threshold: RAFT_LAG_ENTRIES_MAX,
         enable_pre_vote: Some(true),
-        // Until `allow_votes`: the data folder may be an older copy.
+        // Elections stay off until `allow_votes`, because the data folder may be an older copy.
         enable_elect: false,
         // A leader that lost power may have lost entries that it had already sent. If it continued in its old term it
         // would reuse their indexes for other entries, so it needs a new election.

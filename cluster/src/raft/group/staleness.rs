@@ -41,7 +41,8 @@ impl StalenessTracker {
     /// Records a commit index from a leader, and the last index that this node has applied.
     pub(super) fn record_report(&mut self, report: CommitReport, applied: u64) {
         self.advance(applied);
-        // The older report is kept until it is reached. The newest one would never be reached while the log grows.
+        // The older report is kept until its index is applied. If each report replaced the previous one, none would
+        // ever be reached while the log grows.
         self.pending.get_or_insert(report);
     }
 

@@ -17,16 +17,16 @@ use crate::config::FolderPath;
 const FORMAT: u32 = 1;
 const MAGIC: &[u8; 8] = b"HEARTHRL";
 const IDENTITY_KEY: &[u8] = b"identity";
-/// The epoch since the cluster was recovered.
+/// Key of the cluster's epoch. It exists only after this node has recovered the cluster.
 pub(super) const EPOCH_KEY: &[u8] = b"epoch";
-/// The id of the key that encrypts the log and the votes, if one does.
+/// Key of the id of the data key that encrypts the log and the votes. It exists only in an encrypted folder.
 const DATA_KEY_KEY: &[u8] = b"data_key";
 const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4 + 4;
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
-/// Entries can have megabytes. RocksDB reserves the same size again on disk for the write-ahead log, so a small disk
-/// needs as much free space.
+/// Size of the log's memtable. It is large, because entries can have megabytes. RocksDB reserves the same size on disk
+/// for the write-ahead log, so a larger value would need more free space.
 const LOG_BUFFER_BYTES: usize = 32 << 20;
 
 /// The owner of a metadata folder.
@@ -114,7 +114,8 @@ impl Database {
             WalCheckError::Damaged(damage) => OpenError::Damaged(damage.to_string()),
             WalCheckError::Io(error) => OpenError::Io(error),
         })?;
-        // A node with a snapshot has voted. Without its votes it must not vote again.
+        // A folder with a snapshot but without a database has lost its votes. The node must not vote again, so the
+        // database is not created again.
         let is_new = !path.join("CURRENT").exists();
         if is_new && has_snapshot(&snapshots).map_err(OpenError::Io)? {
             return Err(OpenError::Damaged("it has snapshots, but its log and votes are missing".into()));

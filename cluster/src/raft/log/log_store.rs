@@ -29,7 +29,7 @@ const COMMITTED: u8 = b'C';
 const PURGED: u8 = b'P';
 /// Approximate memory of a log entry in addition to its command.
 const RECENT_ENTRY_BYTES: usize = 128;
-/// Most bytes of an entry in a batch in addition to its content: key, lengths and column family.
+/// Largest overhead of one entry in a write batch: its key, lengths and column family.
 const BATCH_ENTRY_BYTES: usize = 64;
 
 /// One group's log. Clones read and write the same log.
@@ -45,7 +45,7 @@ pub(crate) struct LogStore {
 /// reading and decoding.
 #[derive(Debug, Default)]
 struct RecentEntries {
-    /// Without a gap, up to the end of the log.
+    /// Consecutive entries, the last of which is the end of the log.
     entries: VecDeque<Entry>,
     bytes: usize,
 }
@@ -256,9 +256,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if start >= end || entries.first().is_some_and(|first| first.log_id().index == start) {
             return Ok(entries);
         }
-        // A stream that the leader has abandoned may still request entries that were purged meanwhile. It would treat
-        // an empty answer as a pause and repeat the request without end. It therefore gets the remaining entries, and
-        // `network` ends the stream because they do not follow the previous entry.
+        // A stream that the leader has abandoned may still request entries that were purged meanwhile. openraft would
+        // treat an empty answer as a pause and repeat the request without end. The stream therefore gets the remaining
+        // entries, and `network` ends it because they do not follow the previous entry.
         let left = self.read_pointer::<LogId>(PURGED)?.map_or(0, |purged| purged.index + 1);
         match entries.is_empty() || start < left {
             true => self.read_entries(left.max(start), u64::MAX, 1),
@@ -295,7 +295,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        // Not synced: with an older pointer after a crash, a part of the log is only applied later.
+        // The pointer is not synced. If a crash restores an older pointer, the entries after it are merely applied
+        // later.
         let mut batch = self.database.log_batch();
         self.write_pointer(&mut batch, COMMITTED, &committed)?;
         self.database.write_unsynced(batch)
@@ -314,7 +315,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let bytes = entries.iter().map(|entry| memory_bytes(entry) + BATCH_ENTRY_BYTES).sum();
         let mut batch = self.database.log_batch_with_capacity(bytes);
         self.put_entries(&mut batch, &entries)?;
-        // Readable now, but acknowledged only after the sync (INV-ACK).
+        // The entries are readable from here on, but they are acknowledged only after the sync (INV-ACK).
         self.database.write_unsynced(batch)?;
         self.cache_recent(entries);
         if PlantedBug::AppendNotSynced.is_on() {
@@ -332,7 +333,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let from = last_log_id.map_or(0, |last| last.index + 1);
         let mut batch = self.database.log_batch();
         batch.delete_log(&self.entry_key(from), &self.entry_key(u64::MAX));
-        // Later appends follow in the same write-ahead log, so they cannot survive a crash without this deletion.
+        // The deletion needs no sync: later appends follow it in the same write-ahead log, so they cannot survive a
+        // crash without it.
         self.recent().clear();
         self.database.write_unsynced(batch)
     }

@@ -18,7 +18,7 @@ use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 
 use crate::state::command::COMMAND_BYTES_MAX;
 
-/// Log bytes in one append message, which has at least one entry.
+/// Largest number of log bytes in one append message. A message has at least one entry, even if that is larger.
 pub(super) const RAFT_APPEND_BYTES_MAX: usize = 8 << 20;
 
 const _: () = {

@@ -24,7 +24,7 @@ const BLOCK_BYTES: usize = 32 << 10;
 const HEADER_BYTES: usize = 7;
 /// Unit in which file systems write.
 const PAGE_BYTES: u64 = 4_096;
-/// Full, first, middle and last. Other types belong to features that this database does not use.
+/// The record types full, first, middle and last. Other types belong to features that this database does not use.
 const RECORD_TYPES: std::ops::RangeInclusive<u8> = 1..=4;
 
 /// A log file that does not contain what was written.
@@ -66,11 +66,11 @@ pub(super) fn check(dir: &Path) -> Result<(), WalCheckError> {
 /// How a log file ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WalFileState {
-    /// With a record, or with a part of one that was never written completely.
+    /// The file ends with a complete record, or with a part of a record that was never written completely.
     Good,
-    /// From this offset on it has pages that were never written, which read as zeros.
+    /// From this offset on, the file has pages that were never written, which read as zeros.
     Unwritten(u64),
-    /// From this offset on it does not contain what was written.
+    /// From this offset on, the file does not contain what was written.
     Damaged(u64),
 }
 
@@ -159,8 +159,8 @@ fn complete_record_size(bytes: &[u8]) -> Option<usize> {
     is_complete.then_some(HEADER_BYTES + length)
 }
 
-/// Whether the rest of the last block is a record that was never written completely. Its length exceeds the file, no
-/// complete record follows its start, and the damage is not only in its length.
+/// Whether the rest of the last block is a record that was never written completely. That is so if its length exceeds
+/// the file, no complete record follows its start, and a corrected length would not make it valid.
 fn is_torn(rest: &[u8]) -> bool {
     let length = usize::from(u16::from_le_bytes([rest[4], rest[5]]));
     RECORD_TYPES.contains(&rest[6])

@@ -73,7 +73,7 @@ impl WalSync {
 }
 
 impl Drop for SyncThread {
-    /// Blocks for the duration of one sync, when the database is closed.
+    /// Waits for the thread, which blocks for at most one sync. This happens only when the database is closed.
     fn drop(&mut self) {
         self.waiters = None;
         if let Some(thread) = self.thread.take()
@@ -107,7 +107,7 @@ fn run(database: &Database, mut queue: mpsc::Receiver<SyncWaiter>) {
     }
 }
 
-/// The same on a simulated disk, whose syncs take time.
+/// Runs the group commit on a simulated disk, as a task. Each sync takes simulated time.
 #[cfg(feature = "sim")]
 async fn run_simulated(disk: crate::environment::SimDisk, mut queue: mpsc::Receiver<SyncWaiter>) {
     let mut batch = Vec::new();

@@ -76,7 +76,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 pub(crate) struct PeerClient {
     network: Network,
     target: NodeId,
-    /// From the group's membership. Used until the control state has an address.
+    /// The member's address in the group's membership. It is used until the control state has an address.
     address: String,
     streams: bool,
 }
@@ -166,8 +166,8 @@ impl PeerClient {
         answer
     }
 
-    /// Checks an answer before it counts. A node whose folder was replaced by an older copy has lost its votes, and would
-    /// answer a leader that was replaced.
+    /// Checks the data folder of the member that answered, before the answer counts. A node whose folder was replaced
+    /// by an older copy has lost its votes, and would acknowledge a leader that was replaced.
     fn check_folder(&self, response: &v1::RaftResponse) -> RpcResult<()> {
         match self.network.peers.is_old_folder(self.target, response.folder.as_ref()) {
             true => Err(RPCError::Network(NetworkError::from_string(
@@ -189,7 +189,8 @@ impl PeerClient {
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
-        // openraft sets the timeout of a heartbeat, but entries also have to be synced.
+        // openraft's timeout suits a heartbeat. An append with entries gets more time, because the follower has to sync
+        // them.
         let limit = option.soft_ttl().max(Duration::from_millis(RAFT_APPEND_MS));
         // openraft pauses between attempts inside the request stream, but a refused connection never polls that
         // stream. Without this pause openraft would retry in a busy loop.
@@ -204,8 +205,8 @@ impl PeerClient {
         let peer = self.clone();
         // Responses arrive in the order of the requests. The queue has the entry range of each request.
         let (sent, ranges) = tokio::sync::mpsc::channel(STREAM_IN_FLIGHT_MAX);
-        // An abandoned stream may produce entries with a gap, because those between were purged. The stream then ends
-        // here, and openraft continues with the work that has replaced it.
+        // An abandoned stream may produce entries with a gap, because the entries between them were purged. The stream
+        // then ends here, and openraft continues with the stream that has replaced it.
         let contiguous = input.take_while(|request| std::future::ready(is_contiguous(request)));
         let requests = contiguous.filter_map(move |request| {
             let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
@@ -338,7 +339,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             offset: 0,
         };
         let install = |mut client: v1::raft_client::RaftClient<_>| async move {
-            // An earlier transfer of the same snapshot is continued.
+            // If an earlier transfer of this snapshot was interrupted, this one continues at the offset that the
+            // receiver reports.
             let offset = client.snapshot_offset(header.clone()).await?.into_inner().offset;
             let offset = offset.min(header.size_bytes);
             let header = v1::SnapshotHeader { offset, ..header };
@@ -399,7 +401,8 @@ fn append_result(
     check_conflict(&answer, prev).map(|()| answer.into_stream_result(prev, last))
 }
 
-/// Nothing can conflict with the start of the log, and openraft panics at such an answer.
+/// Refuses an answer that reports a conflict with the start of the log. No correct member sends one, and openraft
+/// panics at it.
 fn check_conflict(answer: &AppendEntriesResponse<TypeConfig>, prev: Option<LogId>) -> RpcResult<()> {
     require(!answer.is_conflict() || prev.is_some(), "a conflict with the beginning of the log")
         .map_err(|error| RPCError::Network(NetworkError::new(&error)))

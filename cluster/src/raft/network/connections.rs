@@ -29,7 +29,7 @@ const _: () = assert!(RAFT_ELECTION_MS_MAX * 2 < PEER_KEEP_ALIVE_MS + PEER_KEEP_
 /// How long a failed call shows that a node is unreachable. Without a leader, voters call each other several times in
 /// this period.
 const FAILED_CALL_VALID: Duration = Duration::from_millis(RAFT_ELECTION_MS_MAX * 16);
-/// How long an introduced address is used without a sign that it is right. Nodes without a leader repeat their
+/// How long an address from an introduction is used without a confirmation. Nodes without a leader repeat their
 /// introductions much more often.
 const INTRODUCTION_VALID: Duration = Duration::from_secs(10);
 /// Longest pause between two attempts to reach a node that has never registered.
@@ -42,7 +42,7 @@ pub(crate) struct Peers(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     epoch: ClusterEpoch,
-    /// The folder of this node.
+    /// Identifies the data folder of this node to other members.
     folder: v1::DataFolder,
     /// Whether a leader has registered this process, and so confirmed that its folder is current.
     is_registered: AtomicBool,
@@ -61,7 +61,8 @@ struct IntroducedAddress {
     address: String,
     start_count: u64,
     confirmed_at: Instant,
-    /// Whether a third node has sent it. It is not passed on, because it would then never expire.
+    /// Whether a third node has sent the address. Such an address is not passed on, because it would then circulate and
+    /// never expire.
     is_relayed: bool,
 }
 
@@ -110,7 +111,8 @@ impl Peers {
         self.0.is_registered.store(true, Ordering::Relaxed);
     }
 
-    /// The folder of this node, if it may be an old copy. A leader of an earlier term must not count its answers.
+    /// Returns the identity of this node's data folder as long as it may be an old copy. Answers contain it, so that a
+    /// leader of an earlier term does not count them.
     pub(in crate::raft) fn unregistered_folder(&self) -> Option<v1::DataFolder> {
         (!self.0.is_registered.load(Ordering::Relaxed)).then(|| self.own_folder())
     }
@@ -144,8 +146,9 @@ impl Peers {
         [introduced, registered].into_iter().flatten().max_by_key(|(_, start_count)| *start_count)
     }
 
-    /// Records an address that a node has sent, or with `is_relayed` another member. `start_count` says how often the node
-    /// had started when it got the address, so a delayed message replaces no newer one.
+    /// Records an address that a node has sent itself, or with `is_relayed` that another member has passed on.
+    /// `start_count` is the number of the node's start at which it got the address, so that a delayed message cannot
+    /// replace a newer address.
     pub(crate) fn record_address(&self, node: NodeId, address: String, start_count: u64, is_relayed: bool) {
         let is_new = self
             .newest_address(node, true)

@@ -16,11 +16,12 @@ use prost::Message;
 use crate::raft::types::{LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
 use crate::state::command;
 
-/// Largest step of a term. Each term is one election, so a node would have to miss a million of them.
+/// Largest plausible increase of the term. Each term is one election, so a correct node would have to miss a million
+/// elections to exceed it.
 const TERM_STEP_MAX: u64 = 1 << 20;
 /// Highest term that a new member accepts. It has no term to compare with.
 const FIRST_TERM_MAX: u64 = 1 << 48;
-/// Largest step of a log index: years of entries at full load.
+/// Largest plausible increase of a log index. It allows for years of entries at full load.
 const INDEX_STEP_MAX: u64 = 1 << 40;
 
 /// A message that no correct member sends.
@@ -78,7 +79,8 @@ impl LocalKnowledge {
     ) -> Result<(), ImplausibleMessage> {
         self.check_sender(&append.vote, true)?;
         append.leader_commit.iter().try_for_each(|commit| self.check_committed(commit, &append.vote))?;
-        // A replaced leader may have entries that were never committed. openraft answers it with the higher vote.
+        // A replaced leader may have entries that were never committed, so they are not compared with the commit index.
+        // openraft answers that leader with the higher vote.
         let committed = self.committed.filter(|_| append.vote >= self.vote);
         let mut before = None;
         for position in append.prev_log_id.iter().chain(append.entries.iter().map(|entry| &entry.log_id)) {
@@ -110,7 +112,8 @@ impl LocalKnowledge {
         check_membership(meta.last_membership.membership())
     }
 
-    /// Checks a replicated time. It never goes back, and everything with an earlier deadline expires.
+    /// Checks a replicated time. A time that is too late does lasting damage: replicated time never goes back, and
+    /// everything with an earlier deadline expires.
     pub(in crate::raft) fn check_time(&self, given_ms: u64) -> Result<(), ImplausibleMessage> {
         let max_ms = self.stamp_ms_max;
         if given_ms <= max_ms { Ok(()) } else { Err(ImplausibleMessage::Time { given_ms, max_ms }) }
@@ -150,7 +153,7 @@ pub(super) fn is_contiguous(request: &AppendEntriesRequest<TypeConfig>) -> bool 
     request.entries.iter().zip(first..).all(|(entry, index)| entry.index() == index)
 }
 
-/// The node for which a vote is.
+/// Returns the node that a vote elects.
 pub(in crate::raft) fn node_of(vote: &Vote) -> NodeId {
     NodeId(*vote.leader_id().node_id())
 }
@@ -161,7 +164,8 @@ fn are_in_one_log(one: &LogId, other: &LogId) -> bool {
     order == Ordering::Equal || order == one.index.cmp(&other.index)
 }
 
-/// A group without voters never has a leader again, and a voter without an address panics openraft.
+/// Refuses a membership without voters, with which a group never has a leader again, and a voter without an address, at
+/// which openraft panics.
 fn check_membership(membership: &Membership<u64, RaftNode>) -> Result<(), ImplausibleMessage> {
     let configs = membership.get_joint_config();
     let has_voters = !configs.is_empty() && configs.iter().all(|voters| !voters.is_empty());
@@ -204,21 +208,22 @@ impl PeerAnswer for AppendEntriesResponse<TypeConfig> {
         match self {
             Self::Success | Self::Conflict => Ok(()),
             Self::HigherVote(vote) => check_higher_vote(vote, sent),
-            // Members accept all entries or none. openraft would count any position in it towards a quorum.
+            // Members accept all entries of an append or none. openraft would count any position in a partial answer
+            // towards a quorum.
             Self::PartialSuccess(_) => Err(ImplausibleMessage::Content("a partial success")),
         }
     }
 }
 
 impl PeerAnswer for TransferLeaderResponse<TypeConfig> {
-    /// Only the log shows its content.
+    /// Accepts every answer, because its content is only logged.
     fn check(&self, _: &Vote) -> Result<(), ImplausibleMessage> {
         Ok(())
     }
 }
 
-/// Checks the vote with which a member refuses a leader. The leader adopts it, so one that names this leader would let it
-/// lead in a term without an election.
+/// Checks the vote with which a member refuses a leader. The leader adopts that vote, so a vote that names the leader
+/// itself would let it lead in a term without an election.
 fn check_higher_vote(vote: &Vote, sent: &Vote) -> Result<(), ImplausibleMessage> {
     check_vote(vote, sent.leader_id().term())?;
     require(vote > sent && node_of(vote) != node_of(sent), "a vote that does not replace its receiver")

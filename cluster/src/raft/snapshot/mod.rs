@@ -36,7 +36,8 @@ use super::replicated_state::ReplicatedState;
 use super::types::{SnapshotMeta, decode, encode};
 use crate::state::command;
 
-/// Bytes after which a snapshot file is synced. Syncs of the log wait for that sync.
+/// Number of written bytes after which a snapshot file is synced. Syncs of the log wait behind that sync, so it must
+/// stay short.
 const SNAPSHOT_SYNC_BYTES: usize = 8 << 20;
 /// Bytes of a snapshot in one message.
 pub(in crate::raft) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
@@ -107,7 +108,8 @@ impl SnapshotFolder {
             }
         }
         found.sort();
-        // There is no other copy of the state. Continuing without the newest snapshot would lose acknowledged entries.
+        // A snapshot that cannot be opened is an error. It is the only copy of the state, so continuing without it
+        // would lose acknowledged entries.
         let current = match found.pop() {
             Some(path) => {
                 let file = SnapshotFile::open(path, data_key)?;

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-/// Shorter waits are postponed, because each sleep has a cost of its own.
+/// Shortest wait. Shorter waits are added to a later one, because each sleep has a cost of its own.
 const WAIT_MIN: Duration = Duration::from_millis(2);
 
 /// Limits transfers to a number of bytes per second. A transfer may have any size, and delays those after it.
@@ -10,12 +10,12 @@ const WAIT_MIN: Duration = Duration::from_millis(2);
 pub struct RateLimiter {
     bytes_per_second: u64,
     burst: Duration,
-    /// When all bytes so far would be transferred if each transfer took as long as the rate allows.
+    /// The time at which all bytes so far would be transferred at exactly the allowed rate.
     due: Instant,
 }
 
 impl RateLimiter {
-    /// `burst` is the longest idle time whose bytes may be transferred later.
+    /// Creates a limiter. After an idle period, the bytes of at most `burst` may be transferred at once.
     pub fn new(bytes_per_second: u64, burst: Duration, now: Instant) -> Self {
         Self { bytes_per_second: bytes_per_second.max(1), burst, due: now }
     }

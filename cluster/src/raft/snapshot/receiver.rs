@@ -50,7 +50,8 @@ impl SnapshotReceiver {
     /// The file is deleted with the returned [`ReceivedSnapshot`], unless it has become the group's snapshot by then.
     ///
     /// # Errors
-    /// The error of the stream or the disk. The received part is kept unless it must be wrong.
+    /// The error of the stream or the disk. The received part is kept for the next transfer, unless the error shows
+    /// that it is wrong.
     pub(in crate::raft) async fn receive(
         &mut self,
         header: &v1::SnapshotHeader,
@@ -71,7 +72,8 @@ impl SnapshotReceiver {
                 self.partial = None;
                 return Err(Status::invalid_argument("the snapshot is larger than its header says"));
             }
-            // Written before it counts as received.
+            // A chunk counts as received only after it is written, so that a later transfer never continues behind a
+            // gap.
             file = run_blocking(move || file.write_all(&chunk.data).map(|()| file)).await?;
             self.partial = Some(partial);
         }
@@ -79,7 +81,7 @@ impl SnapshotReceiver {
             return Err(Status::data_loss("the snapshot ended early"));
         }
         run_blocking(move || file.file().sync()).await?;
-        // A transfer that ends from here on starts again from the beginning.
+        // If the transfer fails from here on, the next one starts at the beginning.
         self.partial = None;
         // The file gets its own name, because it may still be in use when the next snapshot arrives.
         self.received_count += 1;
@@ -118,7 +120,7 @@ fn open(path: &Path, data_key: Option<&DataKey>, offset: u64) -> io::Result<File
         0 => StoredFile::create(path, data_key)?,
         _ => StoredFile::open(path, data_key)?,
     };
-    // Removes a chunk that was written partially. It is sent again.
+    // Removes the rest of a chunk that was written partially. The leader sends that chunk again.
     file.truncate(offset)?;
     Ok(FileCursor::new(Arc::new(file), offset))
 }

@@ -49,7 +49,8 @@ impl SnapshotRate {
 
 /// The rate of a snapshot for the rate at which the log grows, both in bytes per second.
 fn snapshot_rate(log: u64) -> u64 {
-    // The next snapshot is due when the log is as long as this one: twice the rate of the log ends this one in time.
+    // The next snapshot is due when the log has grown by the size of this snapshot. Writing at twice the rate of the
+    // log ends this snapshot before that.
     SNAPSHOT_WRITE_BYTES_PER_SECOND
         .saturating_sub(log.saturating_mul(6))
         .max(SNAPSHOT_WRITE_BYTES_PER_SECOND_MIN)

@@ -1,6 +1,6 @@
 //! Events from the entries that are applied on this node.
 //!
-//! They have two receivers: calls that wait until a claim ends, and the store, which has to know the pins and
+//! The events have two receivers: calls that wait until a claim ends, and the store, which has to know the pins and
 //! retentions of its blocks.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

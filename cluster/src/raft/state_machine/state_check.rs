@@ -21,11 +21,11 @@ pub(in crate::raft) struct StateCheck(Arc<Mutex<Digests>>);
 #[derive(Debug, Default)]
 struct Digests {
     own: Option<v1::StateDigest>,
-    /// Received by the leader.
+    /// The digests that the other members have sent. Only a leader receives them.
     others: BTreeMap<NodeId, v1::StateDigest>,
-    /// That of the majority.
+    /// The digest on which the majority agrees.
     agreed: Option<v1::StateDigest>,
-    /// That in the last append, and since when all appends have contained it.
+    /// The digest in the leader's last append, and since when all appends have contained it.
     reported: Option<(v1::StateDigest, Instant)>,
     last_request: Option<Instant>,
 }

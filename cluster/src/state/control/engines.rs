@@ -11,7 +11,7 @@ use crate::state::record::{RecordError, RecordKey};
 
 /// Largest number of registered engines in a cluster. A router follows as many.
 pub(in crate::state) const ENGINES_MAX: usize = 4_096;
-/// Largest size of one registration, which has names and addresses.
+/// Largest size of the names and addresses in one registration.
 const ENGINE_BYTES_MAX: usize = 4_096;
 
 /// The registered engines, by the number of their registration.
@@ -51,7 +51,7 @@ impl Engines {
         done(true)
     }
 
-    /// The registration of the same worker in the same pool.
+    /// Returns the number of an existing registration of the same worker.
     fn find(&self, engine: &v1::Engine) -> Option<u64> {
         let is_same = |other: &v1::Engine| worker_of(other) == worker_of(engine);
         self.0.iter().find(|(_, other)| is_same(other)).map(|(revision, _)| *revision)

@@ -7,7 +7,7 @@ use super::{Control, is_serving};
 use crate::state::command;
 use crate::state::outcome::{self, refused};
 
-/// Namespace ids that a recovery skips: far more than the lost entries can plausibly have issued.
+/// Number of namespace ids that a recovery skips. It is far more than the lost log entries can plausibly have issued.
 const SKIPPED_NAMESPACE_IDS: u32 = 1 << 20;
 
 impl Control {
@@ -73,8 +73,8 @@ impl Control {
     /// the old one has lost its disk.
     ///
     /// # Errors
-    /// The refusal of the new node if another one with the name is up or may soon return: it is a different machine, or has
-    /// not registered yet.
+    /// Returns the refusal for the new node if another node with that name is up or may soon return. That node is a
+    /// different machine, or has not registered yet.
     pub(super) fn remove_lost_namesakes(
         &mut self,
         stamp_ms: u64,

@@ -212,7 +212,8 @@ impl Control {
                 );
                 return refused(RefusalReason::NodeRemoved, detail);
             }
-            // The folder was copied before it recorded this membership, or it was restored. Its votes are lost.
+            // A node that has registered asks to join again, so its folder is a copy from before it joined. That folder
+            // lacks the node's votes.
             if known.incarnation > 0 {
                 let detail = format!("node {id} has registered since its data folder was in this state");
                 return refused(RefusalReason::OldFolder, detail);
@@ -402,8 +403,8 @@ pub(crate) fn is_serving(node: &v1::NodeRecord) -> bool {
     matches!(node.state(), NodeState::Up | NodeState::Draining)
 }
 
-/// The process that registered last has the count of the record, and any later process with the same folder has a higher
-/// count.
+/// Whether a process uses an old copy of its node's folder. The process that registered last has the start count of the
+/// record, and any later process with the same folder has a higher count.
 fn has_old_folder(node: &v1::NodeRecord, boot_id: &[u8], start_count: u64) -> bool {
     let is_old = node.boot_id != boot_id && (1..=node.start_count).contains(&start_count);
     is_old && !PlantedBug::OldFolderAccepted.is_on()

@@ -19,7 +19,8 @@ pub(in crate::state) const NAMESPACE_NAME_BYTES_MAX: usize = 64;
 #[derive(Debug)]
 pub(crate) struct Namespaces {
     by_id: BTreeMap<NamespaceId, v1::NamespaceSpec>,
-    /// Namespace 0 until an operator changes it. It is the same on every replica of every build.
+    /// The settings of namespace 0 until an operator changes them. They must be equal on all replicas, whatever their
+    /// build.
     default_spec: v1::NamespaceSpec,
 }
 

@@ -10,7 +10,7 @@ use v1::command::Body;
 
 use super::{Control, is_serving};
 
-/// Admitted nodes that have not registered an address yet, above which no further ones are admitted.
+/// Largest number of nodes that were admitted but have not registered an address yet. Further nodes are not admitted.
 pub(crate) const PENDING_NODES_MAX: usize = 64;
 /// Ids under which benchmarks and simulations report without being nodes. Lookups never return their replicas.
 const SYNTHETIC_NODE_IDS: Range<u64> = 1 << 40..(1 << 40) + 4;
@@ -18,18 +18,18 @@ const SYNTHETIC_NODE_IDS: Range<u64> = 1 << 40..(1 << 40) + 4;
 /// What the leader does with a command of another node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum PeerCommand {
-    /// It may enter the log.
+    /// The command may enter the log.
     Plausible,
-    /// No correct node proposes it. The text says why.
+    /// No correct node proposes the command. The text gives the reason.
     Implausible(String),
-    /// A node is declared down, which must not send heartbeats any more.
+    /// The command declares a node down. The leader accepts it only if it receives no heartbeats from that node either.
     Down {
-        /// The node.
         node: NodeId,
-        /// Its registration.
+        /// The incarnation that is declared down.
         incarnation: Incarnation,
     },
-    /// A process registers. It must answer at its address, and the one that it replaces must not.
+    /// The command registers a process. The leader accepts it only if the new process answers at its address and the
+    /// replaced process does not.
     Registration {
         /// The new process.
         new: ProcessAddress,
@@ -60,7 +60,8 @@ impl Control {
         self.nodes().filter(|node| is_pending(node)).count()
     }
 
-    /// Whether a node may be admitted now. One that repeats its request needs no further record.
+    /// Whether a node may be admitted now. A node that repeats its request is always admitted, because it needs no
+    /// further record.
     pub(crate) fn may_admit(&self, admit: &v1::AdmitNode) -> bool {
         self.pending_nodes() < PENDING_NODES_MAX || self.was_admitted(admit)
     }
@@ -88,11 +89,11 @@ impl Control {
                     false => PeerCommand::Implausible("only the first node bootstraps a cluster".into()),
                 }
             }
-            // The leader checks these whichever node proposes them.
+            // The leader checks these commands in the same way whether it proposes them itself or for another node.
             Some(Body::AdmitNode(_) | Body::FinalizeVersion(_) | Body::RecoverCluster(_)) => {
                 PeerCommand::Plausible
             }
-            // Every node proposes these for its clients and operators. The state checks their values.
+            // Any node may propose these commands for its clients and operators. The state machine checks their values.
             Some(
                 Body::DrainNode(_)
                 | Body::RemoveNode(_)
@@ -116,12 +117,14 @@ impl Control {
         let node = NodeId(register.node_id);
         let known = self.node(node);
         let serving = known.filter(|known| is_serving(known));
-        // The node corrects its other properties itself. It could not lower a start count that is too high.
+        // A repeated registration must keep the start count. The node corrects other wrong properties by registering
+        // again, but it could not lower a start count that is too high.
         let is_repeated = serving.is_some_and(|known| {
             (&known.boot_id, &known.control_address) == (&register.boot_id, &register.control_address)
                 && register.start_count <= known.start_count
         });
-        // No node connects to it, and it remains pending. Test tools register such observers.
+        // An observer without an address is harmless: no node connects to it, and it remains pending. Test tools
+        // register such observers.
         let is_without_address = known.is_some_and(|known| known.control_address.is_empty())
             && register.never_votes
             && register.control_address.is_empty()

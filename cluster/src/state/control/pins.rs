@@ -28,7 +28,7 @@ const _: () =
 /// Blocks that are pinned together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Pin {
-    /// Sorted, without duplicates.
+    /// The keys of the pinned blocks, sorted and without duplicates.
     pub(crate) keys: Vec<BlockKey>,
     pub(crate) size_bytes: u64,
     pub(crate) expires_at_ms: u64,
@@ -46,7 +46,7 @@ pub(crate) struct PinUsage {
 pub(crate) struct Pins {
     by_id: BTreeMap<(NamespaceId, PinId), Pin>,
     expiry_queue: ExpiryQueue<(NamespaceId, PinId)>,
-    // Derived from the pins.
+    // The totals of each namespace, derived from the pins.
     usage: BTreeMap<NamespaceId, PinUsage>,
     counts: NamespaceCounts,
     pins_by_block: BlockMap<SmallVec<[PinId; 1]>>,

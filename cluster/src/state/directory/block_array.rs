@@ -22,7 +22,7 @@ use super::{CHUNK_BITS, CHUNK_SLOTS};
 /// Replicas that fit into the slot of a block.
 const INLINE_REPLICAS_MAX: usize = 4;
 
-/// Half a cache line, aligned so that it never crosses the boundary between two lines.
+/// One block. It fills half a cache line, and is aligned so that it never crosses the boundary between two lines.
 #[derive(Clone, Copy, Debug)]
 #[repr(align(32))]
 pub(super) struct BlockSlot {
@@ -30,8 +30,8 @@ pub(super) struct BlockSlot {
     words: [u64; 2],
     namespace: u32,
     pub(super) payload_len: u32,
-    /// Ordered by node number. If there are more replicas: [`ReplicaBits::SPILLED`], then the two halves of an index
-    /// into the spilled replicas.
+    /// The replicas, ordered by node number. If they do not fit: [`ReplicaBits::SPILLED`], then the two halves of an
+    /// index into the spilled replicas.
     replicas: [ReplicaBits; INLINE_REPLICAS_MAX],
 }
 
@@ -68,7 +68,7 @@ impl BlockSlot {
     }
 }
 
-/// The array. Slots are numbered from zero.
+/// The blocks of a directory group. Slots are numbered from zero.
 #[derive(Debug, Default)]
 pub(super) struct BlockArray {
     /// The first `len` slots have been used.
@@ -77,7 +77,7 @@ pub(super) struct BlockArray {
     free: FreeSlots,
     /// Replicas of the blocks that have more than fit into a slot.
     spilled: Vec<Box<[Vec<ReplicaBits>]>>,
-    /// Number of its entries that have been used.
+    /// Number of entries of `spilled` that have been used.
     spilled_len: usize,
     spilled_free: Vec<u32>,
     shadow: Option<ShadowCopy>,
@@ -90,7 +90,8 @@ pub(crate) struct ShadowCopy {
     from: AtomicU32,
     /// Slots from this one on were used after the snapshot began.
     until: u32,
-    /// Blocks that have changed since, by chunk and slot, as they were encoded before. Empty if the slot was free.
+    /// Blocks that have changed since the snapshot began, by chunk and slot, encoded as they were before. The bytes are
+    /// empty if the slot was free.
     saved: Vec<FxHashMap<u32, Vec<u8>>>,
 }
 

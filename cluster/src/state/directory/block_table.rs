@@ -385,7 +385,8 @@ impl<'a> ChainCursor<'a> {
     }
 }
 
-/// The hash of a block, which determines its range and its position in the index. It is part of the protocol.
+/// Returns the hash of a block, which determines its range and its position in the index. All nodes must compute the
+/// same value, so the function is part of the protocol.
 #[inline]
 pub(super) fn hash(fingerprint: &Fingerprint) -> u64 {
     fingerprint.words[1] ^ u64::from(fingerprint.namespace.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)
@@ -397,7 +398,8 @@ pub(super) fn range_of(hash: u64) -> usize {
     (hash >> 56) as usize
 }
 
-/// The digest of one block. The digests of a node's blocks in a range are added up. It is part of the protocol.
+/// Returns the digest of one block. The digests of a node's blocks in a range are added up and compared between nodes,
+/// so the function is part of the protocol.
 #[inline]
 pub(super) fn digest(fingerprint: &Fingerprint) -> u64 {
     let mixed =

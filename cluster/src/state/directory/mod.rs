@@ -72,9 +72,9 @@ pub(crate) struct Directory {
 #[derive(Debug, Default)]
 struct ReplicaNodes {
     numbers: BTreeMap<NodeId, u16>,
-    /// By number. A free number has [`NO_NODE`].
+    /// The nodes by their number. A free number has the id [`NO_NODE`].
     by_number: Vec<ReplicaNode>,
-    /// The free numbers.
+    /// Numbers of removed nodes, which are assigned again.
     free: BTreeSet<u16>,
 }
 
@@ -335,8 +335,9 @@ impl Directory {
         }
     }
 
-    /// Fences the reports of a node up to this incarnation, and drops a part of its replicas. With `forget_node` the
-    /// node is forgotten once all are dropped. If a late report arrives after that, the node is purged again.
+    /// Fences the reports of a node up to this incarnation, and drops a part of its replicas. With `forget_node`, the
+    /// node's record is removed once all replicas are dropped. If a late report arrives after that, the node is purged
+    /// again.
     fn purge(&mut self, node: NodeId, incarnation: Incarnation, forget_node: bool) -> v1::Outcome {
         let fence = Incarnation(incarnation.0.saturating_add(1));
         let Some(number) = self.replica_nodes.number(node) else { return outcome::purged(0, false) };
@@ -358,7 +359,7 @@ impl Directory {
             (0..RANGES).filter(|range| has_blocks(replica_node, *range)).take(PURGE_RANGES).collect();
         ranges.iter().for_each(|range| self.drop_replicas(number, *range, |_| ALL_TIERS));
         if ranges.len() < PURGE_RANGES && self.replica_nodes.get_mut(number).replica_count() > 0 {
-            // The sum of the digests of a range may be zero by chance.
+            // A range whose digests add up to zero by chance looks empty, so all blocks are visited once at the end.
             self.drop_all_replicas(number);
         }
         let after = self.replica_nodes.get_mut(number).replica_count();

@@ -32,7 +32,7 @@ impl ReplicaBits {
         (self.0 & ((1 << TIER_BITS) - 1)) as u8
     }
 
-    /// 16 bits that are stored in the place of a replica.
+    /// Wraps 16 bits that are stored in the place of a replica, such as half of an index into the spilled replicas.
     pub(super) fn raw(bits: u16) -> Self {
         Self(bits)
     }

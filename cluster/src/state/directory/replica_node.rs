@@ -47,12 +47,12 @@ impl ReplicaNode {
         self.tiers.iter().map(|tier| tier.blocks).sum()
     }
 
-    /// Payload bytes of its replicas on a tier.
+    /// Returns the payload bytes of the node's replicas on a tier.
     pub(super) fn bytes(&self, tier: Tier) -> u64 {
         self.tiers[tier_index(tier)].bytes
     }
 
-    /// The sum of the digests of its blocks in a range, on the tier with this index.
+    /// Returns the sum of the digests of the node's blocks in a range, on the tier with this index.
     pub(super) fn digest(&self, tier: usize, range: usize) -> u64 {
         self.tiers[tier].digests.as_ref().map_or(0, |digests| digests[range])
     }

@@ -55,7 +55,7 @@ impl Directory {
                 });
             }
             for (tier, differing) in differing.iter_mut().enumerate() {
-                // If the node has no block there, it has nothing to report.
+                // A part in which the node has no block is not requested, because the node has nothing to report there.
                 let is_wanted =
                     |part: &usize| parts[*part] & 1 << tier != 0 && reported.digest(tier, range, *part) != 0;
                 let wanted = (0..parts.len()).filter(is_wanted);
@@ -119,7 +119,7 @@ struct NodeDigests {
     ranges: Range<usize>,
     /// Parts of each range.
     parts: usize,
-    /// By tier. Empty for a tier without blocks.
+    /// The digests of each tier; empty for a tier without blocks.
     digests: [Vec<u64>; TIER_COUNT],
 }
 
@@ -163,7 +163,7 @@ fn part_of(hash: u64, parts: usize) -> usize {
 pub(crate) struct InventoryDigests {
     /// Parts of each range, a power of two.
     parts: usize,
-    /// By tier. Empty before the first block on that tier.
+    /// The digests of each tier; empty before the first block on that tier.
     tiers: [Vec<u64>; TIER_COUNT],
     blocks: u64,
 }

@@ -73,7 +73,8 @@ impl Claims {
 
     /// Ends the claims on every block with this fingerprint. All replicas end the same claims.
     pub(super) fn end_by_fingerprint(&mut self, fingerprint: &Fingerprint) {
-        // This is called for every stored block, and hardly any of them is claimed.
+        // The test for an empty table saves a hash: this function runs for every stored block, and few blocks are
+        // claimed.
         if !self.by_fingerprint.is_empty()
             && let Some(ids) = self.by_fingerprint.remove(fingerprint)
         {

@@ -24,7 +24,7 @@ use crate::planted_bugs::PlantedBug;
 pub(crate) struct ExpiringState {
     /// The replicated time: the latest stamp that was applied.
     time_ms: u64,
-    /// The last token or number that was issued. The next one is greater.
+    /// The last claim token or retention number that was issued. The next one is greater.
     last_number: u64,
     claims: Claims,
     retentions: Retentions,

@@ -1,9 +1,9 @@
 //! Retentions that were set after the blocks were put. They apply on every node.
 //!
 //! A node sends a retention to its store when the retention is set, when the store receives the block, and when the
-//! store starts. The group keeps each retention until it expires. Beyond a limit it drops the oldest one of the namespace
-//! that has most, which the stores have received long before. A namespace therefore never loses a retention to one that has
-//! more (INV-TENANT).
+//! store starts. The group keeps each retention until it expires. If the table is full, the group drops the oldest
+//! retention of the namespace that has the most; the stores have received that retention long before. A namespace
+//! therefore never loses a retention to a namespace that has more of them (INV-TENANT).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,10 +30,10 @@ const RECORD_BYTES: usize = 17;
 
 #[derive(Clone, Copy, Debug)]
 struct RetentionRecord {
-    /// Grows with each retention that is set.
+    /// Orders the retentions by age: it grows with each retention that is set.
     number: u64,
     priority: Priority,
-    /// Zero means never.
+    /// Replicated time at which the retention expires; zero means never.
     expires_at_ms: u64,
 }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
 pub(crate) use program::Program;
 
-/// Results of the driver, by their numbers.
+/// Result codes of the CUDA driver API, with the numbers that the real driver uses.
 pub(crate) const INVALID_VALUE: u32 = 1;
 pub(crate) const OUT_OF_MEMORY: u32 = 2;
 pub(crate) const INVALID_DEVICE: u32 = 101;
@@ -20,7 +20,7 @@ pub(crate) const CONTEXT_IS_DESTROYED: u32 = 709;
 pub(crate) const NOT_SUPPORTED: u32 = 801;
 pub(crate) const STREAM_CAPTURE_UNSUPPORTED: u32 = 900;
 
-/// Start of the addresses of device memory, where a process has no memory.
+/// First address of the fake device memory. No process has host memory in this address range.
 const FIRST_ADDRESS: u64 = 0xff00_0000_0000_0000;
 
 thread_local! {

@@ -37,7 +37,8 @@ use tasks::{run_reader, run_writer};
 /// bytes, and one return of leases.
 const CLIENT_QUEUE_MAX: usize = 2 * CONNECTION_REQUESTS_MAX + 2;
 
-/// Enough for the frames of a get of a few blocks, so that their buffer does not grow.
+/// Initial capacity of the buffer for the frames of a get. It is large enough that a get of a few blocks does not
+/// reallocate it.
 const GET_FRAMES_BYTES: usize = 256;
 
 /// Options of a new connection.
@@ -63,7 +64,7 @@ pub struct Connection {
 pub enum TransportKind {
     /// Through memory that both ends share, because they are on one host.
     Shm,
-    /// By two RDMA devices with a reliable connection.
+    /// RDMA over a reliable connection between the client's device and the node's device.
     Rdma,
     /// Over a TCP connection, with or without TLS.
     Tcp,

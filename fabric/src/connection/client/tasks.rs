@@ -28,7 +28,8 @@ const DELIVERY_BATCH_BYTES: usize = 512 << 10;
 /// Bytes of leases that are held back and returned together while more blocks arrive.
 const LEASE_RETURN_BYTES: usize = 4 << 20;
 
-/// Payload bytes of puts that are checksummed before they are written. They are few enough to stay in a near cache.
+/// Maximum number of put payload bytes that are checksummed ahead of being written to the connection. The limit keeps
+/// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
 
 /// Ends the connection when its task ends, also by a panic.

@@ -8,8 +8,8 @@ use crate::session::RATE_WINDOW_MS;
 const RATE_WINDOWS: u32 = 8;
 /// How long the last measured rate is used when no block is answered.
 const RATE_VALID_MS: u64 = 200;
-/// Share of its remaining time, in thousandths, that a request may wait for the blocks before it. If it would wait
-/// longer, it is refused at once, while the caller has time to proceed without the blocks.
+/// Share of a request's remaining time, in thousandths, that it may wait for the blocks queued before it. A request
+/// that would wait longer is refused at once, so that the caller still has time to proceed without the blocks.
 const WAIT_SHARE_PERMILLE: u32 = 500;
 
 /// The time between two answered blocks, measured while further blocks are waiting.

@@ -6,8 +6,8 @@ use futures::FutureExt;
 use hearth_proto::frame::BlockStatus;
 use tokio::task::coop::unconstrained;
 
-/// After a wait for a slot, the next requests do not wait for this many times the length of the wait, unless one finds
-/// a slot.
+/// After a request has waited for a slot, later requests do not wait for slots during a pause. The pause lasts this
+/// many times as long as the wait, and ends early when a request finds a slot.
 const SLOT_PAUSE_FACTOR: u32 = 9;
 
 /// Waits for a slot, but not for each of many requests in turn.
@@ -16,7 +16,7 @@ const SLOT_PAUSE_FACTOR: u32 = 9;
 /// pause must end: in a store where other connections always wait, one that only checks would never get a slot.
 pub(in crate::connection) struct SlotWait {
     wait: Duration,
-    /// Until then, requests only check.
+    /// End of the current pause. Until this time, requests check for a free slot but do not wait for one.
     polls_until: Option<Instant>,
 }
 
@@ -38,7 +38,8 @@ impl SlotWait {
         if deadline <= now {
             return Err(BlockStatus::DeadlineExceeded);
         }
-        // Otherwise tokio could suspend the task for its budget, and a free slot would appear to be taken.
+        // `unconstrained` disables tokio's cooperative budget. Otherwise tokio could suspend the task although a slot
+        // is free, and the slot would appear to be taken.
         let slot = unconstrained(slot);
         let result = match self.wait_deadline(now, deadline) {
             None => slot.now_or_never().unwrap_or(Err(refusal)),

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hearth_proto::limits::CONNECTION_BLOCKS_IN_FLIGHT_MAX;
 
-/// Payload bytes of one connection that the server handles at a time. They occupy memory until they are sent, however
-/// slowly the client reads.
+/// Maximum number of payload bytes that the server handles at a time for one connection. These bytes occupy memory
+/// until they are sent, however slowly the client reads.
 const CONNECTION_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 
 /// Blocks that are being looked up or sent, and their bytes. Only the writer task changes the numbers; they are atomic

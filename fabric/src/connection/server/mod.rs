@@ -25,7 +25,7 @@ use crate::service::{BlockService, Caller};
 use crate::shm::ShmServer;
 use reader::ServerConnection;
 
-/// Refused connections that receive the reason at the same time.
+/// Maximum number of refused connections to which the server is sending the reason at a time.
 const REFUSALS_MAX: usize = 32;
 
 /// Accepts clients and establishes a byte stream with each of them.

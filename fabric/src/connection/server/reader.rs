@@ -394,7 +394,8 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             }
             PayloadSource::Rdma(_) => None,
         };
-        // Only the payload of an RDMA transfer has yet to arrive.
+        // The memory stays charged only for an RDMA transfer, because the payloads of all other sources have already
+        // arrived.
         let held = held.filter(|_| matches!(source, PayloadSource::Rdma(_)));
         let slot = match (source, &self.rdma) {
             // The device reads the payload while this task reads further frames.

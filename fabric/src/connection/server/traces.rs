@@ -11,7 +11,8 @@ use hearth_proto::{NamespaceId, Tier};
 
 use crate::service::{BlockService, RequestSummary};
 
-/// Open requests with a trace, as many as a connection may have gets. Further ones are served without a summary.
+/// Maximum number of open requests per connection whose trace is recorded; it equals the server's limit of open gets.
+/// Further requests are served without a trace summary.
 const TRACED_REQUESTS_MAX: usize = 2 * CONNECTION_REQUESTS_MAX;
 
 /// The open requests with a trace, which the reader task and the writer task share.

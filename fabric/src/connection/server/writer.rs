@@ -277,8 +277,8 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             self.unanswered.blocks_ahead(&job, &self.queue).saturating_add(self.window.unread_blocks());
         let now = Instant::now();
         let is_too_much = self.unanswered.blocks() + job.len() > CONNECTION_BLOCKS_REQUESTED_MAX;
-        // The limit is twice that of the client, because a request may arrive before the cancel of the one that it
-        // replaces.
+        // The server's limit is twice the client's limit, because a new request may arrive before the cancellation of
+        // the request that it replaces.
         if self.unanswered.gets() >= 2 * CONNECTION_REQUESTS_MAX {
             self.refuse(Goodbye::new(GoodbyeReason::Overloaded, "too many requests are open"));
         } else if job.len() == 0 {
@@ -353,10 +353,11 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         })
     }
 
-    /// Moves replies to the batch, as many as one write takes, and drops those of cancelled requests.
+    /// Moves as many replies to the batch as fit into one write, and drops the replies to cancelled requests.
     fn fill_batch(&mut self) {
         let now = Instant::now();
-        // The incarnation is read after the lookups, so that the client detects one that began during them (INV-FENCE).
+        // The incarnation is read after the lookups, so that the client detects a new incarnation that began during the
+        // lookups (INV-FENCE).
         let has_replies = !self.ready.is_empty() || !self.blocks.is_empty();
         let incarnation = if has_replies { self.service.peer_info().incarnation } else { Incarnation(0) };
         while !self.batch.is_full()

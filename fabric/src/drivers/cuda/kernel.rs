@@ -10,7 +10,7 @@ use super::check;
 use super::context::Context;
 use super::error::GpuError;
 
-/// Pieces that one launch takes: its parameters are limited to 4 KiB.
+/// Maximum number of pieces that one kernel launch copies, because the parameters of a launch are limited to 4 KiB.
 const PIECES_PER_LAUNCH: usize = 240;
 const THREADS: u32 = 256;
 /// Bytes that one thread copies at a time.

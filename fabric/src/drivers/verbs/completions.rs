@@ -11,7 +11,7 @@ use tokio::io::unix::AsyncFd;
 use super::memory::ProtectionDomain;
 use super::{VerbsError, check_code, check_errno, check_pointer, set_nonblocking};
 
-/// Completions that are taken from the queue at a time.
+/// Maximum number of completions that one poll takes from the completion queue.
 const BATCH: usize = 32;
 
 struct RawCompletionChannel(NonNull<sys::ibv_comp_channel>);

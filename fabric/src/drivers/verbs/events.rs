@@ -269,7 +269,6 @@ impl CmId {
         })
     }
 
-    /// Returns the address of the peer.
     pub(crate) fn peer_address(&self) -> Option<SocketAddr> {
         // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
         let id = unsafe { self.raw.as_ref() };

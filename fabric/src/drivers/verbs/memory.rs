@@ -12,9 +12,9 @@ use sys::ibv_access_flags as flags;
 use super::events::CmId;
 use super::{VerbsError, check_pointer};
 
-/// Attempts to deregister memory from an RDMA device.
+/// Maximum number of attempts to deregister memory from an RDMA device.
 const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
-/// Pause between these attempts.
+/// Pause between two attempts to deregister memory from an RDMA device.
 const DEREGISTER_PAUSE_MS: u64 = 50;
 
 /// A protection domain: a device, and the memory of this process that it may access.
@@ -57,7 +57,6 @@ impl ProtectionDomain {
         self.device() == device_of(id)
     }
 
-    /// Returns the name of the device.
     pub(crate) fn device_name(&self) -> String {
         // SAFETY: the pointer must be valid. The domain keeps the device open.
         let description = unsafe { (*self.device()).device };

@@ -270,8 +270,8 @@ impl QueuePair {
         )))
     }
 
-    /// Returns the device's key for the memory of one transfer: that of the arena, or that of a region made for this
-    /// transfer.
+    /// Returns the device's key for the memory of one transfer: either the arena's key, or the key of a region
+    /// registered for this transfer.
     ///
     /// # Safety
     /// As for [`MemoryRegion::register`], until the transfer has completed.

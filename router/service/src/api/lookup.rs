@@ -17,7 +17,6 @@ thread_local! {
     static RESULT: RefCell<QueryResult> = RefCell::new(QueryResult::new());
 }
 
-/// Result of a lookup.
 pub(super) struct LookupResult<'a> {
     pub(super) pool: &'a Arc<Pool>,
     pub(super) result: &'a QueryResult,

@@ -86,7 +86,7 @@ impl Routing {
             Ok(Stage::PrefillDone) => ReservationChange::PrefillDone(id),
             Err(_) => return Err(ApiError::UnknownKind("`stage`")),
         };
-        // Only a reservation can be rejected, and this change is none.
+        // `apply_change` can reject only a new reservation, so it does not fail for this change.
         let applied = self.fleet().apply_change(change, None, unix_ms()).unwrap_or(ChangeOutcome::Late);
         self.send_to_peers(PeerUpdate::Placed { change, session: None });
         Ok(CompleteResponse { changed: applied == ChangeOutcome::Changed })

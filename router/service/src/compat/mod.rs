@@ -81,7 +81,6 @@ impl IntoResponse for CompatError {
     }
 }
 
-/// Parses a body.
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
     Ok(parse_json(body)?)
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// Longest address of a publisher.
+/// Maximum length of a publisher's address in bytes.
 const PUBLISHER_ADDRESS_BYTES_MAX: usize = 1_024;
 
 /// An address of the form `tcp://host:port`.

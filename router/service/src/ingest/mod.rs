@@ -43,8 +43,8 @@ struct EngineFeed {
     publisher_id: u64,
     /// The first membership is the one that was registered.
     memberships: Vec<PoolMembership>,
-    /// For each rank and layer group: whether it uses full attention. Only its blocks
-    /// represent a whole prefix.
+    /// Whether each layer group of each rank uses full attention. Only the blocks of such a group represent a whole
+    /// prefix.
     groups: BTreeMap<(u32, u32), bool>,
     /// The last block size that differed from the registered one.
     reported_block_size: Option<u32>,

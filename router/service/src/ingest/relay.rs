@@ -121,7 +121,8 @@ impl Relay {
         tokio::spawn(async move {
             let mut service = RouterPeersClient::new(channel);
             let Ok(answers) = service.relay(ReceiverStream::new(waiting)).await else { return };
-            // Only a router that accepted the call can lack events.
+            // The flag is set only after the call succeeded, because only a router that accepted the call can have
+            // missed events.
             lost_flag.fetch_or(needs_resync, Ordering::Relaxed);
             let mut answers = answers.into_inner();
             while let Ok(Some(answer)) = answers.message().await {

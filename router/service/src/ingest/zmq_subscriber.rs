@@ -24,7 +24,8 @@ use crate::{Clock, Routing};
 
 /// Pause between two attempts to connect.
 const PUBLISHER_RETRY: Duration = Duration::from_millis(500);
-/// The same for a publisher that has not answered for long. A restarted engine needs a minute or more.
+/// Pause between two attempts to connect to a publisher that has not answered for a long time. A restarted engine needs
+/// a minute or more.
 const PUBLISHER_RETRY_MAX: Duration = Duration::from_secs(8);
 /// Shortest time between two attempts after a failure, of all subscribers together. Registrations therefore cannot direct a
 /// flood of connections at another host.
@@ -116,8 +117,8 @@ impl ZmqSubscriber {
                     wait_for_retry_turn().await;
                     let offline_limit = Duration::from_millis(PUBLISHER_IDLE_MS);
                     if last_seen.is_some_and(|last_seen: Instant| last_seen.elapsed() >= offline_limit) {
-                        // After such a time, the engine has probably restarted, so its blocks are
-                        // no longer known.
+                        // An engine that was unreachable for this long has probably restarted, so the blocks that it
+                        // reported are discarded.
                         self.clear_worker(ClearReason::Restarted);
                         stream = EventStream::new(self.replay.is_some());
                         last_seen = None;

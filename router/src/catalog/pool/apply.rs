@@ -159,7 +159,7 @@ impl Pool {
         }
     }
 
-    /// Determines the identity of the reported blocks, and returns that of their parent.
+    /// Determines the identity of each reported block, and returns the identity of their parent block.
     fn resolve_blocks(
         &self,
         state: &mut PoolWorkerState,

@@ -10,13 +10,14 @@ use crate::sync::{Mutex, PoisonError};
 
 /// Pools that are compared for each eviction. A large pool is selected more often than a small one.
 const POOLS_SAMPLED: usize = 2;
-/// Minimum limit of the bytes that one report evicts. The limit of a larger report is twice its own size.
+/// One report may evict up to twice the bytes that it allocated, or up to this many bytes if that is more.
 const EVICTED_BYTES_MIN: usize = 1 << 18;
 /// Consecutive selections without an eviction candidate after which a report gives up.
 const EMPTY_SAMPLES_MAX: usize = 64;
 /// Names that are checked for each evicted block. With this ratio about an eighth of the names may have no block.
 const NAMES_SCANNED_PER_BLOCK: usize = 8;
-/// Step of the pool selection. Multiples of it are spread evenly, whatever their number.
+/// Step between successive pool selections: 2^64 divided by the golden ratio. Any number of its multiples is spread
+/// evenly over the range.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// The memory of all pools, and its limit.

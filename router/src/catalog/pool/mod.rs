@@ -24,8 +24,8 @@ use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A worker over its limit forgets at least one name in this many, so that it does not reach the limit again with the
-/// next report.
+/// A worker over its limit forgets at least 1/N of its block names, so that the next report does not reach the limit
+/// again, where N is this value.
 const TRIM_DIVISOR: usize = 8;
 
 /// Approximate number of runs that can be visited in the time of one lookup by hash.

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use crate::catalog::WorkerKey;
 use crate::catalog::eviction_history::WorkerNumber;
 
-/// Unregistered workers that a pool remembers.
+/// Maximum number of unregistered workers that a pool remembers.
 pub(in crate::catalog) const REMOVED_WORKERS_MAX: usize = 64;
 
 /// The workers that were unregistered most recently, latest first.

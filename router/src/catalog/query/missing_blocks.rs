@@ -12,7 +12,7 @@ use crate::catalog::pool::{Pool, WorkerEntry, by_worker};
 use crate::catalog::worker::{PoolWorkerState, StateLoss, Tiers};
 use crate::catalog::{ChangeError, WorkerKey};
 
-/// Blocks after gaps that are looked up to explain one chain, for all workers together.
+/// Maximum number of blocks after gaps that are looked up to explain one chain, for all workers together.
 const HOLE_PROBES_MAX: usize = 65_536;
 
 const _: () = assert!(QUERY_BLOCKS_MAX <= HOLE_PROBES_MAX);
@@ -25,7 +25,7 @@ const PREFETCHED_RECORDS: usize = 8;
 pub struct WorkerEviction {
     /// The worker; `None` if it is no longer remembered.
     pub worker: Option<WorkerKey>,
-    /// The tier.
+    /// The tier from which the worker removed its last copy of the block.
     pub tier: Tier,
     /// Time in milliseconds, by the clock of the reports.
     pub at_ms: u64,
@@ -34,7 +34,7 @@ pub struct WorkerEviction {
 /// The reason why the match of a worker ends at a block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PrefixEnd {
-    /// The worker.
+    /// The worker whose cached prefix ends at this block.
     pub worker: WorkerKey,
     /// The position of the block in the chain, starting with zero.
     pub block: usize,

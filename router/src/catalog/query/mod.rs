@@ -15,9 +15,10 @@ use super::pool::{Pool, WorkerList};
 use crate::index::PrefixMatches;
 use crate::planted_bugs::PlantedBug;
 
-/// Blocks in one query: a prompt of a million tokens in blocks of 16.
+/// Maximum number of blocks in one query. It allows a prompt of a million tokens in blocks of 16.
 pub(in crate::catalog) const QUERY_BLOCKS_MAX: usize = 65_536;
-/// Attempts of a query while workers are added or removed. After the last one it locks the worker list.
+/// Maximum number of attempts of a query that races with the addition or removal of workers. After the last attempt,
+/// the query locks the worker list.
 pub(in crate::catalog) const QUERY_ATTEMPTS_MAX: usize = 4;
 
 const _: () = assert!(CHAIN_BLOCKS_MAX <= QUERY_BLOCKS_MAX);
@@ -129,7 +130,8 @@ impl Pool {
                 result.set_worker_list(Arc::clone(&self.registry.current()));
             }
             find(&mut result.matches);
-            // Otherwise a member number may have passed to another worker in the meantime.
+            // The matches are valid only if the worker list is still current. Otherwise a member number may have passed
+            // to another worker during the search.
             let is_current_list = |list: &WorkerList| self.registry.is_current(list);
             if PlantedBug::WorkerListNotRechecked.is_on()
                 || result.worker_list.as_deref().is_some_and(is_current_list)

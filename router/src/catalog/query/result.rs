@@ -41,7 +41,7 @@ pub struct TierPrefix {
 /// The match of one worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WorkerMatch<'a> {
-    /// The worker.
+    /// The worker that holds the matching prefix.
     pub worker: &'a WorkerKey,
     /// The blocks that it holds.
     pub prefix: TierPrefix,
@@ -51,7 +51,7 @@ pub struct WorkerMatch<'a> {
 /// of its best rank.
 #[derive(Clone, Copy, Debug)]
 pub struct InstanceMatch<'a> {
-    /// The instance.
+    /// Name of the engine instance, which may have several data-parallel ranks.
     pub instance: &'a str,
     /// `longest_matched`: the maximum of all levels.
     pub longest_tokens: u64,
@@ -68,7 +68,7 @@ pub struct InstanceMatch<'a> {
 /// The match of one rank of an instance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RankMatch {
-    /// The rank.
+    /// Number of the data-parallel rank within its instance.
     pub dp_rank: u32,
     /// Tokens in GPU memory.
     pub gpu_tokens: u64,

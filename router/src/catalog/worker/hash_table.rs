@@ -222,7 +222,8 @@ impl LinearHashTable {
 impl Bucket {
     /// Creates a bucket with these entries. `entry_count` may include space for further ones.
     fn with_entries(entries: impl Iterator<Item = TableSlot>, entry_count: usize, keys: [u64; 2]) -> Self {
-        // More slots do not make it faster, because most of the time is spent on the first access to a slot.
+        // A lower load factor does not make lookups faster, because most of their time is spent on the first access to
+        // a slot.
         let slots = if entry_count == 0 { 0 } else { entry_count * 7 / 4 + 2 };
         let mut bucket = Self { slots: vec![TableSlot::EMPTY; slots].into(), len: 0 };
         entries.for_each(|slot| bucket.insert(slot, keys));

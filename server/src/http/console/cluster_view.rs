@@ -24,13 +24,14 @@ use crate::replication::drain::ProgressTracker;
 
 /// Longest time for the answer of a node, and for the refresh of the directory before a scan.
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Longest time that a report waits for new answers. It then contains the previous ones.
+/// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
+/// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
-/// Calls in flight.
+/// Maximum number of concurrent calls to other nodes.
 const CALLS_MAX: usize = 64;
 /// Pause after a round for each node, which limits the calls to 100 per second in a large cluster.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(10);
-/// Pause after a scan of the directory, as a multiple of its duration, and its limit.
+/// The pause after a scan of the directory lasts this many times as long as the scan, but at most `SCAN_PAUSE_MAX`.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// Time without a viewer after which connections close and answers are dropped.

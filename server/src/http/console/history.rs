@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 /// Time between two samples.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Samples for ten minutes.
+/// Maximum number of samples that the console keeps, which cover ten minutes.
 const SAMPLES_MAX: usize = 121;
 
 const PROMPT_TOKENS: &str = "hearth_router_prompt_tokens_total";

@@ -7,8 +7,8 @@ pub(crate) const WORD_BYTES_MAX: usize = 4 << 10;
 /// Total length of the words of a command, without its values. It allows the largest number of words
 /// with 64 bytes each.
 pub(crate) const COMMAND_BYTES_MAX: usize = 512 << 10;
-/// Total length of a command's words from which on words longer than any usual key are treated as values.
-/// This leaves the rest of the buffer to keys.
+/// Once the words of a command reach this total length, the parser treats any word longer than a usual key as a value.
+/// This leaves the rest of the buffer for keys.
 pub(crate) const LONG_WORDS_BYTES_MAX: usize = 128 << 10;
 /// Length of the longest usual key.
 pub(crate) const USUAL_KEY_BYTES_MAX: usize = 512;

@@ -73,7 +73,7 @@ impl HandoffCheck {
     /// # Errors
     /// [`HandoffError`], at the deadline at the latest.
     pub(crate) async fn count_unreported_here(&self, deadline: Instant) -> Result<BlockTotals, HandoffError> {
-        // After this, the node knows whether it is draining, and which of its reports are in the directory.
+        // After the refresh, the node knows whether it is draining, and which of its reports are in the directory.
         self.cluster.refresh(deadline).await?;
         tokio::time::timeout_at(deadline.into(), self.admission.refresh())
             .await

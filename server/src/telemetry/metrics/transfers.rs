@@ -38,7 +38,7 @@ pub(crate) static PUT_FAILURES: FailureCounts = FailureCounts::new(
 pub(crate) struct TransferMetrics {
     got_bytes: Counter,
     put_bytes: Counter,
-    /// For memory and for NVMe.
+    /// Durations of gets, with one histogram for memory and one for NVMe.
     get_seconds: [&'static LatencyHistogram; 2],
     put_seconds: [&'static LatencyHistogram; 2],
 }

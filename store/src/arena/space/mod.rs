@@ -36,8 +36,8 @@ use stripes::StripeCursor;
 
 use crate::planted_bugs::PlantedBug;
 
-/// Part of the tier, as a divisor, that may be free before a window is cleared. A smaller part evicts more valuable
-/// blocks, a larger one retains fewer.
+/// Up to 1/N of the tier may be free before a window is cleared, where N is this value. A smaller fraction evicts more
+/// valuable blocks, and a larger fraction retains fewer blocks.
 const FREE_DIVISOR: u64 = 8;
 /// Maximum length of a record: the table stores lengths in 16 bits.
 pub(crate) const RECORD_SECTORS_MAX: u32 = 65_535;
@@ -76,7 +76,7 @@ struct Extent {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ExtentState {
-    /// It is on no device now.
+    /// The extent is currently not on any device.
     Absent,
     InService,
     /// An I/O error took it out of service.

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-/// Sectors of a page: few enough that inserting into a page full of one-sector records moves 8 KiB at most.
+/// Number of sectors that one page of the table covers. It is small enough that inserting into a page full of
+/// one-sector records moves at most 8 KiB.
 const PAGE_SECTORS: u32 = 1_024;
 /// The owner of a record that is being written, read or released.
 const NO_OWNER: u32 = u32::MAX;
@@ -10,9 +11,9 @@ const NO_OWNER: u32 = u32::MAX;
 /// An allocated run of sectors.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
-    /// Its first sector.
+    /// First sector that the record occupies.
     pub(crate) start: u32,
-    /// Its length in sectors.
+    /// Length of the record in sectors.
     pub(crate) sectors: u32,
     /// The handle that the caller has set.
     pub(crate) owner: Option<u32>,

@@ -5,7 +5,8 @@ use std::ops::Range;
 use super::SpaceMap;
 use crate::planted_bugs::PlantedBug;
 
-/// Sectors that serve one waiting record only. They collect what is released there.
+/// A range of sectors that is set aside for one waiting record. Sectors that are released within the range are kept for
+/// that record.
 #[derive(Clone, Debug)]
 pub(super) struct ReservedRange {
     range: Range<u32>,

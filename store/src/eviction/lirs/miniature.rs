@@ -4,7 +4,7 @@ use super::{PROBATION_DIVISOR, Segment, Tick};
 
 /// Maximum number of blocks of the tier that are in the sample. Uses of them take about a microsecond more.
 const SAMPLE_MAX: usize = 512;
-/// Lead that changes the policy, as a part of the simulated capacity (a divisor).
+/// The policy changes when one simulated cache leads the other by 1/N of the simulated capacity, where N is this value.
 const LEAD_DIVISOR: usize = 2;
 
 /// Two caches, each as large as the sampled part of the tier.

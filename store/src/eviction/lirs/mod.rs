@@ -39,8 +39,8 @@ pub use policy::LirsPolicy;
 pub(crate) use queues::EvictionQueues;
 pub use requests::ChainLink;
 
-/// Part of the protected blocks, as a divisor, that may be on probation before they are evicted first. New
-/// blocks stay at least that long, so that another engine can read them.
+/// Blocks on probation are evicted first once they exceed 1/N of the protected blocks, where N is this value. The
+/// allowance keeps new blocks long enough for another engine to read them.
 const PROBATION_DIVISOR: usize = 20;
 
 /// A time in units of 2^16 microseconds, about 66 ms.
@@ -74,9 +74,9 @@ impl Tick {
 pub enum Segment {
     /// A caller has reported that it is no longer needed.
     Demoted,
-    /// It is new, and may never be used again.
+    /// The block is new, and may never be used again.
     Probation,
-    /// It is expected to be used again.
+    /// The block is expected to be used again.
     Protected,
 }
 

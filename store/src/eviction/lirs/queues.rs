@@ -184,7 +184,7 @@ impl<H: Copy + Ord> EvictionQueues<H> {
             }
         };
         for (candidate, depth) in busy {
-            // It keeps its segment, and counts as used now.
+            // A busy block is queued again in its current segment, as if it had just been used.
             let queue_position = QueuePosition { segment, queued_at: now };
             candidates.set_queue_position(candidate, queue_position);
             self.push(level, candidate, queue_position, depth);

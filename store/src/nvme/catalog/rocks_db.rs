@@ -29,7 +29,7 @@ const EXTENT_BYTES_KEY: &[u8] = b"extent_bytes";
 const GENERATION_KEY: &[u8] = b"generation";
 /// The id of the data key, in an encrypted index.
 const DATA_KEY_KEY: &[u8] = b"data_key";
-/// Small, because entries are written once and read only when the store opens.
+/// Size of RocksDB's write buffer. It is small because entries are written once, and read only when the store opens.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
 /// Size of the write-ahead log at which column families are flushed, so that old logs can be deleted.

@@ -31,8 +31,8 @@ pub(super) fn read_encrypted(
 /// Encrypts and writes the records of one thread.
 pub(super) struct EncryptedWriter<'a> {
     cipher: &'a SectorCipher,
-    /// Longer than a write by a sector, so that a part of it is aligned for direct I/O. The kernel allocates its pages with the
-    /// first write.
+    /// Buffer for the encrypted bytes. It is one sector longer than the longest write, so that it contains a range
+    /// aligned for direct I/O. The kernel allocates its pages at the first write.
     memory: Vec<u8>,
 }
 

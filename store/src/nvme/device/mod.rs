@@ -64,8 +64,8 @@ pub(crate) trait Device: Send + Sync {
     /// or on the caller's thread if the device is stopped.
     fn submit(&self, request: Request);
 
-    /// Refuses new requests and waits until all accepted ones have ended. Further calls wait for the same.
-    /// Must not be called from a completion.
+    /// Refuses new requests and waits until all accepted requests have ended. Repeated calls also wait until then. Must
+    /// not be called from a completion.
     fn stop(&self);
 }
 

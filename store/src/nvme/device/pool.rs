@@ -68,7 +68,7 @@ struct PoolDevice {
 
 struct PoolShared {
     slab: Arc<SlabFile>,
-    /// For an encrypted slab.
+    /// Cipher for the sectors; `None` if the slab is not encrypted.
     cipher: Option<SectorCipher>,
     state: Mutex<PoolState>,
     /// Wakes idle threads for a request, or to stop.

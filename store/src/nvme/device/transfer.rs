@@ -14,11 +14,10 @@ use crate::planted_bugs::PlantedBug;
 /// short count.
 const TRANSFER_SUBMISSIONS_MAX: u32 = 64;
 
-/// The memory of a transfer.
 pub(crate) enum TransferMemory {
-    /// To be filled by a read.
+    /// A slot of the arena that a read fills.
     Slot(SlotMut),
-    /// To be written.
+    /// A block in the arena that a write stores on disk.
     Block(Arc<HostBlock>),
 }
 
@@ -211,7 +210,7 @@ impl CompletedTransfer {
                 done.end(Err(error));
             }
             (Waiter::Callback(done), memory) => {
-                // Before the waiter is notified, so that it finds the memory released.
+                // The memory is released first, so that the waiter finds it free when it is notified.
                 drop(memory);
                 done(self.result);
             }

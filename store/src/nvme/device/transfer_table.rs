@@ -21,7 +21,7 @@ use super::transfer::{CompletedTransfer, Transfer, TransferKind, TransferMemory,
 use super::transfer_queue::TransferQueue;
 use crate::planted_bugs::PlantedBug;
 
-/// Minimum capacity with which no kind of transfer starves.
+/// Smallest capacity of the transfer table at which no kind of transfer starves.
 pub(crate) const TRANSFERS_MIN: usize = 8;
 /// Minimum number of transfers that reads leave to the others: a sync, a discard and two writes.
 const OTHERS_RESERVED_MIN: usize = 4;

@@ -12,7 +12,7 @@ use super::file::SlabFile;
 use super::transfer_table::{Operation, RecordSpan, Submission, TransferId};
 use crate::arena::Arena;
 
-/// Reads and writes in flight on one ring.
+/// Maximum number of reads and writes in flight on one ring.
 pub(super) const RING_IN_FLIGHT_MAX: usize = 64;
 /// Completion tag of the wake-up poll. Transfers are tagged with their ids.
 const WAKE: u64 = u64::MAX;
@@ -181,7 +181,7 @@ impl Uring {
 impl RingWaker {
     pub(super) fn wake(&self) {
         let written = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
-        // It can only fail if 2^64 - 2 wake-ups were never read.
+        // The write can only fail if 2^64 - 2 wake-ups were never read.
         debug_assert_eq!(written, Ok(8));
     }
 }

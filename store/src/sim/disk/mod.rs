@@ -25,7 +25,7 @@ pub(crate) enum CrashEffect {
     Prefix(usize),
     /// Only the atoms from this one on are kept.
     Suffix(usize),
-    /// Only the atoms are kept whose bit is set, modulo 64.
+    /// Only the atoms whose bit is set in this mask are kept. Atom `i` uses bit `i % 64`.
     Atoms(u64),
 }
 
@@ -105,7 +105,7 @@ impl SimulatedDisk {
         range.len()
     }
 
-    /// Discards a range. The effect is that of a write of other bytes.
+    /// Discards a range. The simulated disk treats this like a write that replaces the range with other bytes.
     pub(crate) fn discard(&mut self, offset: usize, len: usize) {
         let range = self.clamp(offset, len);
         self.write(range.start, &vec![0xdd; range.len()]);

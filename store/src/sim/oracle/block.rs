@@ -2,7 +2,7 @@
 
 use crate::sim::disk::medium::DurableReplica;
 
-/// Stands for a state that still applies.
+/// End time that marks a state as still current.
 pub(crate) const NOW: u64 = u64::MAX;
 
 /// The state of one name.

@@ -58,7 +58,6 @@ pub(crate) struct RequestedRetention {
     pub(crate) depth: u32,
 }
 
-/// The result of a call.
 pub(crate) enum CallResult {
     Put(Result<PutOutcome, PutError>),
     /// No slot was reserved for a put.

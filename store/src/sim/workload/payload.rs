@@ -13,7 +13,6 @@ pub(crate) const NAMES: u32 = 14;
 /// The shortest payload: it contains name and version.
 pub(crate) const PAYLOAD_BYTES_MIN: usize = 16;
 
-/// The name of a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockName(pub(crate) u32);
 
@@ -78,7 +77,7 @@ pub(crate) fn identify(payload: &[u8]) -> Option<(BlockName, PayloadVersion)> {
     Some((BlockName((word >> 32) as u32), PayloadVersion(word as u32)))
 }
 
-/// True if a payload is exactly that of this name and version.
+/// Returns whether `payload` equals the payload that the workload generates for this name and version.
 pub(crate) fn is_payload_of(payload: &[u8], name: BlockName, version: PayloadVersion) -> bool {
     let len = payload.len();
     if is_forged(version) {

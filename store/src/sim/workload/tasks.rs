@@ -7,7 +7,6 @@ use std::task::{Context, Poll, Wake, Waker};
 
 use super::{Call, CallResult};
 
-/// The future of a call.
 pub(crate) type CallFuture = Pin<Box<dyn Future<Output = CallResult> + Send>>;
 
 struct Task {

@@ -31,7 +31,7 @@ use crate::writer::Writer;
 
 /// Attempts to open a store while the index refuses changes or the power fails.
 const OPENINGS_MAX: usize = 4;
-/// Long enough for every call of a verification.
+/// Timeout of the calls that verify or close the store, long enough that none of them expires.
 const TIMEOUT_US: u64 = 60_000_000;
 
 impl World {

@@ -36,7 +36,7 @@ const LEASES_MAX: usize = 4;
 /// Steps after which a run counts as stuck.
 const STEPS_MAX: u64 = 50_000;
 
-/// Options of a simulation.
+/// Switches for one simulation run that do not follow from its seed, such as logging.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SimulationOptions {
     /// Keeps a log of every event.

@@ -138,7 +138,8 @@ fn recover(
         catalog.blocks(&mut |entry| loader.add(&entry, PlantedBug::StaleIndexTrusted.is_on()))?;
     loader.resolve_overlaps();
     let tag = RecordTag::of(metadata.store);
-    // Before failed extents return to service, because their records must not be recovered.
+    // The slots are selected before failed extents return to service, because records in those extents must not be
+    // recovered.
     let slots_to_scan: VecDeque<_> =
         metadata.preallocated.iter().copied().filter(|slot| loader.is_readable(slot)).collect();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
@@ -341,7 +342,7 @@ impl<'a> IndexLoader<'a> {
         }
     }
 
-    /// Of records that overlap, the one of the latest put is right.
+    /// Resolves records that overlap on disk: the record of the latest put is kept.
     fn resolve_overlaps(&mut self) {
         let index = &self.core.index;
         let generation = |owner| {

@@ -19,7 +19,7 @@ use crate::tiers::Core;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::{CommitThread, Writer};
 
-/// Generations per second of wall-clock time; no store has more puts.
+/// Number of generations reserved for each second of wall-clock time. No store handles that many puts per second.
 const GENERATIONS_PER_SECOND: u64 = 1 << 24;
 
 /// The threads of a store with an NVMe tier.

@@ -64,7 +64,8 @@ impl ProbedSlabs {
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
         for (slab, found) in nvme.slabs.iter().zip(&self.contents) {
-            // The errors of `check` advise to delete a slab. That of a running node must not be deleted.
+            // The slabs are locked before `check`, whose errors advise deleting a slab. That advice must not be given
+            // for the slab of a running node.
             if matches!(found, SlabContent::Slab(_)) {
                 SlabFile::open(&slab.path)?.lock(&slab.path)?;
             }

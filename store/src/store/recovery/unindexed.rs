@@ -19,9 +19,10 @@ use crate::nvme::volume::Volume;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::Clock;
 
-/// Reads in flight at a time.
+/// Maximum number of concurrent reads during the scan for records that the index lacks.
 const READS_MAX: usize = 32;
-/// Longer than any store takes to open, because the device may still be starting.
+/// Timeout of a read during recovery. It is longer than any store takes to open, because the device may still be
+/// starting.
 const READ_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// Waits for a read. The simulation has no threads and runs its devices meanwhile.

@@ -171,7 +171,7 @@ async fn an_extent_failure_during_close_is_persisted() {
     device.fail_syncs(u32::MAX);
     put(&store, 1, AckLevel::Host, soon()).await.unwrap();
     device.wait_until_held(1).await;
-    // The same message as from `close`, but certainly before the write ends.
+    // `close` sends this message too. Sending it here ensures that it arrives before the write ends.
     assert!(store.core().nvme.as_ref().unwrap().mailbox.send(WriterMessage::Stop).is_ok());
     device.release();
     store.close().await;

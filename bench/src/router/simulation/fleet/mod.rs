@@ -114,7 +114,6 @@ impl FleetRun<'_> {
         self.next.push(Reverse((at_ns, self.scheduled_count, event)));
     }
 
-    /// Schedules the first requests.
     fn schedule_first_requests(&mut self) {
         match self.state.arrivals.arrival_model {
             ArrivalModel::Open { .. } => {

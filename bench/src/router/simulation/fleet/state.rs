@@ -14,7 +14,6 @@ pub(super) struct FleetState<'a> {
     pub(super) notifications: Vec<FleetNotification>,
 }
 
-/// A scheduled event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum ScheduledEvent {
     /// A request arrives.

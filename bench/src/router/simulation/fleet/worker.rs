@@ -55,7 +55,6 @@ struct Step {
     parts: Vec<(u32, u32, f64)>,
 }
 
-/// A simulated worker.
 pub(super) struct SimulatedWorker {
     number: usize,
     gpu: BlockCache,
@@ -129,7 +128,6 @@ impl SimulatedWorker {
         [&self.gpu, &self.host].into_iter().any(|cache| cache.used_blocks() > cache.capacity())
     }
 
-    /// Adds a request.
     pub(super) fn add_request(
         &mut self,
         job: u32,

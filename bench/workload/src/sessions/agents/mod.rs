@@ -83,7 +83,7 @@ pub struct AgentParams {
     pub pause_share: f64,
     /// Context size at which a session is compacted, in tokens.
     pub compact_at_tokens: Quantiles,
-    /// The same for sessions with a large window.
+    /// Context size at which a session with a large context window is compacted, in tokens.
     pub compact_at_tokens_large: Quantiles,
     /// Share of sessions with a large context window, in addition to those that start with a context beyond a
     /// small one.

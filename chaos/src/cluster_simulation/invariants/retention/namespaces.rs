@@ -15,7 +15,6 @@ use crate::invariants::applied_log::{AppliedEntry, AppliedLog};
 /// Bytes of a block's key.
 const KEY_BYTES: usize = 32;
 
-/// A pin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::invariants) struct PinState {
     pub(in crate::invariants) blocks: usize,

@@ -24,8 +24,8 @@ const PIECE_HEADER_BYTES: usize = 4;
 /// Set in the header of a piece that is stored as it is. Without it, the stored bytes would also decode to a
 /// payload of another length: that of the lz4 block.
 const PLAIN: u32 = 1 << 31;
-/// Part of a piece, as a divisor, that lz4 must save. Otherwise the piece is stored as it is, since copying is
-/// faster than decompressing.
+/// lz4 must save at least 1/N of a piece, where N is this value. Otherwise the piece is stored uncompressed, because
+/// copying is faster than decompressing.
 const PIECE_SAVING_DIVISOR: usize = 16;
 
 const _: () = assert!(PIECE_BYTES < PLAIN as usize);

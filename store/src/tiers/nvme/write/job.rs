@@ -19,7 +19,7 @@ pub(crate) struct WriteJob {
     /// The record to write, once it was encoded.
     record: Option<Arc<HostBlock>>,
     attempts: u32,
-    /// Its number among all writes.
+    /// Sequence number of this write among all writes.
     pub(crate) number: u64,
     /// Whether the job has left the queue of waiting writes.
     pub(super) has_begun: bool,

@@ -18,10 +18,11 @@ use crate::eviction::QueuePosition;
 const IN_FLIGHT_BYTES_PER_SLAB: u64 = 64 << 20;
 /// Maximum part of the arena that is being written, as a divisor.
 const IN_FLIGHT_ARENA_DIVISOR: u64 = 4;
-/// Blocks are evicted unwritten only if the disk is this far behind. Until then puts wait for it, which is less than the
-/// node lets a put wait for memory. So a burst of puts on a fast disk loses nothing.
+/// Time that the disk must be behind before unwritten blocks may be evicted. Until then puts wait for the disk, so a
+/// burst of puts on a fast disk loses nothing. The time is shorter than the node's limit for a put that waits for
+/// memory.
 const BEHIND_US: u64 = 200_000;
-/// Waiting blocks that become candidates for eviction at a time.
+/// Number of blocks waiting to be written that become eviction candidates in one step.
 const CANDIDATES_STEP: usize = 256;
 
 /// The blocks that wait to be written, and the number of bytes that are being written.
