@@ -3,7 +3,7 @@
 use std::path::Path;
 
 /// The folders of the packages.
-const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/routers/v1"];
+const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/peers/v1"];
 
 /// Package whose messages the router also serves as JSON.
 const JSON: &str = ".hearth.router.v1";
@@ -20,12 +20,12 @@ const JSON_FIELDS: [(&str, &str, &str, &str); 12] = [
     ("StoredChain.prefix_hashes", "hex_list", "Vec<String>", "json!([])"),
     ("Miss.reason", "miss_reason", "MissReason", "\"unspecified\""),
     ("Miss.tier", "tier", "Tier", "\"unspecified\""),
-    ("PlaceRequest.urgency", "urgency", "Urgency", "\"normal\""),
+    ("PlacePromptRequest.urgency", "urgency", "Urgency", "\"normal\""),
     ("LoadStep.tier", "tier", "Tier", "\"unspecified\""),
-    ("CompleteRequest.stage", "stage", "Stage", "\"complete\""),
+    ("ReportCompletionRequest.stage", "stage", "Stage", "\"complete\""),
     ("TransferMeasure.tier", "tier", "Tier", "\"unspecified\""),
     ("TransferMeasure.transport", "transport", "Transport", "\"unspecified\""),
-    ("EventsRequest.batch", "hex_bytes", "String", "\"\""),
+    ("PublishEventsRequest.batch", "hex_bytes", "String", "\"\""),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

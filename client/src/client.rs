@@ -59,7 +59,7 @@ impl Client {
     /// # Errors
     /// [`DiscoveryError::Unreachable`] names the last address tried and the cause;
     /// [`DiscoveryError::OtherCluster`] names both clusters.
-    pub async fn nodes(&self) -> Result<v1::NodesResponse, DiscoveryError> {
+    pub async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         self.state.nodes().await
     }
 
@@ -67,7 +67,7 @@ impl Client {
     ///
     /// # Errors
     /// [`StatusError`] if the node does not answer within the default deadline.
-    pub async fn status(&self, address: &str) -> Result<v1::StatusResponse, StatusError> {
+    pub async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
         self.state.status(address).await
     }
 
@@ -338,7 +338,7 @@ impl Client {
         chain: &Chain,
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinResponse, CallError> {
+    ) -> Result<v1::PinBlocksResponse, CallError> {
         self.state.pin(pin_id, chain, ttl, timeout).await
     }
 
@@ -351,7 +351,7 @@ impl Client {
         pin_id: [u8; 16],
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinResponse, CallError> {
+    ) -> Result<v1::PinBlocksResponse, CallError> {
         self.state.renew_pin(pin_id, ttl, timeout).await
     }
 
@@ -367,7 +367,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if no node answers.
-    pub async fn pins(&self, timeout: Option<Duration>) -> Result<v1::PinsResponse, CallError> {
+    pub async fn pins(&self, timeout: Option<Duration>) -> Result<v1::ListPinsResponse, CallError> {
         self.state.pins(timeout).await
     }
 
@@ -422,7 +422,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if no node answers.
-    pub async fn policy(&self) -> Result<v1::PolicyResponse, CallError> {
+    pub async fn policy(&self) -> Result<v1::ReadPolicyResponse, CallError> {
         self.state.policy().await
     }
 
@@ -447,7 +447,7 @@ impl Client {
     ///
     /// # Errors
     /// [`CallError`] if no node answers.
-    pub async fn progress(&self) -> Result<v1::ProgressResponse, CallError> {
+    pub async fn progress(&self) -> Result<v1::ReadProgressResponse, CallError> {
         self.state.progress().await
     }
 

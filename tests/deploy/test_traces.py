@@ -23,7 +23,7 @@ from hearth.engine.traces import FailedLoads, traceparent_of
 
 PARENT_SPAN = "b7ad6b7169203331"
 BLOCK = b"kv" * 2_048
-LOOKUP = "hearth.v1.Directory/Lookup"
+LOOKUP = "hearth.v1.Directory/LookupBlocks"
 UNAVAILABLE = "the trace collector is unavailable"
 
 
@@ -190,7 +190,7 @@ def test_placements_name_their_engine(start: StartNode, collector: CollectorServ
     until(lambda: node.call("/v1/place", request, traceparent="invalid")[0] == 200)
     assert node.call("/v1/place", request, traceparent=traceparent)[0] == 200
     subprocess.run([binaries / "hearth", "--addr", node.addr, *"place --model m --tokens 1,2,3".split()], check=True)
-    until(lambda: collector.spans and collector.spans[-1].name == "hearth.router.v1.Router/Place")
+    until(lambda: collector.spans and collector.spans[-1].name == "hearth.router.v1.Router/PlacePrompt")
     without_trace, over_http, over_grpc = [span for span in collector.spans if "place" in span.name.lower()][-3:]
     assert (over_http.trace_id.hex(), over_http.parent_span_id.hex()) == (trace_id, PARENT_SPAN)
     assert not without_trace.parent_span_id and not over_grpc.parent_span_id

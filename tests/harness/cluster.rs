@@ -177,7 +177,7 @@ impl TestCluster {
     ///
     /// # Errors
     /// The node does not answer.
-    pub async fn status(&self, index: usize) -> anyhow::Result<v1::StatusResponse> {
+    pub async fn status(&self, index: usize) -> anyhow::Result<v1::ReadStatusResponse> {
         let client = Client::new(self.client_config(index))?;
         Ok(client.status(&self.nodes[index].control_address()).await?)
     }

@@ -41,9 +41,9 @@ impl TestCluster {
     ///
     /// # Errors
     /// The node does not answer.
-    pub async fn progress(&self, index: usize) -> anyhow::Result<v1::ProgressResponse> {
+    pub async fn progress(&self, index: usize) -> anyhow::Result<v1::ReadProgressResponse> {
         let address = format!("http://{}", self.nodes[index].control_address());
         let mut service = OperateClient::connect(address).await?;
-        Ok(service.progress(v1::ProgressRequest {}).await?.into_inner())
+        Ok(service.read_progress(v1::ReadProgressRequest {}).await?.into_inner())
     }
 }

@@ -9,7 +9,7 @@ use hearth_client::{Client, ClientConfig};
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::v1::propose_response::Result as Answer;
+use hearth_proto::v1::propose_command_response::Result as Answer;
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier, v1};
 use hearth_tests::TestCluster;
 use tokio::sync::watch;
@@ -117,7 +117,7 @@ impl WriterTask {
     /// Reports one block until the directory has it. Repeated reports have no effect. A gap means that an
     /// earlier write was lost.
     async fn write(&mut self, sequence: u64) -> anyhow::Result<()> {
-        let request = v1::ProposeRequest {
+        let request = v1::ProposeCommandRequest {
             epoch: self.cluster_id.clone(),
             group_id: 1,
             command: Some(v1::Command {
@@ -136,7 +136,7 @@ impl WriterTask {
             if *self.avoided_node.borrow() == Some(self.node_index) {
                 self.node_index = (self.node_index + 1) % self.nodes.len();
             }
-            let call = self.nodes[self.node_index].propose(Request::new(request.clone()));
+            let call = self.nodes[self.node_index].propose_command(Request::new(request.clone()));
             let answer = match tokio::time::timeout(ATTEMPT_TIMEOUT, call).await {
                 Ok(Ok(response)) => response.into_inner().result,
                 Ok(Err(_)) | Err(_) => None,
@@ -187,7 +187,7 @@ pub(super) async fn commit_control_write(
     fault_at: Instant,
     timeout: Duration,
 ) -> anyhow::Result<Duration> {
-    let request = v1::JoinRequest {
+    let request = v1::JoinClusterRequest {
         node_uuid: vec![0xfa; 16].into(),
         name: "failover".into(),
         // Claims support for every command version, so that every cluster admits the node.
@@ -197,9 +197,10 @@ pub(super) async fn commit_control_write(
     for node in nodes.iter().cycle() {
         ensure!(fault_at.elapsed() < timeout, "the control group accepts no write any more");
         let mut client = connect(node)?;
-        let admitted = tokio::time::timeout(timeout, client.join(Request::new(request.clone()))).await;
+        let admitted =
+            tokio::time::timeout(timeout, client.join_cluster(Request::new(request.clone()))).await;
         if let Ok(Ok(response)) = admitted
-            && let Some(v1::join_response::Result::NodeId(_)) = response.into_inner().result
+            && let Some(v1::join_cluster_response::Result::NodeId(_)) = response.into_inner().result
         {
             return Ok(fault_at.elapsed());
         }

@@ -232,7 +232,7 @@ impl EngineGroup {
     pub(super) async fn place(&self, session: &str, prompt: &[u32]) -> anyhow::Result<usize> {
         let chain = router::Chain { model: MODEL.into(), token_ids: prompt.to_vec(), ..Default::default() };
         let request =
-            router::PlaceRequest { chain: Some(chain), session: session.into(), ..Default::default() };
+            router::PlacePromptRequest { chain: Some(chain), session: session.into(), ..Default::default() };
         let placed = self.client.routing().place(request, Some(PLACE_TIMEOUT)).await?;
         let index = (0..self.engines.len()).find(|index| Self::instance(*index) == placed.instance);
         index.with_context(|| format!("the router chose the unknown engine {:?}", placed.instance))

@@ -27,8 +27,8 @@ static FILLER: [u8; MIB] = [b'{'; MIB];
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// gRPC calls that accept large messages: from readers, and from every tenant.
 /// The call with the largest messages.
-const EVENTS: &str = "hearth.router.v1.Router/Events";
-const REPORT: &str = "hearth.router.v1.Router/Report";
+const EVENTS: &str = "hearth.router.v1.Router/PublishEvents";
+const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";
 const NAME_BLOCKS: &str = "hearth.v1.Events/NameBlocks";
 const LARGE_SET: &str = "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$67108864\r\n";
 

@@ -13,7 +13,7 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 use v1::cluster_client::ClusterClient;
 use v1::directory_client::DirectoryClient;
-use v1::propose_response::Result as Answer;
+use v1::propose_command_response::Result as Answer;
 
 use super::command::{
     Reporter, SEQUENCE_MAX, build_command, decode_lookup, interpret_outcome, lookup_request,
@@ -98,9 +98,9 @@ impl NodeChannels {
     ) -> Result<Option<Answer>, Status> {
         // The epoch equals the cluster id, because the operator did not choose that id.
         let epoch = self.cluster_id.clone();
-        let request = v1::ProposeRequest { epoch, group_id: group.0, command: Some(command) };
+        let request = v1::ProposeCommandRequest { epoch, group_id: group.0, command: Some(command) };
         let mut client = ClusterClient::new(self.channels[node].clone());
-        Ok(client.propose(Request::new(request)).await?.into_inner().result)
+        Ok(client.propose_command(Request::new(request)).await?.into_inner().result)
     }
 }
 
@@ -227,7 +227,7 @@ impl Client {
         let mut request = Request::new(lookup_request(key as u64));
         request.set_timeout(until.saturating_duration_since(Instant::now()));
         let mut client = DirectoryClient::new(self.nodes.channels[node].clone());
-        match client.lookup(request).await {
+        match client.lookup_blocks(request).await {
             Ok(found) => Attempt::Replied(decode_lookup(&self.reporters[key], found.get_ref())),
             Err(_) => Attempt::NotApplied(String::new()),
         }

@@ -88,16 +88,16 @@ pub(super) fn interpret_outcome(kind: &Kind) -> Option<Reply> {
 }
 
 /// Returns a lookup of the blocks that encode the number of an object's last report.
-pub(super) fn lookup_request(key: u64) -> v1::LookupRequest {
+pub(super) fn lookup_request(key: u64) -> v1::LookupBlocksRequest {
     let linearizable = freshness::Kind::Linearizable(v1::Linearizable {});
-    v1::LookupRequest {
+    v1::LookupBlocksRequest {
         keys: (0..SEQUENCE_BITS).map(|bit| block(key, bit)).collect(),
         freshness: Some(v1::Freshness { kind: Some(linearizable) }),
     }
 }
 
 /// Decodes the number of the last report from a lookup.
-pub(super) fn decode_lookup(reporter: &Reporter, found: &v1::LookupResponse) -> Reply {
+pub(super) fn decode_lookup(reporter: &Reporter, found: &v1::LookupBlocksResponse) -> Reply {
     let holds = |block: &v1::BlockReplicas| {
         let is_it = |replica: &v1::Replica| {
             (replica.node_id, replica.incarnation) == (reporter.node_id, reporter.incarnation)
@@ -167,7 +167,7 @@ mod tests {
             let replicas = |key: &Bytes| if added(key) { vec![here] } else { vec![elsewhere] };
             let asked = lookup_request(3);
             let blocks = asked.keys.iter().map(|key| v1::BlockReplicas { replicas: replicas(key) });
-            let found = v1::LookupResponse { blocks: blocks.collect(), ..Default::default() };
+            let found = v1::LookupBlocksResponse { blocks: blocks.collect(), ..Default::default() };
             assert_eq!(decode_lookup(&reporter, &found), Reply::Value { last: sequence });
             assert_eq!(added(&claimed_block(3)), report_holds_block(sequence));
         }

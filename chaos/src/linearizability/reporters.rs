@@ -15,7 +15,7 @@ use v1::cluster_client::ClusterClient;
 use v1::command::Body;
 use v1::directory_client::DirectoryClient;
 use v1::outcome::Kind;
-use v1::propose_response::Result as Answer;
+use v1::propose_command_response::Result as Answer;
 
 use super::client::NodeChannels;
 use super::command::Reporter;
@@ -70,7 +70,7 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
             let mut client = ClusterClient::new(channel);
             loop {
                 for reporter in reporters.iter() {
-                    let mut beat = Request::new(v1::HeartbeatRequest {
+                    let mut beat = Request::new(v1::SendHeartbeatRequest {
                         epoch: cluster_id.clone(),
                         node_id: reporter.node_id,
                         incarnation: reporter.incarnation,
@@ -79,7 +79,7 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
                     beat.set_timeout(HEARTBEAT_INTERVAL);
                     // Retry soon if the node did not answer or is not the leader.
                     if !matches!(
-                        tokio::time::timeout(HEARTBEAT_INTERVAL, client.heartbeat(beat)).await,
+                        tokio::time::timeout(HEARTBEAT_INTERVAL, client.send_heartbeat(beat)).await,
                         Ok(Ok(_))
                     ) {
                         break;
@@ -103,7 +103,8 @@ pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> 
     let mut has_answer = false;
     for channel in &nodes.channels {
         let mut client = DirectoryClient::new(channel.clone());
-        let Ok(Ok(listed)) = tokio::time::timeout(CALL_TIMEOUT, client.nodes(v1::NodesRequest {})).await
+        let Ok(Ok(listed)) =
+            tokio::time::timeout(CALL_TIMEOUT, client.list_nodes(v1::ListNodesRequest {})).await
         else {
             continue;
         };

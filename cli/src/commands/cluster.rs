@@ -115,8 +115,8 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
 }
 
 fn status_tables(
-    listed: &v1::NodesResponse,
-    answers: &[Result<v1::StatusResponse, hearth_client::StatusError>],
+    listed: &v1::ListNodesResponse,
+    answers: &[Result<v1::ReadStatusResponse, hearth_client::StatusError>],
 ) {
     output::print_line(format_args!("cluster {}", format_cluster_id(&listed.cluster_id)));
     let header = [
@@ -206,7 +206,7 @@ fn format_leader(group: &v1::GroupStatus) -> String {
     }
 }
 
-fn groups_json(status: &v1::StatusResponse) -> Vec<serde_json::Value> {
+fn groups_json(status: &v1::ReadStatusResponse) -> Vec<serde_json::Value> {
     let group = |g: &v1::GroupStatus| {
         json!({
             "group_id": g.group_id, "leader": g.leader, "term": g.term, "last_log_index": g.last_log_index,

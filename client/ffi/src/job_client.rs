@@ -36,7 +36,7 @@ pub struct JobClient<M> {
     config: ClientConfig,
     state: Mutex<Option<ProcessState>>,
     /// The worker whose load throughput is reported, if any.
-    worker: Mutex<Option<router::ReportRequest>>,
+    worker: Mutex<Option<router::ReportMeasurementsRequest>>,
     /// The availability that [`JobClient::take_outage_change`] last returned.
     was_unavailable: AtomicBool,
     memory: PhantomData<fn(M)>,
@@ -68,7 +68,7 @@ impl ProcessState {
         Ok(Self { process_id, runtime, executor, job_permits, name_permits, gpus, report_task: None })
     }
 
-    fn start_reports(&mut self, worker: router::ReportRequest) {
+    fn start_reports(&mut self, worker: router::ReportMeasurementsRequest) {
         let executor = Arc::downgrade(&self.executor);
         let report_task = self.runtime.spawn(async move {
             loop {
@@ -232,7 +232,7 @@ impl<M: BlockMemory> JobClient<M> {
     ///
     /// # Errors
     /// [`JobError::Closed`].
-    pub fn report_bandwidth(&self, worker: router::ReportRequest) -> Result<(), JobError> {
+    pub fn report_bandwidth(&self, worker: router::ReportMeasurementsRequest) -> Result<(), JobError> {
         let mut state = self.state();
         self.current_state(&mut state)?.start_reports(worker.clone());
         *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = Some(worker);

@@ -102,7 +102,7 @@ impl NativeClient {
     }
 
     fn report_bandwidth(&self, model: String, instance: String, dp_rank: u32) -> Result<(), ClientError> {
-        let worker = router::ReportRequest { model, instance, dp_rank, ..Default::default() };
+        let worker = router::ReportMeasurementsRequest { model, instance, dp_rank, ..Default::default() };
         Ok(self.jobs.report_bandwidth(worker)?)
     }
 

@@ -135,9 +135,10 @@ impl ClientState {
     ) -> Result<LookupResult, LookupError> {
         self.refresh_nodes_if_old();
         let keys = chain.wire_keys();
-        let request = v1::LookupRequest { keys, freshness: freshness.to_wire() };
+        let request = v1::LookupBlocksRequest { keys, freshness: freshness.to_wire() };
         let mut error = LookupError::Unanswered;
-        let on_result = |control_peer: &ControlPeer, result: Result<v1::LookupResponse, CallFailure<'_>>| {
+        let on_result = |control_peer: &ControlPeer,
+                         result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
             match result {
                 Ok(answer) => {
                     if let Some(lookup) = self.accept_lookup(chain, control_peer, answer) {
@@ -179,7 +180,7 @@ impl ClientState {
         &self,
         chain: &Chain,
         control_peer: &ControlPeer,
-        answer: v1::LookupResponse,
+        answer: v1::LookupBlocksResponse,
     ) -> Option<LookupResult> {
         if let Err(error) = self.check_cluster(control_peer, &answer.cluster_id) {
             control_peer.record_failure();
@@ -212,17 +213,17 @@ impl ClientState {
 
 async fn request_lookup(
     channel: Channel,
-    mut request: Request<v1::LookupRequest>,
-) -> Result<Response<v1::LookupResponse>, Status> {
+    mut request: Request<v1::LookupBlocksRequest>,
+) -> Result<Response<v1::LookupBlocksResponse>, Status> {
     let mut service = DirectoryClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     // A node needs the deadline only to wait for a freshness. Otherwise it is left out, as in `request_nodes`.
     if request.get_ref().freshness.is_none() {
         request.metadata_mut().remove("grpc-timeout");
     }
-    service.lookup(request).await
+    service.lookup_blocks(request).await
 }
 
-fn parse_lookup(chain: &Chain, answer: v1::LookupResponse) -> LookupResult {
+fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult {
     let applied = answer.applied.iter().map(|of| (GroupId(of.group_id), LogIndex(of.index))).collect();
     let source = LookupSource {
         node: NodeId(answer.node_id),

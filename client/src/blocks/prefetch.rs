@@ -76,7 +76,7 @@ impl ClientState {
         let calls = blocks_by_node.into_iter().map(|(source, blocks)| async move {
             let keys = blocks.iter().map(|index| keys[*index].clone()).collect();
             let node_id = target.node.unwrap_or(source).0;
-            let request = v1::PrefetchRequest { keys, node_id, tier: wire_tier.into() };
+            let request = v1::PrefetchBlocksRequest { keys, node_id, tier: wire_tier.into() };
             (blocks, self.prefetch_on(source, request, deadline).await)
         });
         for (blocks, outcomes) in join_all(calls).await {
@@ -94,9 +94,14 @@ impl ClientState {
     }
 
     /// Returns the outcomes of a node; none if it does not answer.
-    async fn prefetch_on(&self, node: NodeId, request: v1::PrefetchRequest, deadline: Instant) -> Vec<i32> {
+    async fn prefetch_on(
+        &self,
+        node: NodeId,
+        request: v1::PrefetchBlocksRequest,
+        deadline: Instant,
+    ) -> Vec<i32> {
         let Some(control_peer) = self.topology.control_peer(node) else { return Vec::new() };
-        let call = async |channel, request| RetentionClient::new(channel).prefetch(request).await;
+        let call = async |channel, request| RetentionClient::new(channel).prefetch_blocks(request).await;
         call_peer(&control_peer, request, deadline, &call, |_, answer| match answer {
             Ok(answer) => answer.outcomes,
             Err(_) => Vec::new(),

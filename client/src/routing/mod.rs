@@ -42,9 +42,9 @@ impl Routing {
         &self,
         chain: router::Chain,
         timeout: Option<Duration>,
-    ) -> Result<router::LookupResponse, RouteError> {
-        let request = router::LookupRequest { chain: Some(chain) };
-        let call = async |channel, request| service(channel).lookup(request).await;
+    ) -> Result<router::LookupPrefixResponse, RouteError> {
+        let request = router::LookupPrefixRequest { chain: Some(chain) };
+        let call = async |channel, request| service(channel).lookup_prefix(request).await;
         self.call_any(request, self.state.deadline(timeout), call).await
     }
 
@@ -58,14 +58,14 @@ impl Routing {
     /// [`RouteError`], by the deadline: the caller chooses a worker itself.
     pub async fn place(
         &self,
-        mut request: router::PlaceRequest,
+        mut request: router::PlacePromptRequest,
         timeout: Option<Duration>,
-    ) -> Result<router::PlaceResponse, RouteError> {
+    ) -> Result<router::PlacePromptResponse, RouteError> {
         let deadline = self.state.deadline(timeout);
         if request.request_id.is_empty() {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
-        let call = async |channel, request| service(channel).place(request).await;
+        let call = async |channel, request| service(channel).place_prompt(request).await;
         with_trace(trace::current_or_new(), self.call_any(request, deadline, call)).await
     }
 
@@ -80,8 +80,9 @@ impl Routing {
         stage: router::Stage,
         timeout: Option<Duration>,
     ) -> Result<bool, RouteError> {
-        let request = router::CompleteRequest { request_id: request_id.to_owned(), stage: stage.into() };
-        let call = async |channel, request| service(channel).complete(request).await;
+        let request =
+            router::ReportCompletionRequest { request_id: request_id.to_owned(), stage: stage.into() };
+        let call = async |channel, request| service(channel).report_completion(request).await;
         Ok(self.call_any(request, self.state.deadline(timeout), call).await?.changed)
     }
 
@@ -92,13 +93,13 @@ impl Routing {
     /// [`RouteError`]; the next report replaces this one.
     pub async fn report(
         &self,
-        mut report: router::ReportRequest,
+        mut report: router::ReportMeasurementsRequest,
         timeout: Option<Duration>,
-    ) -> Result<router::ReportResponse, RouteError> {
+    ) -> Result<router::ReportMeasurementsResponse, RouteError> {
         if report.transfers.is_empty() {
             report.transfers = self.state.transfer_log.take();
         }
-        let call = async |channel, request| service(channel).report(request).await;
+        let call = async |channel, request| service(channel).report_measurements(request).await;
         self.call_any(report, self.state.deadline(timeout), call).await
     }
 
@@ -109,12 +110,12 @@ impl Routing {
     /// As [`Routing::report`]; the measurements are lost.
     pub async fn report_bandwidth(
         &self,
-        worker: router::ReportRequest,
+        worker: router::ReportMeasurementsRequest,
         timeout: Option<Duration>,
     ) -> Result<(), RouteError> {
         let transfers = self.state.transfer_log.take();
         if !transfers.is_empty() {
-            self.report(router::ReportRequest { transfers, ..worker }, timeout).await?;
+            self.report(router::ReportMeasurementsRequest { transfers, ..worker }, timeout).await?;
         }
         Ok(())
     }
@@ -127,9 +128,9 @@ impl Routing {
         &self,
         chain: router::Chain,
         timeout: Option<Duration>,
-    ) -> Result<router::ExplainResponse, RouteError> {
-        let request = router::ExplainRequest { chain: Some(chain) };
-        let call = async |channel, request| service(channel).explain(request).await;
+    ) -> Result<router::ExplainMissResponse, RouteError> {
+        let request = router::ExplainMissRequest { chain: Some(chain) };
+        let call = async |channel, request| service(channel).explain_miss(request).await;
         self.call_any(request, self.state.deadline(timeout), call).await
     }
 

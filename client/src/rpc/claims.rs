@@ -7,9 +7,9 @@ use bytes::Bytes;
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, GRPC_MESSAGE_BYTES_MAX};
 use hearth_proto::v1::claims_client::ClaimsClient;
 use hearth_proto::{BlockKey, v1};
-use v1::claim_response::Result as Claimed;
-use v1::renew_response::Result as Renewed;
-use v1::watch_response::Result as Watched;
+use v1::claim_block_response::Result as Claimed;
+use v1::renew_claim_response::Result as Renewed;
+use v1::watch_claim_response::Result as Watched;
 
 use super::{CallError, ClientState, RetryPolicy, millis};
 use crate::chain::Chain;
@@ -93,14 +93,14 @@ impl ClientState {
         ttl: Duration,
         timeout: Option<Duration>,
     ) -> Result<ClaimResult, CallError> {
-        let request = v1::ClaimRequest {
+        let request = v1::ClaimBlockRequest {
             keys: chain.wire_keys(),
             claimant: Bytes::copy_from_slice(claimant),
             ttl_ms: millis(ttl),
         };
         let call = async |channel, request| {
             let service = ClaimsClient::new(channel).max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-            { service }.claim(request).await
+            { service }.claim_block(request).await
         };
         let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
         let present_blocks = (answer.present_blocks as usize).min(chain.len());
@@ -125,8 +125,8 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Result<Option<ClaimGrant>, CallError> {
         let ClaimGrant { key, token, .. } = *grant;
-        let request = v1::RenewRequest { key: key.0.to_vec().into(), token, ttl_ms: millis(ttl) };
-        let call = async |channel, request| ClaimsClient::new(channel).renew(request).await;
+        let request = v1::RenewClaimRequest { key: key.0.to_vec().into(), token, ttl_ms: millis(ttl) };
+        let call = async |channel, request| ClaimsClient::new(channel).renew_claim(request).await;
         match self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?.result {
             Some(Renewed::Granted(granted)) => Ok(Some(to_claim_grant(key, &granted))),
             Some(Renewed::Ended(_)) | None => Ok(None),
@@ -138,8 +138,8 @@ impl ClientState {
         grant: &ClaimGrant,
         timeout: Option<Duration>,
     ) -> Result<bool, CallError> {
-        let request = v1::ReleaseRequest { key: grant.key.0.to_vec().into(), token: grant.token };
-        let call = async |channel, request| ClaimsClient::new(channel).release(request).await;
+        let request = v1::ReleaseClaimRequest { key: grant.key.0.to_vec().into(), token: grant.token };
+        let call = async |channel, request| ClaimsClient::new(channel).release_claim(request).await;
         let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
         Ok(answer.released)
     }
@@ -150,8 +150,8 @@ impl ClientState {
         timeout: Option<Duration>,
     ) -> Result<WatchResult, CallError> {
         let deadline = self.deadline(timeout);
-        let request = v1::WatchRequest { key: key.0.to_vec().into(), wait_ms: 0 };
-        let call = async |channel, request| ClaimsClient::new(channel).watch(request).await;
+        let request = v1::WatchClaimRequest { key: key.0.to_vec().into(), wait_ms: 0 };
+        let call = async |channel, request| ClaimsClient::new(channel).watch_claim(request).await;
         match self.call_any(request, deadline, RetryPolicy::LongPoll, call).await?.result {
             Some(Watched::Present(_)) => Ok(WatchResult::Present),
             Some(Watched::Free(_)) => Ok(WatchResult::Free),

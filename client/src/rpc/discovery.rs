@@ -16,13 +16,14 @@ use crate::error::{DiscoveryError, StatusError};
 use crate::pool::ControlPeer;
 
 impl ClientState {
-    pub(crate) async fn nodes(&self) -> Result<v1::NodesResponse, DiscoveryError> {
+    pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         // This stays the error if every node is skipped.
         let mut error = DiscoveryError::Unreachable {
             seed: self.config.seeds.first().cloned().unwrap_or_default(),
             problem: "it failed recently and is paused".to_owned(),
         };
-        let on_result = |control_peer: &ControlPeer, result: Result<v1::NodesResponse, CallFailure<'_>>| {
+        let on_result = |control_peer: &ControlPeer,
+                         result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
             let result = self.accept_nodes(control_peer, result);
             match result {
                 // Another node may have a valid certificate.
@@ -33,7 +34,7 @@ impl ClientState {
                 result => ControlFlow::Break(result),
             }
         };
-        let (request, deadline) = (v1::NodesRequest {}, self.deadline(None));
+        let (request, deadline) = (v1::ListNodesRequest {}, self.deadline(None));
         let result = self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, on_result).await;
         result.unwrap_or(Err(error))
     }
@@ -43,19 +44,20 @@ impl ClientState {
         &self,
         control_peer: &ControlPeer,
         until: Instant,
-    ) -> Result<v1::NodesResponse, DiscoveryError> {
-        let on_result = |control_peer: &ControlPeer, result: Result<v1::NodesResponse, CallFailure<'_>>| {
+    ) -> Result<v1::ListNodesResponse, DiscoveryError> {
+        let on_result = |control_peer: &ControlPeer,
+                         result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
             self.accept_nodes(control_peer, result)
         };
-        call_peer(control_peer, v1::NodesRequest {}, until, &request_nodes, on_result).await
+        call_peer(control_peer, v1::ListNodesRequest {}, until, &request_nodes, on_result).await
     }
 
     /// Updates the known nodes from a response, and records the outcome in the node's health.
     fn accept_nodes(
         &self,
         control_peer: &ControlPeer,
-        result: Result<v1::NodesResponse, CallFailure<'_>>,
-    ) -> Result<v1::NodesResponse, DiscoveryError> {
+        result: Result<v1::ListNodesResponse, CallFailure<'_>>,
+    ) -> Result<v1::ListNodesResponse, DiscoveryError> {
         match result {
             Ok(answer) => {
                 self.check_cluster(control_peer, &answer.cluster_id)?;
@@ -82,12 +84,12 @@ impl ClientState {
         }
     }
 
-    pub(crate) async fn status(&self, address: &str) -> Result<v1::StatusResponse, StatusError> {
+    pub(crate) async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
         let error = |problem: String| StatusError { address: address.to_owned(), problem };
         let control_peer = ControlPeer::new(address, self.config.tls.as_ref());
         let control_peer = control_peer.ok_or_else(|| error("malformed address; write HOST:PORT".into()))?;
         let mut service = AdminClient::new(control_peer.channel);
-        let call = service.status(v1::StatusRequest {});
+        let call = service.read_status(v1::ReadStatusRequest {});
         match tokio::time::timeout_at(self.deadline(None).into(), call).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
             Ok(Err(status)) => Err(error(root_cause(&status))),
@@ -127,9 +129,9 @@ impl ClientState {
 /// as a failure of the node however short the time was.
 async fn request_nodes(
     channel: Channel,
-    request: Request<v1::NodesRequest>,
-) -> Result<Response<v1::NodesResponse>, Status> {
-    DirectoryClient::new(channel).nodes(request.into_inner()).await
+    request: Request<v1::ListNodesRequest>,
+) -> Result<Response<v1::ListNodesResponse>, Status> {
+    DirectoryClient::new(channel).list_nodes(request.into_inner()).await
 }
 
 fn unreachable(control_peer: &ControlPeer, problem: String) -> DiscoveryError {

@@ -21,9 +21,10 @@ impl ClientState {
     }
 
     pub(crate) async fn namespaces(self: &Arc<Self>) -> Result<Vec<v1::NamespaceUse>, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).namespaces(request).await;
-        let answer =
-            self.call_any(v1::NamespacesRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await?;
+        let call = async |channel, request| OperateClient::new(channel).list_namespaces(request).await;
+        let answer = self
+            .call_any(v1::ListNamespacesRequest {}, self.deadline(None), RetryPolicy::FewNodes, call)
+            .await?;
         Ok(answer.namespaces)
     }
 
@@ -33,31 +34,31 @@ impl ClientState {
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 
-    pub(crate) async fn policy(self: &Arc<Self>) -> Result<v1::PolicyResponse, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).policy(request).await;
-        self.call_any(v1::PolicyRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
+    pub(crate) async fn policy(self: &Arc<Self>) -> Result<v1::ReadPolicyResponse, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).read_policy(request).await;
+        self.call_any(v1::ReadPolicyRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
     }
 
     pub(crate) async fn drain_node(self: &Arc<Self>, node_id: u64) -> Result<bool, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).drain(request).await;
-        let request = v1::DrainRequest { node_id };
+        let call = async |channel, request| OperateClient::new(channel).drain_node(request).await;
+        let request = v1::DrainNodeRequest { node_id };
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 
     pub(crate) async fn undrain_node(self: &Arc<Self>, node_id: u64) -> Result<bool, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).undrain(request).await;
-        let request = v1::UndrainRequest { node_id };
+        let call = async |channel, request| OperateClient::new(channel).undrain_node(request).await;
+        let request = v1::UndrainNodeRequest { node_id };
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 
-    pub(crate) async fn progress(self: &Arc<Self>) -> Result<v1::ProgressResponse, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).progress(request).await;
-        self.call_any(v1::ProgressRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
+    pub(crate) async fn progress(self: &Arc<Self>) -> Result<v1::ReadProgressResponse, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).read_progress(request).await;
+        self.call_any(v1::ReadProgressRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
     }
 
     pub(crate) async fn remove_node(self: &Arc<Self>, node_id: u64, force: bool) -> Result<bool, CallError> {
-        let call = async |channel, request| OperateClient::new(channel).remove(request).await;
-        let request = v1::RemoveRequest { node_id, force };
+        let call = async |channel, request| OperateClient::new(channel).remove_node(request).await;
+        let request = v1::RemoveNodeRequest { node_id, force };
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 

@@ -18,7 +18,7 @@ impl ClientState {
         chain: &Chain,
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinResponse, CallError> {
+    ) -> Result<v1::PinBlocksResponse, CallError> {
         let keys = chain.wire_keys();
         self.pin_keys(pin_id, keys, ttl, timeout).await
     }
@@ -28,7 +28,7 @@ impl ClientState {
         pin_id: [u8; 16],
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinResponse, CallError> {
+    ) -> Result<v1::PinBlocksResponse, CallError> {
         self.pin_keys(pin_id, Vec::new(), ttl, timeout).await
     }
 
@@ -38,9 +38,9 @@ impl ClientState {
         keys: Vec<Bytes>,
         ttl: Duration,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinResponse, CallError> {
-        let request = v1::PinRequest { pin_id: pin_id.to_vec().into(), keys, ttl_ms: millis(ttl) };
-        let call = async |channel, request| RetentionClient::new(channel).pin(request).await;
+    ) -> Result<v1::PinBlocksResponse, CallError> {
+        let request = v1::PinBlocksRequest { pin_id: pin_id.to_vec().into(), keys, ttl_ms: millis(ttl) };
+        let call = async |channel, request| RetentionClient::new(channel).pin_blocks(request).await;
         self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await
     }
 
@@ -49,20 +49,20 @@ impl ClientState {
         pin_id: [u8; 16],
         timeout: Option<Duration>,
     ) -> Result<bool, CallError> {
-        let request = v1::UnpinRequest { pin_id: pin_id.to_vec().into() };
-        let call = async |channel, request| RetentionClient::new(channel).unpin(request).await;
+        let request = v1::UnpinBlocksRequest { pin_id: pin_id.to_vec().into() };
+        let call = async |channel, request| RetentionClient::new(channel).unpin_blocks(request).await;
         Ok(self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?.changed)
     }
 
     pub(crate) async fn pins(
         self: &Arc<Self>,
         timeout: Option<Duration>,
-    ) -> Result<v1::PinsResponse, CallError> {
+    ) -> Result<v1::ListPinsResponse, CallError> {
         let call = async |channel, request| {
             let service = RetentionClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-            { service }.pins(request).await
+            { service }.list_pins(request).await
         };
-        self.call_any(v1::PinsRequest {}, self.deadline(timeout), RetryPolicy::FewNodes, call).await
+        self.call_any(v1::ListPinsRequest {}, self.deadline(timeout), RetryPolicy::FewNodes, call).await
     }
 
     pub(crate) async fn set_retention(

@@ -99,33 +99,36 @@ struct RouterState {
 
 #[tonic::async_trait]
 impl Directory for Router {
-    async fn lookup(
+    async fn lookup_blocks(
         &self,
-        request: Request<v1::LookupRequest>,
-    ) -> Result<Response<v1::LookupResponse>, Status> {
+        request: Request<v1::LookupBlocksRequest>,
+    ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
         if self.0.silent.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
         let replicas = self.0.replicas.lock().expect("no test panics under a lock").clone();
         let block = v1::BlockReplicas { replicas };
-        Ok(Response::new(v1::LookupResponse {
+        Ok(Response::new(v1::LookupBlocksResponse {
             blocks: vec![block; request.into_inner().keys.len()],
             node_id: 1,
             nodes: self.0.nodes.lock().expect("no test panics under a lock").clone(),
             cluster_id: self.0.cluster.0.to_vec().into(),
-            ..v1::LookupResponse::default()
+            ..v1::LookupBlocksResponse::default()
         }))
     }
 
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
+    async fn list_nodes(
+        &self,
+        _: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesResponse>, Status> {
         if self.0.silent.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
-        Ok(Response::new(v1::NodesResponse {
+        Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.0.cluster.0.to_vec().into(),
             nodes: self.0.nodes.lock().expect("no test panics under a lock").clone(),
             node_id: 1,
-            ..v1::NodesResponse::default()
+            ..v1::ListNodesResponse::default()
         }))
     }
 }

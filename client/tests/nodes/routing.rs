@@ -68,71 +68,86 @@ impl FakeRouter {
         self.0.placed_requests.lock().expect("no test panics under a lock").clone()
     }
 
-    fn lookup_response(&self) -> router::LookupResponse {
+    fn lookup_response(&self) -> router::LookupPrefixResponse {
         let worker = router::WorkerMatch { instance: self.0.name.into(), ..router::WorkerMatch::default() };
-        router::LookupResponse { workers: vec![worker], ..router::LookupResponse::default() }
+        router::LookupPrefixResponse { workers: vec![worker], ..router::LookupPrefixResponse::default() }
     }
 }
 
 #[tonic::async_trait]
 impl Router for FakeRouter {
-    type EventsStream = Pin<Box<dyn Stream<Item = Result<router::EventsResponse, Status>> + Send>>;
+    type PublishEventsStream =
+        Pin<Box<dyn Stream<Item = Result<router::PublishEventsResponse, Status>> + Send>>;
 
-    async fn lookup(
+    async fn lookup_prefix(
         &self,
-        _: Request<router::LookupRequest>,
-    ) -> Result<Response<router::LookupResponse>, Status> {
+        _: Request<router::LookupPrefixRequest>,
+    ) -> Result<Response<router::LookupPrefixResponse>, Status> {
         self.respond(self.lookup_response()).await
     }
 
-    async fn place(
+    async fn place_prompt(
         &self,
-        request: Request<router::PlaceRequest>,
-    ) -> Result<Response<router::PlaceResponse>, Status> {
+        request: Request<router::PlacePromptRequest>,
+    ) -> Result<Response<router::PlacePromptResponse>, Status> {
         let request_id = request.into_inner().request_id;
         self.0.placed_requests.lock().expect("no test panics under a lock").push(request_id.clone());
         let instance = self.0.name.into();
-        self.respond(router::PlaceResponse { request_id, instance, ..router::PlaceResponse::default() }).await
+        self.respond(router::PlacePromptResponse {
+            request_id,
+            instance,
+            ..router::PlacePromptResponse::default()
+        })
+        .await
     }
 
-    async fn complete(
+    async fn report_completion(
         &self,
-        _: Request<router::CompleteRequest>,
-    ) -> Result<Response<router::CompleteResponse>, Status> {
-        self.respond(router::CompleteResponse { changed: true }).await
+        _: Request<router::ReportCompletionRequest>,
+    ) -> Result<Response<router::ReportCompletionResponse>, Status> {
+        self.respond(router::ReportCompletionResponse { changed: true }).await
     }
 
-    async fn report(
+    async fn report_measurements(
         &self,
-        _: Request<router::ReportRequest>,
-    ) -> Result<Response<router::ReportResponse>, Status> {
-        self.respond(router::ReportResponse { accepted: 1, rejected: Vec::new() }).await
+        _: Request<router::ReportMeasurementsRequest>,
+    ) -> Result<Response<router::ReportMeasurementsResponse>, Status> {
+        self.respond(router::ReportMeasurementsResponse { accepted: 1, rejected: Vec::new() }).await
     }
 
-    async fn explain(
+    async fn explain_miss(
         &self,
-        _: Request<router::ExplainRequest>,
-    ) -> Result<Response<router::ExplainResponse>, Status> {
-        self.respond(router::ExplainResponse { lookup: Some(self.lookup_response()), ..Default::default() })
-            .await
+        _: Request<router::ExplainMissRequest>,
+    ) -> Result<Response<router::ExplainMissResponse>, Status> {
+        self.respond(router::ExplainMissResponse {
+            lookup: Some(self.lookup_response()),
+            ..Default::default()
+        })
+        .await
     }
 
-    async fn events(
+    async fn publish_events(
         &self,
-        _: Request<Streaming<router::EventsRequest>>,
-    ) -> Result<Response<Self::EventsStream>, Status> {
+        _: Request<Streaming<router::PublishEventsRequest>>,
+    ) -> Result<Response<Self::PublishEventsStream>, Status> {
         Err(Status::unimplemented("no test publishes"))
     }
 }
 
 #[tonic::async_trait]
 impl Directory for FakeRouter {
-    async fn lookup(&self, _: Request<v1::LookupRequest>) -> Result<Response<v1::LookupResponse>, Status> {
+    async fn lookup_blocks(
+        &self,
+        _: Request<v1::LookupBlocksRequest>,
+    ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
         Err(Status::unimplemented("no test looks blocks up"))
     }
 
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-        Ok(Response::new(v1::NodesResponse::default()))
+    async fn list_nodes(
+        &self,
+        _: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesResponse>, Status> {
+        Ok(Response::new(v1::ListNodesResponse::default()))
     }
 }
 
@@ -150,15 +165,15 @@ fn chain() -> router::Chain {
     router::Chain { model: "m".into(), seq_hashes: vec![1, 2], ..router::Chain::default() }
 }
 
-fn request() -> router::PlaceRequest {
-    router::PlaceRequest { chain: Some(chain()), ..router::PlaceRequest::default() }
+fn request() -> router::PlacePromptRequest {
+    router::PlacePromptRequest { chain: Some(chain()), ..router::PlacePromptRequest::default() }
 }
 
-async fn place(client: &Client) -> Result<router::PlaceResponse, RouteError> {
+async fn place(client: &Client) -> Result<router::PlacePromptResponse, RouteError> {
     place_within(client, TEST_TIMEOUT).await
 }
 
-async fn place_within(client: &Client, timeout: Duration) -> Result<router::PlaceResponse, RouteError> {
+async fn place_within(client: &Client, timeout: Duration) -> Result<router::PlacePromptResponse, RouteError> {
     client.routing().place(request(), Some(timeout)).await
 }
 
@@ -169,14 +184,18 @@ async fn the_first_router_answers_all() {
     let placed = place(&client).await.expect("the router answers");
     assert_eq!((placed.instance.as_str(), placed.request_id.len()), ("first", 32));
     assert!(place(&client).await.expect("the router answers").request_id != placed.request_id);
-    let named = router::PlaceRequest { request_id: "ab".repeat(16), ..request() };
+    let named = router::PlacePromptRequest { request_id: "ab".repeat(16), ..request() };
     assert_eq!(routing.place(named, None).await.expect("the router answers").request_id, "ab".repeat(16));
     assert_eq!(routing.lookup(chain(), None).await.expect("the router answers").workers[0].instance, "first");
     let explained = routing.explain(chain(), None).await.expect("the router answers");
     assert_eq!(explained.lookup.expect("the response has the lookup").workers[0].instance, "first");
     assert_eq!(routing.complete("00", router::Stage::PrefillDone, None).await, Ok(true));
     assert_eq!(
-        routing.report(router::ReportRequest::default(), None).await.expect("the router answers").accepted,
+        routing
+            .report(router::ReportMeasurementsRequest::default(), None)
+            .await
+            .expect("the router answers")
+            .accepted,
         1
     );
     assert_eq!(second.placed_requests(), [""; 0]);

@@ -121,10 +121,10 @@ impl LocalNode {
         self.change_control(Body::PutPolicy(v1::PutPolicy { policy: Some(policy) }), deadline).await
     }
 
-    pub(crate) fn policy(&self) -> v1::PolicyResponse {
+    pub(crate) fn policy(&self) -> v1::ReadPolicyResponse {
         let record = self.read_local_control(|control| control.cluster_record().cloned()).flatten();
         let record = record.unwrap_or_default();
-        v1::PolicyResponse {
+        v1::ReadPolicyResponse {
             policy: Some(record.policy.unwrap_or_default()),
             finalized_version: record.finalized_version,
         }
@@ -173,7 +173,7 @@ impl LocalNode {
         self.change_control(Body::UnpinBlocks(unpin), deadline).await
     }
 
-    pub(crate) fn pins(&self, namespace: NamespaceId) -> v1::PinsResponse {
+    pub(crate) fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
         let list = |control: &Control| {
             let (pins, namespaces) = (control.tenancy().pins(), control.tenancy().namespaces());
             let listed = pins.in_namespace(namespace).map(|(id, pin)| v1::Pin {
@@ -182,7 +182,7 @@ impl LocalNode {
                 size_bytes: pin.size_bytes,
                 expires_at_ms: pin.expires_at_ms,
             });
-            v1::PinsResponse {
+            v1::ListPinsResponse {
                 pins: listed.collect(),
                 pinned_bytes: pins.usage(namespace).bytes,
                 pin_quota_bytes: namespaces.find(namespace).map_or(0, |spec| spec.pin_quota_bytes),

@@ -401,7 +401,7 @@ impl Cluster {
     }
 
     /// The pins of a namespace, according to this node's copy of the control state.
-    pub fn pins(&self, namespace: NamespaceId) -> v1::PinsResponse {
+    pub fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
         self.0.pins(namespace)
     }
 
@@ -497,7 +497,7 @@ impl Cluster {
     }
 
     /// The policy of the cluster and the finalized command version, according to this node's copy of the control state.
-    pub fn policy(&self) -> v1::PolicyResponse {
+    pub fn policy(&self) -> v1::ReadPolicyResponse {
         self.0.policy()
     }
 

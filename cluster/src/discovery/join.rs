@@ -8,7 +8,7 @@ use hearth_tls::Tls;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
 use v1::RefusalReason;
-use v1::join_response::Result as JoinReply;
+use v1::join_cluster_response::Result as JoinReply;
 
 use crate::config::{NodeAddresses, PROPOSE_RETRY_MS};
 use crate::error::JoinError;
@@ -62,7 +62,7 @@ pub async fn request_join(
 ) -> Result<JoinGrant, JoinError> {
     let endpoint = endpoint(seed).map_err(|error| JoinError::BadAddress { seed: error.address })?;
     let expected = request.expected_cluster;
-    let message = v1::JoinRequest {
+    let message = v1::JoinClusterRequest {
         node_uuid: request.node_uuid.to_vec().into(),
         name: request.name,
         control_address: request.addresses.control,
@@ -102,14 +102,14 @@ pub async fn request_join(
 async fn send_join(
     seed: &str,
     channel: Channel,
-    message: v1::JoinRequest,
+    message: v1::JoinClusterRequest,
     deadline: Instant,
-) -> Result<v1::JoinResponse, JoinError> {
+) -> Result<v1::JoinClusterResponse, JoinError> {
     let limit = deadline.saturating_duration_since(Instant::now());
     let mut request = Request::new(message);
     request.set_timeout(limit);
     let not_yet = |detail: String| JoinError::NotAdmittedYet { seed: seed.to_owned(), detail };
-    match tokio::time::timeout(limit, ClusterClient::new(channel).join(request)).await {
+    match tokio::time::timeout(limit, ClusterClient::new(channel).join_cluster(request)).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         Ok(Err(status)) => match status.code() {
             Code::Unimplemented | Code::InvalidArgument => {
@@ -123,7 +123,7 @@ async fn send_join(
 
 fn parse_response(
     seed: &str,
-    response: v1::JoinResponse,
+    response: v1::JoinClusterResponse,
     expected: Option<ClusterId>,
 ) -> Result<JoinGrant, JoinError> {
     let refused = |detail: String| JoinError::Refused { seed: seed.to_owned(), detail };

@@ -99,7 +99,7 @@ impl JoiningNode {
 
     async fn ask_seeds(&self, requests_hold: bool) -> Result<Round, JoinError> {
         let NewcomerState { seeds, tls, .. } = &*self.0;
-        let request = v1::IntroduceRequest { caller: Some(self.introduction()), requests_hold };
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold };
         let (mut members, mut fresh, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (address, answer) in introduce_to(seeds, &request, tls.as_ref()).await {
             match answer {
@@ -194,14 +194,14 @@ enum Round {
 
 #[tonic::async_trait]
 impl Discovery for JoiningNode {
-    async fn introduce(
+    async fn introduce_node(
         &self,
-        request: Request<v1::IntroduceRequest>,
-    ) -> Result<Response<v1::IntroduceResponse>, Status> {
-        let v1::IntroduceRequest { caller, requests_hold } = request.into_inner();
+        request: Request<v1::IntroduceNodeRequest>,
+    ) -> Result<Response<v1::IntroduceNodeResponse>, Status> {
+        let v1::IntroduceNodeRequest { caller, requests_hold } = request.into_inner();
         let caller = caller.unwrap_or_default();
         let holds = requests_hold && !caller.node_uuid.is_empty() && self.hold_for(&caller.node_uuid);
         let node = Some(self.introduction());
-        Ok(Response::new(v1::IntroduceResponse { node, holds, ..Default::default() }))
+        Ok(Response::new(v1::IntroduceNodeResponse { node, holds, ..Default::default() }))
     }
 }

@@ -17,7 +17,7 @@ const SEED_TIMEOUT: Duration = Duration::from_secs(2);
 /// What one address of a seed answered.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    Node(Box<v1::IntroduceResponse>),
+    Node(Box<v1::IntroduceNodeResponse>),
     Failure(SeedFailure),
 }
 
@@ -40,7 +40,7 @@ impl fmt::Display for SeedFailure {
 /// address, and one for each seed without an address.
 pub(crate) async fn introduce_to(
     seeds: &[String],
-    request: &v1::IntroduceRequest,
+    request: &v1::IntroduceNodeRequest,
     tls: Option<&Tls>,
 ) -> Vec<(String, Answer)> {
     let mut unresolved = Vec::new();
@@ -93,7 +93,7 @@ async fn resolve(seed: &String) -> Result<Vec<String>, String> {
     if addresses.is_empty() { Err("the name has no address".into()) } else { Ok(addresses) }
 }
 
-async fn ask(address: &str, request: v1::IntroduceRequest, tls: Option<&Tls>) -> Answer {
+async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>) -> Answer {
     let endpoint = match endpoint(address) {
         Ok(endpoint) => endpoint,
         Err(error) => return failure(address, &error.to_string()),
@@ -105,7 +105,7 @@ async fn ask(address: &str, request: v1::IntroduceRequest, tls: Option<&Tls>) ->
             return failure(address, &cause);
         }
     };
-    match DiscoveryClient::new(channel).introduce(Request::new(request)).await {
+    match DiscoveryClient::new(channel).introduce_node(Request::new(request)).await {
         Ok(response) => Answer::Node(Box::new(response.into_inner())),
         Err(status) => failure(address, status.message()),
     }

@@ -83,7 +83,7 @@ impl LocalNode {
         let mut seeds = self.config.seeds.clone();
         let members = self.peers.addresses(self.others(), true);
         seeds.extend(members.into_iter().map(|member| member.control_address));
-        let request = v1::IntroduceRequest { caller: Some(self.introduction()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
         for (_, answer) in introduce_to(&seeds, &request, self.config.tls.as_ref()).await {
             let Answer::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
@@ -177,16 +177,17 @@ impl LocalNode {
 
 #[tonic::async_trait]
 impl Discovery for ClusterService {
-    async fn introduce(
+    async fn introduce_node(
         &self,
-        request: Request<v1::IntroduceRequest>,
-    ) -> Result<Response<v1::IntroduceResponse>, Status> {
+        request: Request<v1::IntroduceNodeRequest>,
+    ) -> Result<Response<v1::IntroduceNodeResponse>, Status> {
         let caller = request.into_inner().caller.unwrap_or_default();
         let node = &self.node;
         if !node.is_known_to_serve(NodeId(caller.node_id)) {
             node.record_introduction(&caller);
         }
-        let mut response = v1::IntroduceResponse { node: Some(node.introduction()), ..Default::default() };
+        let mut response =
+            v1::IntroduceNodeResponse { node: Some(node.introduction()), ..Default::default() };
         let is_member = caller.epoch == node.epoch().0[..];
         // Only members of this cluster receive the addresses of the other members.
         if is_member {

@@ -11,7 +11,7 @@ use hearth_proto::{GroupId, LogIndex, NodeId, v1};
 use prost::Message;
 use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
-use v1::propose_response::Result as ProposeReply;
+use v1::propose_command_response::Result as ProposeReply;
 
 use super::LocalNode;
 use super::proposals::peer_response;
@@ -30,7 +30,7 @@ pub(crate) enum ProposalStream {
     },
     Remote {
         proposals: mpsc::Sender<v1::OrderedProposal>,
-        responses: Box<Streaming<v1::ProposeResponse>>,
+        responses: Box<Streaming<v1::ProposeCommandResponse>>,
         target: ProposalTarget,
     },
 }
@@ -91,7 +91,7 @@ impl LocalNode {
         let mut client = self.peers.cluster_client(leader, &address).ok()?;
         let (proposals, queue) = mpsc::channel(PROPOSALS_IN_FLIGHT_MAX);
         let queue = futures::stream::unfold(queue, async |mut queue| Some((queue.recv().await?, queue)));
-        let opened = client.propose_in_order(queue);
+        let opened = client.propose_commands_in_order(queue);
         let limit = Duration::from_millis(PROPOSE_ATTEMPT_MS);
         let responses = tokio::time::timeout(limit, opened).await.ok()?.ok()?.into_inner();
         let target = ProposalTarget { epoch: self.epoch().0.to_vec().into(), group: group.id() };
@@ -102,7 +102,7 @@ impl LocalNode {
     pub(crate) fn propose_in_order(
         self: &Arc<Self>,
         proposals: impl Stream<Item = Result<v1::OrderedProposal, Status>> + Send + 'static,
-    ) -> BoxStream<'static, Result<v1::ProposeResponse, Status>> {
+    ) -> BoxStream<'static, Result<v1::ProposeCommandResponse, Status>> {
         let node = self.clone();
         // Peers hold their streams open as long as they run, so this node ends the streams when it stops.
         let stopping = self.stopping.clone().cancelled_owned();

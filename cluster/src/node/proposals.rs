@@ -6,7 +6,7 @@ use hearth_proto::{GroupId, Incarnation, LogIndex, NodeId, v1};
 use tonic::{Code, Request, Status};
 use v1::command::Body;
 use v1::outcome::Kind;
-use v1::propose_response::Result as ProposeReply;
+use v1::propose_command_response::Result as ProposeReply;
 
 use super::{Freshness, LocalNode};
 use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
@@ -117,7 +117,11 @@ impl LocalNode {
     }
 
     /// Answers a proposal of another node. The command is never forwarded, so that it cannot circulate between nodes.
-    pub(crate) async fn propose_for_peer(&self, group: &Group, command: v1::Command) -> v1::ProposeResponse {
+    pub(crate) async fn propose_for_peer(
+        &self,
+        group: &Group,
+        command: v1::Command,
+    ) -> v1::ProposeCommandResponse {
         let limit = Duration::from_millis(PROPOSE_ATTEMPT_MS);
         peer_response(self.propose_locally(group, &command, limit).await)
     }
@@ -184,7 +188,7 @@ impl LocalNode {
 
     /// Whether a process answers at its address with the expected boot id and start count.
     async fn is_running(&self, process: &ProcessAddress) -> bool {
-        let request = v1::IntroduceRequest { caller: Some(self.introduction()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
         let addresses = [process.control_address.clone()];
         let answers = introduce_to(&addresses, &request, self.config.tls.as_ref());
         let answers = tokio::time::timeout(PROBE_TIMEOUT, answers).await.unwrap_or_default();
@@ -237,13 +241,13 @@ impl LocalNode {
         let Ok(mut client) = self.peers.cluster_client(leader, address) else {
             return ProposalResult::NotLeader(None);
         };
-        let mut request = Request::new(v1::ProposeRequest {
+        let mut request = Request::new(v1::ProposeCommandRequest {
             epoch: self.epoch().0.to_vec().into(),
             group_id: group.0,
             command: Some(command),
         });
         request.set_timeout(limit);
-        let response = match tokio::time::timeout(limit, client.propose(request)).await {
+        let response = match tokio::time::timeout(limit, client.propose_command(request)).await {
             Ok(Ok(response)) => response.into_inner(),
             Ok(Err(status)) if is_refusal(status.code()) => {
                 tracing::warn!(%leader, %status, "a proposal was refused");
@@ -292,7 +296,7 @@ pub(crate) fn not_leader(leader: Option<(NodeId, String)>) -> v1::NotLeader {
 }
 
 /// Converts the result of a proposal for the node that made it.
-pub(crate) fn peer_response(proposed: ProposalResult) -> v1::ProposeResponse {
+pub(crate) fn peer_response(proposed: ProposalResult) -> v1::ProposeCommandResponse {
     let result = match proposed {
         ProposalResult::Applied(index, outcome) => {
             ProposeReply::Applied(v1::ProposalApplied { log_index: index.0, outcome: Some(outcome) })
@@ -301,7 +305,7 @@ pub(crate) fn peer_response(proposed: ProposalResult) -> v1::ProposeResponse {
         ProposalResult::Unknown => ProposeReply::Unknown(v1::NotLeader::default()),
         ProposalResult::Stopped(_) => ProposeReply::NotLeader(v1::NotLeader::default()),
     };
-    v1::ProposeResponse { result: Some(result) }
+    v1::ProposeCommandResponse { result: Some(result) }
 }
 
 fn outcome_kind(index: LogIndex, outcome: v1::Outcome) -> Result<(LogIndex, Kind), ProposeError> {

@@ -108,7 +108,7 @@ impl Survivor {
             start_count: identity.start_count + 1,
             ..Default::default()
         };
-        let request = v1::IntroduceRequest { caller: Some(caller), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(caller), requests_hold: false };
         let mut addresses: Vec<String> = self.others.iter().map(|other| other.address.clone()).collect();
         addresses.extend_from_slice(seeds);
         let mut running = BTreeSet::from([self.member.node_id]);

@@ -9,7 +9,7 @@ use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, Incarnation, NodeId, v1};
 use tonic::Request;
 use v1::RefusalReason;
-use v1::heartbeat_response::Result as HeartbeatReply;
+use v1::send_heartbeat_response::Result as HeartbeatReply;
 
 use super::LocalNode;
 use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS};
@@ -165,8 +165,8 @@ impl LocalNode {
         }
     }
 
-    fn heartbeat_request(&self, incarnation: Incarnation) -> v1::HeartbeatRequest {
-        v1::HeartbeatRequest {
+    fn heartbeat_request(&self, incarnation: Incarnation) -> v1::SendHeartbeatRequest {
+        v1::SendHeartbeatRequest {
             epoch: self.epoch().0.to_vec().into(),
             node_id: self.node_id().0,
             incarnation: incarnation.0,
@@ -178,7 +178,7 @@ impl LocalNode {
     /// it names. Without an answer, it goes to the next known member, which is a different one each time.
     async fn send_heartbeat(
         &self,
-        heartbeat: &v1::HeartbeatRequest,
+        heartbeat: &v1::SendHeartbeatRequest,
         member_position: &mut usize,
     ) -> Option<HeartbeatReply> {
         let known = self.known_leader(&self.control);
@@ -191,7 +191,7 @@ impl LocalNode {
     async fn send_heartbeat_to(
         &self,
         mut leader: Option<(NodeId, String)>,
-        heartbeat: &v1::HeartbeatRequest,
+        heartbeat: &v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
         let mut answer = None;
         for _ in 0..2 {
@@ -218,13 +218,13 @@ impl LocalNode {
         &self,
         leader: NodeId,
         address: &str,
-        heartbeat: v1::HeartbeatRequest,
+        heartbeat: v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
         let mut client = self.peers.cluster_client(leader, address).ok()?;
         let limit = Duration::from_millis(HEARTBEAT_MS);
         let mut request = Request::new(heartbeat);
         request.set_timeout(limit);
-        match tokio::time::timeout(limit, client.heartbeat(request)).await {
+        match tokio::time::timeout(limit, client.send_heartbeat(request)).await {
             Ok(Ok(response)) => response.into_inner().result,
             Ok(Err(status)) => {
                 tracing::debug!(%leader, %status, "a heartbeat failed");

@@ -14,9 +14,9 @@ use hearth_proto::{DirectoryGroups, GroupId, Incarnation, NodeId, v1};
 use prost::Message;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
-use v1::heartbeat_response::Result as HeartbeatReply;
-use v1::join_response::Result as JoinReply;
+use v1::join_cluster_response::Result as JoinReply;
 use v1::read_index_response::Result as ReadIndexReply;
+use v1::send_heartbeat_response::Result as HeartbeatReply;
 
 use super::LocalNode;
 use super::proposals::not_leader;
@@ -41,7 +41,7 @@ pub(super) struct ClusterService {
 }
 
 /// Returns why a node cannot join a cluster with this number of directory groups, if it cannot.
-fn join_refusal(request: &v1::JoinRequest, groups: DirectoryGroups) -> Option<String> {
+fn join_refusal(request: &v1::JoinClusterRequest, groups: DirectoryGroups) -> Option<String> {
     let (own, expected) = (groups.count(), request.expected_directory_groups);
     (expected != 0 && expected != own).then(|| {
         format!(
@@ -53,14 +53,17 @@ fn join_refusal(request: &v1::JoinRequest, groups: DirectoryGroups) -> Option<St
 
 #[tonic::async_trait]
 impl ClusterRpc for ClusterService {
-    async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
+    async fn join_cluster(
+        &self,
+        request: Request<v1::JoinClusterRequest>,
+    ) -> Result<Response<v1::JoinClusterResponse>, Status> {
         let request = request.into_inner();
         let own = self.node.cluster_id();
         let respond = |result| {
             let cluster_id = own.0.to_vec().into();
             let directory_groups = self.node.directory_groups().count();
             let epoch = self.node.epoch().0.to_vec().into();
-            Ok(Response::new(v1::JoinResponse { cluster_id, result, directory_groups, epoch }))
+            Ok(Response::new(v1::JoinClusterResponse { cluster_id, result, directory_groups, epoch }))
         };
         if !request.expected_cluster_id.is_empty() && request.expected_cluster_id[..] != own.0 {
             // The response contains only the cluster id. The joining node compares it with its own and reports both.
@@ -94,10 +97,10 @@ impl ClusterRpc for ClusterService {
         }
     }
 
-    async fn propose(
+    async fn propose_command(
         &self,
-        request: Request<v1::ProposeRequest>,
-    ) -> Result<Response<v1::ProposeResponse>, Status> {
+        request: Request<v1::ProposeCommandRequest>,
+    ) -> Result<Response<v1::ProposeCommandResponse>, Status> {
         let request = request.into_inner();
         check_epoch(self.node.epoch(), &request.epoch)?;
         let group = self.node.group(GroupId(request.group_id));
@@ -113,12 +116,12 @@ impl ClusterRpc for ClusterService {
         Ok(Response::new(self.node.propose_for_peer(group, command).await))
     }
 
-    type ProposeInOrderStream = BoxStream<'static, Result<v1::ProposeResponse, Status>>;
+    type ProposeCommandsInOrderStream = BoxStream<'static, Result<v1::ProposeCommandResponse, Status>>;
 
-    async fn propose_in_order(
+    async fn propose_commands_in_order(
         &self,
         request: Request<Streaming<v1::OrderedProposal>>,
-    ) -> Result<Response<Self::ProposeInOrderStream>, Status> {
+    ) -> Result<Response<Self::ProposeCommandsInOrderStream>, Status> {
         Ok(Response::new(self.node.propose_in_order(request.into_inner())))
     }
 
@@ -146,13 +149,13 @@ impl ClusterRpc for ClusterService {
         Ok(Response::new(v1::ReadIndexResponse { result: Some(result) }))
     }
 
-    async fn heartbeat(
+    async fn send_heartbeat(
         &self,
-        request: Request<v1::HeartbeatRequest>,
-    ) -> Result<Response<v1::HeartbeatResponse>, Status> {
+        request: Request<v1::SendHeartbeatRequest>,
+    ) -> Result<Response<v1::SendHeartbeatResponse>, Status> {
         check_epoch(self.node.epoch(), &request.get_ref().epoch)?;
         let result = self.node.handle_heartbeat(request.get_ref());
-        Ok(Response::new(v1::HeartbeatResponse { result: Some(result) }))
+        Ok(Response::new(v1::SendHeartbeatResponse { result: Some(result) }))
     }
 }
 
@@ -169,7 +172,7 @@ impl LocalNode {
     }
 
     /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.
-    pub(crate) fn handle_heartbeat(&self, heartbeat: &v1::HeartbeatRequest) -> HeartbeatReply {
+    pub(crate) fn handle_heartbeat(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
         let control = &self.control;
         let Some(term) = control.leading_term() else {
             return HeartbeatReply::NotLeader(not_leader(self.known_leader(control)));

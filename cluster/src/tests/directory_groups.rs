@@ -101,7 +101,7 @@ fn the_number_of_directory_groups_cannot_change() {
 fn nodes_with_another_number_of_groups_are_refused() {
     let members = start_split_cluster(steady(), groups());
     let address = format!("http://{}", members[0].addresses.control);
-    let request = v1::JoinRequest {
+    let request = v1::JoinClusterRequest {
         node_uuid: vec![9; 16].into(),
         control_address: "127.0.0.1:1".into(),
         command_version: command::VERSION,
@@ -110,9 +110,11 @@ fn nodes_with_another_number_of_groups_are_refused() {
     };
     let response = members[0].block_on(async |_| {
         let mut client = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
-        client.join(request).await.unwrap().into_inner()
+        client.join_cluster(request).await.unwrap().into_inner()
     });
-    let Some(v1::join_response::Result::Refused(refused)) = response.result else { panic!("{response:?}") };
+    let Some(v1::join_cluster_response::Result::Refused(refused)) = response.result else {
+        panic!("{response:?}")
+    };
     assert!(refused.detail.contains("3 directory groups, not 4"), "{}", refused.detail);
     assert_eq!(members[0].cluster().nodes().len(), 3, "the node was not admitted");
 }

@@ -32,17 +32,17 @@ fn forger(member: &Member, group: GroupId) -> Forger<'_> {
     Forger { epoch: ClusterEpoch(CLUSTER.0), group, target: member.id, sender }
 }
 
-fn proposal(group: GroupId, command: v1::Command) -> v1::ProposeRequest {
-    v1::ProposeRequest { epoch: CLUSTER.0.to_vec().into(), group_id: group.0, command: Some(command) }
+fn proposal(group: GroupId, command: v1::Command) -> v1::ProposeCommandRequest {
+    v1::ProposeCommandRequest { epoch: CLUSTER.0.to_vec().into(), group_id: group.0, command: Some(command) }
 }
 
 /// Proposes a command to the leader as another node, and returns whether it entered the log.
 fn is_committed(members: &[Member], group: GroupId, command: v1::Command) -> bool {
     let leader = &members[leader_of(members, group)];
     let mut client = ClusterClient::new(channel(leader));
-    let answer = leader.block_on(async |_| client.propose(proposal(group, command)).await);
+    let answer = leader.block_on(async |_| client.propose_command(proposal(group, command)).await);
     let result = answer.ok().and_then(|answer| answer.into_inner().result);
-    matches!(result, Some(v1::propose_response::Result::Applied(applied)) if applied.log_index > 0)
+    matches!(result, Some(v1::propose_command_response::Result::Applied(applied)) if applied.log_index > 0)
 }
 
 /// Checks that all members register and report, before and after a restart of all of them.
@@ -80,10 +80,10 @@ fn wrong_raft_messages_are_refused() {
         };
         member.block_on(async |_| {
             for (what, request) in forger.votes() {
-                assert_refused(what, client.vote(request).await);
+                assert_refused(what, client.request_vote(request).await);
             }
             for (what, request) in forger.appends() {
-                assert_refused(what, client.append(request).await);
+                assert_refused(what, client.append_entries(request).await);
             }
             for (what, chunks) in forger.snapshots() {
                 assert_refused(what, client.install_snapshot(futures::stream::iter(chunks)).await);
@@ -99,7 +99,7 @@ fn a_wrong_digest_or_time_in_a_heartbeat_has_no_effect() {
     for member in &members {
         let request = wait_for("a digest", || forger(member, GroupId::CONTROL).wrong_digest());
         let mut client = RaftClient::new(channel(member));
-        member.block_on(async |_| client.append(request).await).unwrap();
+        member.block_on(async |_| client.append_entries(request).await).unwrap();
         assert_eq!(member.cluster().0.control.diverged_at(), None);
     }
     assert_healthy(&mut members);
@@ -187,9 +187,9 @@ fn a_wrong_address_does_not_last() {
     };
     // Returns whether the member then uses the address.
     let introduce = |member: &Member| {
-        let request = v1::IntroduceRequest { caller: Some(caller.clone()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(caller.clone()), requests_hold: false };
         let mut client = DiscoveryClient::new(channel(member));
-        member.block_on(async |_| client.introduce(request).await).unwrap();
+        member.block_on(async |_| client.introduce_node(request).await).unwrap();
         member.cluster().0.peers.known_address(id).as_deref() == Some(wrong)
     };
     // A busy machine may delay the confirmations of the leader.
@@ -211,9 +211,14 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
     let uuid = |number: u128| bytes::Bytes::from(number.to_le_bytes().to_vec());
     let join = async |number, control_address| {
         let (node_uuid, name, command_version) = (uuid(number), format!("fake-{number}"), command::VERSION);
-        let request =
-            v1::JoinRequest { node_uuid, name, control_address, command_version, ..Default::default() };
-        client.clone().join(request).await.map(tonic::Response::into_inner)
+        let request = v1::JoinClusterRequest {
+            node_uuid,
+            name,
+            control_address,
+            command_version,
+            ..Default::default()
+        };
+        client.clone().join_cluster(request).await.map(tonic::Response::into_inner)
     };
     let admit = |number| {
         let name = format!("fake-{number}");
@@ -231,18 +236,26 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
             let result = join(number, address).await.unwrap().result;
             assert_eq!(
                 result,
-                Some(v1::join_response::Result::NodeId(id)),
+                Some(v1::join_cluster_response::Result::NodeId(id)),
                 "open and closed ports look alike"
             );
         }
         let joins = (100..612).map(|number| join(number, String::new()));
         let proposals = (700..1_211).map(async |number| {
-            client.clone().propose(proposal(GroupId::CONTROL, admit(number))).await.map(drop)
+            client.clone().propose_command(proposal(GroupId::CONTROL, admit(number))).await.map(drop)
         });
         tokio::join!(futures::future::join_all(joins), futures::future::join_all(proposals));
         let (epoch, command) = (CLUSTER.0.to_vec().into(), admit(3).encode_to_vec().into());
         let ordered = futures::stream::iter([v1::OrderedProposal { epoch, group_id: 0, command }]);
-        client.clone().propose_in_order(ordered).await.unwrap().into_inner().message().await.unwrap_err();
+        client
+            .clone()
+            .propose_commands_in_order(ordered)
+            .await
+            .unwrap()
+            .into_inner()
+            .message()
+            .await
+            .unwrap_err();
         assert_eq!(join(4, String::new()).await.unwrap_err().code(), Code::Unavailable, "it may retry");
         assert_eq!(cluster.nodes().len(), 3 + PENDING_NODES_MAX);
     });

@@ -93,7 +93,8 @@ fn a_removed_node_leaves_all_groups_and_cannot_rejoin() {
         let address = format!("http://{}", members[0].addresses.control);
         let (epoch, group) = (ClusterEpoch(CLUSTER.0), &members[0].cluster().0.directories[0]);
         let request = Forger { epoch, group, target: NodeId(1), sender: NodeId(from) }.candidacy();
-        members[1].block_on(async |_| RaftClient::connect(address).await.unwrap().pre_vote(request).await)
+        members[1]
+            .block_on(async |_| RaftClient::connect(address).await.unwrap().request_pre_vote(request).await)
     };
     let refused = send_pre_vote(3).unwrap_err();
     assert!(refused.message().contains("node 3 was removed"), "{refused}");

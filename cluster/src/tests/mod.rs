@@ -357,7 +357,7 @@ fn messages_for_another_cluster_node_or_version_are_refused() {
     let vote = |request: v1::RaftRequest| {
         let address = address.clone();
         members[1].block_on(async |_| {
-            RaftClient::connect(address).await.unwrap().vote(request).await.unwrap_err().to_string()
+            RaftClient::connect(address).await.unwrap().request_vote(request).await.unwrap_err().to_string()
         })
     };
     let (ours, other) = (CLUSTER.to_string(), ClusterId([2; 16]).to_string());

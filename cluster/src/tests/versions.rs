@@ -83,7 +83,7 @@ fn a_version_is_finalized_after_all_nodes_are_upgraded() {
     let answer = members[2].block_on(async |cluster| {
         cluster.0.propose_for_peer(&cluster.0.control, command_of_version(2)).await
     });
-    assert!(matches!(answer.result, Some(v1::propose_response::Result::NotLeader(_))), "{answer:?}");
+    assert!(matches!(answer.result, Some(v1::propose_command_response::Result::NotLeader(_))), "{answer:?}");
     members[2].resume();
     assert_eq!(finalize(&members[1], 2).unwrap(), (2, false), "INV-IDEMPOTENT");
     assert_refused(finalize(&members[0], 3), "not every node knows version 3: node 1 n1 (knows 2)");
@@ -101,12 +101,15 @@ fn a_version_is_finalized_after_all_nodes_are_upgraded() {
         matches!(&stopped, MemberError::Refused { detail, .. } if detail.contains("start a newer build")),
         "{stopped}"
     );
-    let request = v1::JoinRequest { node_uuid: vec![7; 16].into(), command_version: 1, ..Default::default() };
+    let request =
+        v1::JoinClusterRequest { node_uuid: vec![7; 16].into(), command_version: 1, ..Default::default() };
     let address = format!("http://{}", members[0].addresses.control);
     let answer = members[1].block_on(async |_| {
-        ClusterClient::connect(address).await.unwrap().join(request).await.unwrap().into_inner()
+        ClusterClient::connect(address).await.unwrap().join_cluster(request).await.unwrap().into_inner()
     });
-    let Some(v1::join_response::Result::Refused(refused)) = answer.result else { panic!("{answer:?}") };
+    let Some(v1::join_cluster_response::Result::Refused(refused)) = answer.result else {
+        panic!("{answer:?}")
+    };
     assert!(refused.detail.contains("cluster is at version 2 and this node knows 1"), "{}", refused.detail);
     assert_eq!(try_join(&members[0], 8, |_| ()).unwrap().id, NodeId(4), "the new build is admitted");
 }

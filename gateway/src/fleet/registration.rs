@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use axum::body::Bytes;
 use hearth_client::{Client, RouteError};
-use hearth_proto::router::ReportRequest;
+use hearth_proto::router::ReportMeasurementsRequest;
 use hearth_tls::Tls;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Method, Request, Uri, header};
@@ -87,12 +87,12 @@ pub(super) async fn report_cache_size(
 ) -> Result<(), RouteError> {
     let Some(blocks) = description.cache_blocks() else { return Ok(()) };
     for &dp_rank in description.publishers.keys() {
-        let report = ReportRequest {
+        let report = ReportMeasurementsRequest {
             model: model.to_owned(),
             instance: engine.to_owned(),
             dp_rank,
             blocks_max: Some(blocks.into()),
-            ..ReportRequest::default()
+            ..ReportMeasurementsRequest::default()
         };
         hearth.routing().report(report, Some(REPORT_TIMEOUT)).await?;
     }

@@ -271,14 +271,14 @@ impl Placement {
         &self,
         request: &PlacementRequest<'_>,
         candidates: &[&Arc<Engine>],
-    ) -> Option<(EngineRank, (router::PlaceResponse, Reservation))> {
+    ) -> Option<(EngineRank, (router::PlacePromptResponse, Reservation))> {
         let hearth = self.hearth.clone()?;
         let deadline = Instant::now() + self.router_timeout();
         let chain = self.chain(&hearth, request).await?;
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
-        let mut place = router::PlaceRequest {
+        let mut place = router::PlacePromptRequest {
             chain: Some(chain),
             request_id: reservation.request_id.clone(),
             instances: candidates.iter().map(|engine| engine.name.clone()).collect(),
@@ -289,7 +289,8 @@ impl Placement {
         if let Some(parent) = request.parent.filter(|_| !self.last_ranks.contains_key(request.session)) {
             // A new subagent is placed as its parent would be. The call is a dry run, so that it does not change the
             // parent's affinity.
-            let trial = router::PlaceRequest { session: parent.to_owned(), dry_run: true, ..place.clone() };
+            let trial =
+                router::PlacePromptRequest { session: parent.to_owned(), dry_run: true, ..place.clone() };
             if let Ok(chosen) = routing.place(trial, timeout()).await {
                 place.instances = vec![chosen.instance];
             }
@@ -333,14 +334,14 @@ impl Placement {
 
 impl PlacementRequest<'_> {
     /// Returns the request for the router, without the chain and the candidate engines.
-    fn to_router_request(&self) -> router::PlaceRequest {
+    fn to_router_request(&self) -> router::PlacePromptRequest {
         let short_limit = self.output_tokens.filter(|limit| *limit <= SHORT_ANSWER_TOKENS);
-        router::PlaceRequest {
+        router::PlacePromptRequest {
             prompt_tokens: u32::try_from(self.tokens.len()).unwrap_or(u32::MAX),
             output_tokens: self.hints.output_tokens.or(short_limit),
             urgency: self.hints.urgency().into(),
             session: self.session.to_owned(),
-            ..router::PlaceRequest::default()
+            ..router::PlacePromptRequest::default()
         }
     }
 }

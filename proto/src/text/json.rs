@@ -147,7 +147,7 @@ enum_by_name!(miss_reason, crate::router::MissReason);
 
 #[cfg(test)]
 mod tests {
-    use crate::router::{Chain, PlaceRequest, StoredChain, Urgency};
+    use crate::router::{Chain, PlacePromptRequest, StoredChain, Urgency};
 
     #[test]
     fn requests_round_trip_through_json() {
@@ -158,7 +158,7 @@ mod tests {
             },
             "urgency": "urgent", "unknown_field": 7
         }"#;
-        let request: PlaceRequest = serde_json::from_str(text).expect("the request is valid");
+        let request: PlacePromptRequest = serde_json::from_str(text).expect("the request is valid");
         let stored = StoredChain {
             layout_id: vec![0, 255].into(),
             prefix_hashes: vec![vec![1].into(), vec![10].into()],
@@ -169,11 +169,14 @@ mod tests {
             stored: Some(stored),
             ..Chain::default()
         };
-        let expected =
-            PlaceRequest { chain: Some(chain), urgency: Urgency::Urgent.into(), ..PlaceRequest::default() };
+        let expected = PlacePromptRequest {
+            chain: Some(chain),
+            urgency: Urgency::Urgent.into(),
+            ..PlacePromptRequest::default()
+        };
         assert_eq!(request, expected);
         let written = serde_json::to_string(&request).expect("it can be written");
-        assert_eq!(serde_json::from_str::<PlaceRequest>(&written).expect("it is one"), expected);
+        assert_eq!(serde_json::from_str::<PlacePromptRequest>(&written).expect("it is one"), expected);
         assert!(written.contains(r#""urgency":"urgent""#), "{written}");
     }
 
@@ -185,7 +188,7 @@ mod tests {
             (r#"{"chain": {"seq_hashes": 1}}"#, "a list of hashes"),
             (r#"{"chain": {"stored": {"layout_id": "0"}}}"#, "hexadecimal"),
         ] {
-            let error = serde_json::from_str::<PlaceRequest>(text).expect_err(text).to_string();
+            let error = serde_json::from_str::<PlacePromptRequest>(text).expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

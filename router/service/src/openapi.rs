@@ -43,36 +43,36 @@ macro_rules! view {
 call!(
     lookup,
     "/v1/lookup",
-    router::LookupRequest,
-    200 router::LookupResponse,
+    router::LookupPrefixRequest,
+    200 router::LookupPrefixResponse,
     "Returns how many blocks of a chain each worker and each node holds."
 );
 call!(
     place,
     "/v1/place",
-    router::PlaceRequest,
-    200 router::PlaceResponse,
+    router::PlacePromptRequest,
+    200 router::PlacePromptResponse,
     "Selects the worker for a request, and returns what the worker loads and computes."
 );
 call!(
     complete,
     "/v1/complete",
-    router::CompleteRequest,
-    200 router::CompleteResponse,
+    router::ReportCompletionRequest,
+    200 router::ReportCompletionResponse,
     "Reports that a request, or its prefill, is complete."
 );
 call!(
     report,
     "/v1/report",
-    router::ReportRequest,
-    200 router::ReportResponse,
+    router::ReportMeasurementsRequest,
+    200 router::ReportMeasurementsResponse,
     "Reports the measurements and the load of a worker."
 );
 call!(
     explain,
     "/v1/explain",
-    router::ExplainRequest,
-    200 router::ExplainResponse,
+    router::ExplainMissRequest,
+    200 router::ExplainMissResponse,
     "Returns why blocks of a chain are missing."
 );
 call!(

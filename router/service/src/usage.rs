@@ -9,7 +9,7 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use hearth_proto::router::{
-    Chain, ExplainRequest, ExplainResponse, Miss, MissReason, PlaceRequest, PlaceResponse,
+    Chain, ExplainMissRequest, ExplainMissResponse, Miss, MissReason, PlacePromptRequest, PlacePromptResponse,
 };
 use hearth_router::catalog::PoolKey;
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
@@ -96,9 +96,9 @@ impl Routing {
     /// Records an answered placement.
     pub(crate) fn record_placement_usage(
         &self,
-        request: &PlaceRequest,
+        request: &PlacePromptRequest,
         pool: &PoolKey,
-        placed: &PlaceResponse,
+        placed: &PlacePromptResponse,
     ) {
         if request.dry_run {
             return;
@@ -176,7 +176,7 @@ impl Routing {
         self.usage().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
     }
 
-    /// Answers `Explain` for the chain of the latest miss with this reason.
+    /// Answers `ExplainMiss` for the chain of the latest miss with this reason.
     ///
     /// # Errors
     /// A message for people: there is no such chain, or the router cannot explain it now.
@@ -184,10 +184,10 @@ impl Routing {
         &self,
         reason: MissReason,
         deadline: Instant,
-    ) -> Result<ExplainResponse, String> {
+    ) -> Result<ExplainMissResponse, String> {
         let chain = self.usage().examples.get(&reason).and_then(|example| example.chain.clone());
         let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
-        let read = move || Ok(ExplainRequest { chain: Some(Chain::clone(&chain)) });
+        let read = move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) });
         self.explain(read, deadline).await.map_err(|error| error.to_string())
     }
 

@@ -48,9 +48,9 @@ impl MessageLimits {
     pub(super) fn of_call(path: &str) -> Option<Self> {
         let (bytes_max, nested_path): (_, &[u64]) = match path.strip_prefix("/hearth.router.v1.Router/") {
             // `chain`, and `stored` in it.
-            Some("Lookup" | "Place" | "Explain") => (ROUTER_REQUEST_BYTES_MAX, &[1, 10]),
+            Some("LookupPrefix" | "PlacePrompt" | "ExplainMiss") => (ROUTER_REQUEST_BYTES_MAX, &[1, 10]),
             // `worker`.
-            Some("Events") => (EVENT_BATCH_BYTES_MAX, &[1]),
+            Some("PublishEvents") => (EVENT_BATCH_BYTES_MAX, &[1]),
             // `blocks`.
             _ if path == "/hearth.v1.Events/NameBlocks" => (NAMES_BYTES_MAX, &[3]),
             _ if is_node_call(path) => return None,
@@ -156,10 +156,10 @@ mod tests {
         v1::NameBlocksRequest { blocks: vec![block; blocks], ..Default::default() }
     }
 
-    fn lookup(tokens: usize, hashes: usize) -> router::LookupRequest {
+    fn lookup(tokens: usize, hashes: usize) -> router::LookupPrefixRequest {
         let stored = router::StoredChain { prefix_hashes: vec![Bytes::new(); hashes], ..Default::default() };
         let (token_ids, stored) = (vec![u32::MAX; tokens], Some(stored));
-        router::LookupRequest { chain: Some(router::Chain { token_ids, stored, ..Default::default() }) }
+        router::LookupPrefixRequest { chain: Some(router::Chain { token_ids, stored, ..Default::default() }) }
     }
 
     #[test]
@@ -172,20 +172,21 @@ mod tests {
     #[test]
     fn the_largest_valid_requests_pass() {
         assert!(check(NAME_BLOCKS, &names(CHAIN_BLOCKS_MAX, 8, &[7; 32]), 1 << 14).is_some());
-        let fields = check("/hearth.router.v1.Router/Lookup", &lookup(1 << 20, CHAIN_BLOCKS_MAX), 1 << 14);
+        let fields =
+            check("/hearth.router.v1.Router/LookupPrefix", &lookup(1 << 20, CHAIN_BLOCKS_MAX), 1 << 14);
         assert_eq!(fields, Some(3 + CHAIN_BLOCKS_MAX));
         let keys = vec![Bytes::from_static(&[7; 32]); CHAIN_BLOCKS_MAX];
-        let pin = v1::PinRequest { keys, ..Default::default() };
-        assert!(check("/hearth.v1.Retention/Pin", &pin, 1 << 14).is_some());
-        assert!(MessageLimits::of_call("/hearth.v1.Raft/Append").is_none());
+        let pin = v1::PinBlocksRequest { keys, ..Default::default() };
+        assert!(check("/hearth.v1.Retention/PinBlocks", &pin, 1 << 14).is_some());
+        assert!(MessageLimits::of_call("/hearth.v1.Raft/AppendEntries").is_none());
     }
 
     #[test]
     fn many_empty_elements_are_refused_at_any_depth() {
         let prefills = vec![router::PrefillMeasure::default(); OUTER_FIELDS_MAX + 1];
-        let report = router::ReportRequest { prefills, ..Default::default() };
-        assert_eq!(check("/hearth.router.v1.Router/Report", &report, 1 << 14), None);
+        let report = router::ReportMeasurementsRequest { prefills, ..Default::default() };
+        assert_eq!(check("/hearth.router.v1.Router/ReportMeasurements", &report, 1 << 14), None);
         assert_eq!(check(NAME_BLOCKS, &names(1, FIELDS_MAX, &[]), 1 << 14), None);
-        assert_eq!(check("/hearth.router.v1.Router/Lookup", &lookup(0, FIELDS_MAX), 1 << 14), None);
+        assert_eq!(check("/hearth.router.v1.Router/LookupPrefix", &lookup(0, FIELDS_MAX), 1 << 14), None);
     }
 }

@@ -28,10 +28,10 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const PREFIX_BYTES: usize = 5;
 /// The gRPC calls whose callers send a stream of messages.
 const STREAMING_CALLS: [&str; 5] = [
-    "/hearth.router.v1.Router/Events",
-    "/hearth.routers.v1.RouterPeers/Relay",
-    "/hearth.v1.Cluster/ProposeInOrder",
-    "/hearth.v1.Raft/AppendStream",
+    "/hearth.router.v1.Router/PublishEvents",
+    "/hearth.router.peers.v1.RouterPeers/RelayEvents",
+    "/hearth.v1.Cluster/ProposeCommandsInOrder",
+    "/hearth.v1.Raft/StreamEntries",
     "/hearth.v1.Raft/InstallSnapshot",
 ];
 
@@ -329,9 +329,10 @@ mod tests {
 
     #[tokio::test]
     async fn only_streams_may_pause_between_messages() {
-        for (path, may_pause) in
-            [("/hearth.router.v1.Router/Place", false), ("/hearth.router.v1.Router/Events", true)]
-        {
+        for (path, may_pause) in [
+            ("/hearth.router.v1.Router/PlacePrompt", false),
+            ("/hearth.router.v1.Router/PublishEvents", true),
+        ] {
             let (_memory, body) = read_open_body(&connection(20), BodyKind::of_call(path));
             assert_eq!(body.stall.is_none(), may_pause, "{path}");
         }
@@ -342,7 +343,7 @@ mod tests {
         let elements = [&[0, 0, 0x10, 0, 0][..], &[0x1a, 0].repeat(MESSAGE_BYTES / 2)].concat();
         for (path, code) in [
             ("/hearth.v1.Events/NameBlocks", tonic::Code::InvalidArgument),
-            ("/hearth.router.v1.Router/Report", tonic::Code::OutOfRange),
+            ("/hearth.router.v1.Router/ReportMeasurements", tonic::Code::OutOfRange),
         ] {
             let (limits, memory) = (MessageLimits::of_call(path), RequestMemory::new(connection(20)));
             let body = MeteredBody::new(Body::from(elements.clone()), BodyKind::Message, limits, memory);
@@ -355,7 +356,7 @@ mod tests {
     fn every_call_with_a_stream_of_requests_is_known() {
         let files = [
             include_str!("../../../proto/proto/hearth/router/v1/router.proto"),
-            include_str!("../../../proto/proto/hearth/routers/v1/peers.proto"),
+            include_str!("../../../proto/proto/hearth/router/peers/v1/peers.proto"),
             include_str!("../../../proto/proto/hearth/v1/cluster.proto"),
             include_str!("../../../proto/proto/hearth/v1/raft.proto"),
         ];

@@ -8,10 +8,13 @@ use super::directory::DirectoryService;
 
 #[tonic::async_trait]
 impl Admin for DirectoryService {
-    async fn status(&self, _: Request<v1::StatusRequest>) -> Result<Response<v1::StatusResponse>, Status> {
+    async fn read_status(
+        &self,
+        _: Request<v1::ReadStatusRequest>,
+    ) -> Result<Response<v1::ReadStatusResponse>, Status> {
         let nodes = self.cluster.nodes();
         let s = self.store.stats();
-        Ok(Response::new(v1::StatusResponse {
+        Ok(Response::new(v1::ReadStatusResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             node: nodes.into_iter().find(|node| node.node_id == self.member.node_id.0),
             version: env!("CARGO_PKG_VERSION").into(),

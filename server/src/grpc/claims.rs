@@ -12,9 +12,9 @@ use hearth_server_common::grpc::status::{malformed, status_of};
 use hearth_store::Store;
 use rustc_hash::FxHashSet;
 use tonic::{Request, Response, Status};
-use v1::claim_response::Result as Claimed;
-use v1::renew_response::Result as Renewed;
-use v1::watch_response::Result as Watched;
+use v1::claim_block_response::Result as Claimed;
+use v1::renew_claim_response::Result as Renewed;
+use v1::watch_claim_response::Result as Watched;
 
 use super::auth::namespace_of;
 use crate::peers::AnnouncedBlocks;
@@ -58,7 +58,10 @@ impl ClaimService {
 
 #[tonic::async_trait]
 impl Claims for ClaimService {
-    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Result<Response<v1::ClaimResponse>, Status> {
+    async fn claim_block(
+        &self,
+        request: Request<v1::ClaimBlockRequest>,
+    ) -> Result<Response<v1::ClaimBlockResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
@@ -69,7 +72,7 @@ impl Claims for ClaimService {
         for _ in 0..CLAIM_ROUNDS_MAX {
             let Some(index) = self.first_missing(namespace, &keys, &known) else {
                 let present_blocks = keys.len() as u32;
-                return Ok(Response::new(v1::ClaimResponse { present_blocks, ..Default::default() }));
+                return Ok(Response::new(v1::ClaimBlockResponse { present_blocks, ..Default::default() }));
             };
             let claimant = request.claimant.clone();
             let answer = self.cluster.claim(namespace, keys[index], claimant, request.ttl_ms, deadline);
@@ -84,7 +87,7 @@ impl Claims for ClaimService {
                     continue;
                 }
             };
-            return Ok(Response::new(v1::ClaimResponse {
+            return Ok(Response::new(v1::ClaimBlockResponse {
                 present_blocks: index as u32,
                 result: Some(result),
                 group_id: answer.group.0,
@@ -94,31 +97,37 @@ impl Claims for ClaimService {
         Err(status_of(&CommandError::Unsettled))
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew_claim(
+        &self,
+        request: Request<v1::RenewClaimRequest>,
+    ) -> Result<Response<v1::RenewClaimResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
-        let v1::RenewRequest { key, token, ttl_ms } = request.into_inner();
+        let v1::RenewClaimRequest { key, token, ttl_ms } = request.into_inner();
         let renewed = self.cluster.renew_claim(namespace, key_of(&key)?, token, ttl_ms, deadline);
         let result = match renewed.await.map_err(|error| status_of(&error))? {
             Some(grant) => Renewed::Granted(granted(grant)),
             None => Renewed::Ended(v1::ClaimEnded {}),
         };
-        Ok(Response::new(v1::RenewResponse { result: Some(result) }))
+        Ok(Response::new(v1::RenewClaimResponse { result: Some(result) }))
     }
 
-    async fn release(
+    async fn release_claim(
         &self,
-        request: Request<v1::ReleaseRequest>,
-    ) -> Result<Response<v1::ReleaseResponse>, Status> {
+        request: Request<v1::ReleaseClaimRequest>,
+    ) -> Result<Response<v1::ReleaseClaimResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
-        let v1::ReleaseRequest { key, token } = request.into_inner();
+        let v1::ReleaseClaimRequest { key, token } = request.into_inner();
         let released = self.cluster.release_claim(namespace, key_of(&key)?, token, deadline);
         let released = released.await.map_err(|error| status_of(&error))?;
-        Ok(Response::new(v1::ReleaseResponse { released }))
+        Ok(Response::new(v1::ReleaseClaimResponse { released }))
     }
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<v1::WatchResponse>, Status> {
+    async fn watch_claim(
+        &self,
+        request: Request<v1::WatchClaimRequest>,
+    ) -> Result<Response<v1::WatchClaimResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
-        let v1::WatchRequest { key, wait_ms } = request.into_inner();
+        let v1::WatchClaimRequest { key, wait_ms } = request.into_inner();
         let key = key_of(&key)?;
         let wait = Some(Duration::from_millis(wait_ms)).filter(|wait| !wait.is_zero());
         let until = wait.and_then(|wait| Instant::now().checked_add(wait)).unwrap_or(deadline).min(deadline);
@@ -131,7 +140,7 @@ impl Claims for ClaimService {
                 Watched::Held(v1::ClaimHeld { claimant, expires_at_ms })
             }
         };
-        Ok(Response::new(v1::WatchResponse { result: Some(result) }))
+        Ok(Response::new(v1::WatchClaimResponse { result: Some(result) }))
     }
 }
 

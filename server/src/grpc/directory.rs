@@ -30,10 +30,10 @@ pub(crate) struct DirectoryService {
 
 #[tonic::async_trait]
 impl Directory for DirectoryService {
-    async fn lookup(
+    async fn lookup_blocks(
         &self,
-        request: Request<v1::LookupRequest>,
-    ) -> Result<Response<v1::LookupResponse>, Status> {
+        request: Request<v1::LookupBlocksRequest>,
+    ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
         let started_at = Instant::now();
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let request = request.into_inner();
@@ -75,7 +75,7 @@ impl Directory for DirectoryService {
             .collect();
         nodes.retain(|node| replica_nodes.contains(&node.node_id));
         self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
-        Ok(Response::new(v1::LookupResponse {
+        Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),
             staleness_ms: answer.staleness.map_or(u64::MAX, |staleness| staleness.as_millis() as u64),
@@ -85,8 +85,11 @@ impl Directory for DirectoryService {
         }))
     }
 
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-        Ok(Response::new(v1::NodesResponse {
+    async fn list_nodes(
+        &self,
+        _: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesResponse>, Status> {
+        Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             nodes: self.cluster.nodes(),
             applied_index: self.control_applied_index(),

@@ -20,47 +20,50 @@ pub(crate) struct OperateService {
 
 #[tonic::async_trait]
 impl Operate for OperateService {
-    async fn drain(&self, request: Request<v1::DrainRequest>) -> Result<Response<v1::DrainResponse>, Status> {
+    async fn drain_node(
+        &self,
+        request: Request<v1::DrainNodeRequest>,
+    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let node = request.into_inner().node_id;
         let changed = drain(&self.cluster, node, false, deadline).await?;
-        Ok(Response::new(v1::DrainResponse { changed }))
+        Ok(Response::new(v1::DrainNodeResponse { changed }))
     }
 
-    async fn undrain(
+    async fn undrain_node(
         &self,
-        request: Request<v1::UndrainRequest>,
-    ) -> Result<Response<v1::UndrainResponse>, Status> {
+        request: Request<v1::UndrainNodeRequest>,
+    ) -> Result<Response<v1::UndrainNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let node = request.into_inner().node_id;
         let changed = drain(&self.cluster, node, true, deadline).await?;
-        Ok(Response::new(v1::UndrainResponse { changed }))
+        Ok(Response::new(v1::UndrainNodeResponse { changed }))
     }
 
-    async fn progress(
+    async fn read_progress(
         &self,
-        request: Request<v1::ProgressRequest>,
-    ) -> Result<Response<v1::ProgressResponse>, Status> {
+        request: Request<v1::ReadProgressRequest>,
+    ) -> Result<Response<v1::ReadProgressResponse>, Status> {
         let answer = self.progress.report(refresh_deadline_of(request.metadata())).await;
         answer.map(Response::new).map_err(|error| Status::unavailable(error.to_string()))
     }
 
-    async fn remove(
+    async fn remove_node(
         &self,
-        request: Request<v1::RemoveRequest>,
-    ) -> Result<Response<v1::RemoveResponse>, Status> {
+        request: Request<v1::RemoveNodeRequest>,
+    ) -> Result<Response<v1::RemoveNodeResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let removed = remove(&self.cluster, &self.progress, request.into_inner(), deadline).await;
         removed.map(Response::new)
     }
 
-    async fn unreported(
+    async fn count_unreported_blocks(
         &self,
-        request: Request<v1::UnreportedRequest>,
-    ) -> Result<Response<v1::UnreportedResponse>, Status> {
+        request: Request<v1::CountUnreportedBlocksRequest>,
+    ) -> Result<Response<v1::CountUnreportedBlocksResponse>, Status> {
         let held = self.handoff.count_unreported_here(deadline_of(request.metadata())).await;
         let BlockTotals { blocks, bytes } = held.map_err(|error| Status::unavailable(error.to_string()))?;
-        Ok(Response::new(v1::UnreportedResponse { blocks, bytes }))
+        Ok(Response::new(v1::CountUnreportedBlocksResponse { blocks, bytes }))
     }
 
     async fn put_namespace(
@@ -84,13 +87,13 @@ impl Operate for OperateService {
         Ok(Response::new(v1::DeleteNamespaceResponse { changed }))
     }
 
-    async fn namespaces(
+    async fn list_namespaces(
         &self,
-        request: Request<v1::NamespacesRequest>,
-    ) -> Result<Response<v1::NamespacesResponse>, Status> {
+        request: Request<v1::ListNamespacesRequest>,
+    ) -> Result<Response<v1::ListNamespacesResponse>, Status> {
         // Refresh first, so that a read-modify-write does not undo a concurrent change.
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
-        Ok(Response::new(v1::NamespacesResponse { namespaces: self.cluster.namespaces() }))
+        Ok(Response::new(v1::ListNamespacesResponse { namespaces: self.cluster.namespaces() }))
     }
 
     async fn put_policy(
@@ -104,10 +107,10 @@ impl Operate for OperateService {
         Ok(Response::new(v1::PutPolicyResponse { changed }))
     }
 
-    async fn policy(
+    async fn read_policy(
         &self,
-        request: Request<v1::PolicyRequest>,
-    ) -> Result<Response<v1::PolicyResponse>, Status> {
+        request: Request<v1::ReadPolicyRequest>,
+    ) -> Result<Response<v1::ReadPolicyResponse>, Status> {
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
         Ok(Response::new(self.cluster.policy()))
     }
@@ -130,9 +133,9 @@ async fn drain(cluster: &Cluster, node_id: u64, undo: bool, deadline: Instant) -
 async fn remove(
     cluster: &Cluster,
     progress: &ProgressTracker,
-    request: v1::RemoveRequest,
+    request: v1::RemoveNodeRequest,
     deadline: Instant,
-) -> Result<v1::RemoveResponse, Status> {
+) -> Result<v1::RemoveNodeResponse, Status> {
     let node = request.node_id;
     // The cluster refuses nodes that are not draining, whatever they hold. This check covers an
     // unfinished drain.
@@ -152,7 +155,7 @@ async fn remove(
         }
     }
     let removed = cluster.remove_node(NodeId(request.node_id), request.force, deadline).await;
-    removed.map(|changed| v1::RemoveResponse { changed }).map_err(|error| status_of(&error))
+    removed.map(|changed| v1::RemoveNodeResponse { changed }).map_err(|error| status_of(&error))
 }
 
 /// Allows commands of a newer version in the Raft logs.

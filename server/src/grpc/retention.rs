@@ -22,15 +22,18 @@ pub(crate) struct RetentionService {
 
 #[tonic::async_trait]
 impl RetentionRpc for RetentionService {
-    async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinResponse>, Status> {
+    async fn pin_blocks(
+        &self,
+        request: Request<v1::PinBlocksRequest>,
+    ) -> Result<Response<v1::PinBlocksResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
-        let v1::PinRequest { pin_id, keys, ttl_ms } = request.into_inner();
+        let v1::PinBlocksRequest { pin_id, keys, ttl_ms } = request.into_inner();
         let (pin_id, keys) = (pin_id_of(&pin_id)?, keys_of(&keys, 0)?);
         // The store of this node knows its new blocks before the directory does.
         let own_len = |id: &_| self.store.payload_len(id);
         let pinned = self.cluster.pin(namespace, pin_id, &keys, ttl_ms, own_len, deadline);
         let pinned = pinned.await.map_err(|error| status_of(&error))?;
-        Ok(Response::new(v1::PinResponse {
+        Ok(Response::new(v1::PinBlocksResponse {
             expires_at_ms: pinned.expires_at_ms,
             pinned_bytes: pinned.pinned_bytes,
             pin_quota_bytes: pinned.pin_quota_bytes,
@@ -38,15 +41,21 @@ impl RetentionRpc for RetentionService {
         }))
     }
 
-    async fn unpin(&self, request: Request<v1::UnpinRequest>) -> Result<Response<v1::UnpinResponse>, Status> {
+    async fn unpin_blocks(
+        &self,
+        request: Request<v1::UnpinBlocksRequest>,
+    ) -> Result<Response<v1::UnpinBlocksResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let pin_id = pin_id_of(&request.get_ref().pin_id)?;
         let unpinned = self.cluster.unpin(namespace, pin_id, deadline).await;
         let changed = unpinned.map_err(|error| status_of(&error))?;
-        Ok(Response::new(v1::UnpinResponse { changed }))
+        Ok(Response::new(v1::UnpinBlocksResponse { changed }))
     }
 
-    async fn pins(&self, request: Request<v1::PinsRequest>) -> Result<Response<v1::PinsResponse>, Status> {
+    async fn list_pins(
+        &self,
+        request: Request<v1::ListPinsRequest>,
+    ) -> Result<Response<v1::ListPinsResponse>, Status> {
         self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
         Ok(Response::new(self.cluster.pins(namespace_of(&request))))
     }
@@ -67,10 +76,10 @@ impl RetentionRpc for RetentionService {
         Ok(Response::new(v1::SetRetentionResponse {}))
     }
 
-    async fn prefetch(
+    async fn prefetch_blocks(
         &self,
-        request: Request<v1::PrefetchRequest>,
-    ) -> Result<Response<v1::PrefetchResponse>, Status> {
+        request: Request<v1::PrefetchBlocksRequest>,
+    ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
@@ -85,6 +94,8 @@ impl RetentionRpc for RetentionService {
         let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
         let outcomes = self.prefetcher.prefetch(blocks, &PrefetchTarget { node, tier }, deadline).await;
-        Ok(Response::new(v1::PrefetchResponse { outcomes: outcomes.into_iter().map(Into::into).collect() }))
+        Ok(Response::new(v1::PrefetchBlocksResponse {
+            outcomes: outcomes.into_iter().map(Into::into).collect(),
+        }))
     }
 }

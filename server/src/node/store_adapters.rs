@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, NamespaceShare, RetentionTarget};
-use hearth_proto::routers::EvictionRecord;
+use hearth_proto::router_peers::EvictionRecord;
 use hearth_proto::{BlockDelta, BlockId, NamespaceId, Retention, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{NamespaceLimits, PinError, RemoteReplicas, Store};

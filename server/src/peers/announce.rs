@@ -110,7 +110,7 @@ impl AnnounceTask {
             blocks.extend_from_slice(&announcement.block.namespace.0.to_le_bytes());
             blocks.extend_from_slice(&announcement.block.key.0);
         }
-        let request = v1::AnnounceRequest {
+        let request = v1::AnnounceBlocksRequest {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             node_id: self.member.node_id.0,
             incarnation: incarnation.0,
@@ -148,9 +148,10 @@ impl AnnouncePeer {
         Some(Self { address, channel, paused_until: None })
     }
 
-    async fn send(&mut self, request: v1::AnnounceRequest, timeout: Duration) {
+    async fn send(&mut self, request: v1::AnnounceBlocksRequest, timeout: Duration) {
         let mut service = AnnounceClient::new(self.channel.clone());
-        let is_acked = matches!(tokio::time::timeout(timeout, service.blocks(request)).await, Ok(Ok(_)));
+        let is_acked =
+            matches!(tokio::time::timeout(timeout, service.announce_blocks(request)).await, Ok(Ok(_)));
         self.paused_until = (!is_acked).then(|| Instant::now() + PEER_PAUSE);
     }
 }
@@ -177,10 +178,10 @@ impl AnnouncedBlocks {
 
 #[tonic::async_trait]
 impl Announce for AnnouncedBlocks {
-    async fn blocks(
+    async fn announce_blocks(
         &self,
-        request: Request<v1::AnnounceRequest>,
-    ) -> Result<Response<v1::AnnounceResponse>, Status> {
+        request: Request<v1::AnnounceBlocksRequest>,
+    ) -> Result<Response<v1::AnnounceBlocksResponse>, Status> {
         let request = request.into_inner();
         if request.cluster_id[..] != self.member.cluster_id.0 {
             return Err(Status::failed_precondition("this node belongs to another cluster"));
@@ -195,7 +196,7 @@ impl Announce for AnnouncedBlocks {
             AnnouncedReplica { node: NodeId(request.node_id), incarnation: Incarnation(request.incarnation) };
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
         cache.insert(Instant::now(), replica, blocks.iter().map(block_of));
-        Ok(Response::new(v1::AnnounceResponse {}))
+        Ok(Response::new(v1::AnnounceBlocksResponse {}))
     }
 }
 

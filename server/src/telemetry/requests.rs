@@ -21,7 +21,7 @@ use super::export::{is_exporting, server_span};
 const LOGGED_FAILURES_MAX: u32 = 20;
 const FAILURE_INTERVAL: Duration = Duration::from_secs(10);
 /// Calls that are recorded although their caller names no trace.
-const PLACEMENTS: [&str; 2] = ["/hearth.router.v1.Router/Place", "/v1/place"];
+const PLACEMENTS: [&str; 2] = ["/hearth.router.v1.Router/PlacePrompt", "/v1/place"];
 /// The failure of a request that its client has abandoned, usually at its deadline.
 const CANCELLED: &str = "cancelled";
 

@@ -16,7 +16,7 @@ use crate::support::{hearth_ok, start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 
-async fn nodes(cluster: &TestCluster, index: usize) -> v1::NodesResponse {
+async fn nodes(cluster: &TestCluster, index: usize) -> v1::ListNodesResponse {
     cluster.client(index).await.expect("the node answers").nodes().await.expect("the node answers")
 }
 

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{
-    Chain, CompleteRequest, EngineWorker, EventsRequest, LookupRequest, PlaceRequest, PlaceResponse,
-    ReportRequest, StoredChain, Tier, Urgency, WorkerMatch,
+    Chain, EngineWorker, LookupPrefixRequest, PlacePromptRequest, PlacePromptResponse, PublishEventsRequest,
+    ReportCompletionRequest, ReportMeasurementsRequest, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
@@ -26,13 +26,13 @@ fn chain(blocks: u32) -> Chain {
     Chain { model: "m".into(), token_ids: tokens(0..blocks), ..Chain::default() }
 }
 
-fn place(blocks: u32) -> PlaceRequest {
-    PlaceRequest { chain: Some(chain(blocks)), ..PlaceRequest::default() }
+fn place(blocks: u32) -> PlacePromptRequest {
+    PlacePromptRequest { chain: Some(chain(blocks)), ..PlacePromptRequest::default() }
 }
 
 async fn lookup(router: &mut RouterClient<Channel>, blocks: u32) -> Vec<WorkerMatch> {
-    let request = LookupRequest { chain: Some(chain(blocks)) };
-    match router.lookup(request).await {
+    let request = LookupPrefixRequest { chain: Some(chain(blocks)) };
+    match router.lookup_prefix(request).await {
         Ok(answer) => answer.into_inner().workers,
         Err(status) if status.code() == Code::NotFound => Vec::new(),
         Err(status) => panic!("{status}"),
@@ -49,13 +49,13 @@ async fn wait_gpu(router: &RouterClient<Channel>, expected: &[(&str, u32)]) {
     .await;
 }
 
-async fn explain(router: &mut RouterClient<Channel>, blocks: u32) -> PlaceResponse {
-    let request = PlaceRequest { explain: true, dry_run: true, ..place(blocks) };
-    router.place(request).await.expect("a worker accepts the request").into_inner()
+async fn explain(router: &mut RouterClient<Channel>, blocks: u32) -> PlacePromptResponse {
+    let request = PlacePromptRequest { explain: true, dry_run: true, ..place(blocks) };
+    router.place_prompt(request).await.expect("a worker accepts the request").into_inner()
 }
 
 /// Returns the expected queueing time of a request at a worker.
-fn queue_s(answer: &PlaceResponse, instance: &str) -> f64 {
+fn queue_s(answer: &PlacePromptResponse, instance: &str) -> f64 {
     let found = answer.candidates.iter().find(|candidate| candidate.instance == instance);
     found.and_then(|candidate| candidate.terms).expect("the worker is a candidate").queue_s
 }
@@ -71,16 +71,19 @@ async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
     first.stored(&hashes, None, &tokens(0..40), "GPU").await;
     wait_gpu(&router, &[("first", 40), ("second", 0)]).await;
 
-    let placed = router.place(place(50)).await.expect("a worker is chosen").into_inner();
+    let placed = router.place_prompt(place(50)).await.expect("a worker is chosen").into_inner();
     let plan = placed.plan.clone().expect("a plan");
     assert_eq!((placed.instance.as_str(), placed.is_reserved, placed.is_overloaded), ("first", true, false));
     assert_eq!((plan.resident_blocks, plan.new_tokens, plan.cached_tokens), (40, 10 * BLOCK, 40 * BLOCK));
     // The reservation adds load until the request is complete.
     let busy = explain(&mut router, 50).await;
     assert!(queue_s(&busy, "first") > 0.0 && queue_s(&busy, "second") == 0.0, "{busy:?}");
-    let done = CompleteRequest { request_id: placed.request_id.clone(), ..CompleteRequest::default() };
-    assert!(router.complete(done.clone()).await.expect("the router answers").into_inner().changed);
-    assert!(!router.complete(done).await.expect("the router answers").into_inner().changed);
+    let done = ReportCompletionRequest {
+        request_id: placed.request_id.clone(),
+        ..ReportCompletionRequest::default()
+    };
+    assert!(router.report_completion(done.clone()).await.expect("the router answers").into_inner().changed);
+    assert!(!router.report_completion(done).await.expect("the router answers").into_inner().changed);
     assert!(queue_s(&explain(&mut router, 50).await, "first") == 0.0);
 
     // The queue takes longer than computing the whole prompt elsewhere.
@@ -93,17 +96,21 @@ async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
     assert_eq!((code, &answer["accepted"], &answer["rejected"]), (200, &json!(2), &json!([])), "{answer}");
     assert_eq!(explain(&mut router, 50).await.instance, "second");
     // Urgent requests skip the queue.
-    let urgent =
-        PlaceRequest { urgency: Urgency::Urgent.into(), output_tokens: Some(1), dry_run: true, ..place(50) };
-    assert_eq!(router.place(urgent).await.expect("a worker is chosen").into_inner().instance, "first");
+    let urgent = PlacePromptRequest {
+        urgency: Urgency::Urgent.into(),
+        output_tokens: Some(1),
+        dry_run: true,
+        ..place(50)
+    };
+    assert_eq!(router.place_prompt(urgent).await.expect("a worker is chosen").into_inner().instance, "first");
     // A draining worker is excluded with the reason.
-    let report = ReportRequest {
+    let report = ReportMeasurementsRequest {
         model: "m".into(),
         instance: "second".into(),
         is_draining: Some(true),
-        ..ReportRequest::default()
+        ..ReportMeasurementsRequest::default()
     };
-    router.report(report).await.expect("the report is accepted");
+    router.report_measurements(report).await.expect("the report is accepted");
     let answer = explain(&mut router, 50).await;
     assert_eq!((answer.instance.as_str(), answer.candidates.len()), ("first", 2));
     assert_eq!(answer.candidates[1].excluded, "it is draining");
@@ -124,15 +131,15 @@ async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
     *batch_of_rank_3.last_mut().expect("the batch is not empty") = 3;
     engine.publish(batch_of_rank_3).await;
     wait_gpu(&router, &[("e", 0), ("e", 2)]).await;
-    let report = ReportRequest {
+    let report = ReportMeasurementsRequest {
         model: "m".into(),
         instance: "e".into(),
         dp_rank: 3,
         is_draining: Some(true),
-        ..ReportRequest::default()
+        ..ReportMeasurementsRequest::default()
     };
-    router.report(report).await.expect("the report is accepted");
-    let excluded = |answer: &PlaceResponse| {
+    router.report_measurements(report).await.expect("the report is accepted");
+    let excluded = |answer: &PlacePromptResponse| {
         let rank = answer.candidates.iter().find(|candidate| candidate.dp_rank == 3);
         rank.expect("the router answers").excluded.clone()
     };
@@ -165,7 +172,7 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
     })
     .await;
 
-    let placed = here.place(place(9)).await.expect("a worker is chosen").into_inner();
+    let placed = here.place_prompt(place(9)).await.expect("a worker is chosen").into_inner();
     let wait_queue = async |there: &RouterClient<Channel>, is_busy: bool| {
         wait_until("the other router knows the reservation", async || {
             (queue_s(&explain(&mut there.clone(), 9).await, "e") > 0.0) == is_busy
@@ -174,8 +181,9 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
     };
     wait_queue(&there, true).await;
     // Any router accepts the completion of a request.
-    let done = CompleteRequest { request_id: placed.request_id, ..CompleteRequest::default() };
-    assert!(there.complete(done).await.expect("the router answers").into_inner().changed);
+    let done =
+        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
+    assert!(there.report_completion(done).await.expect("the router answers").into_inner().changed);
     wait_queue(&here, false).await;
 
     let gone = json!({ "modelname": "m", "instance_id": "e" });
@@ -194,11 +202,12 @@ async fn a_restarted_router_catches_up_with_the_others() {
     engine.stored(&[1, 2, 3], None, &tokens(0..3), "GPU").await;
     wait_gpu(&router(&cluster, 2).await, &[("e", 3)]).await;
     let mut here = router(&cluster, 0).await;
-    here.place(place(9)).await.expect("a worker is chosen");
-    let of_session = PlaceRequest { session: "s".into(), ..place(9) };
-    let placed = here.place(of_session.clone()).await.expect("a worker is chosen").into_inner();
-    let done = CompleteRequest { request_id: placed.request_id, ..CompleteRequest::default() };
-    here.complete(done).await.expect("the router answers");
+    here.place_prompt(place(9)).await.expect("a worker is chosen");
+    let of_session = PlacePromptRequest { session: "s".into(), ..place(9) };
+    let placed = here.place_prompt(of_session.clone()).await.expect("a worker is chosen").into_inner();
+    let done =
+        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
+    here.report_completion(done).await.expect("the router answers");
     cluster.nodes[2].kill().expect("the node was running");
     cluster.nodes[2].launch().expect("it starts");
     cluster.nodes[2].wait_ready(TIMEOUT).await.expect("the node is ready");
@@ -208,8 +217,8 @@ async fn a_restarted_router_catches_up_with_the_others() {
         queue_s(&explain(&mut back.clone(), 9).await, "e") > 0.0
     })
     .await;
-    let again = PlaceRequest { dry_run: true, ..of_session };
-    let terms = back.clone().place(again).await.expect("a worker is chosen").into_inner().terms;
+    let again = PlacePromptRequest { dry_run: true, ..of_session };
+    let terms = back.clone().place_prompt(again).await.expect("a worker is chosen").into_inner().terms;
     assert!(
         terms.is_some_and(|terms| terms.affinity_s > 0.0),
         "the restarted router knows the session: {terms:?}"
@@ -227,27 +236,27 @@ async fn a_streaming_engine_is_known_while_its_stream_is_open() {
         instance: "caller".into(),
         ..EngineWorker::default()
     };
-    let first = EventsRequest {
+    let first = PublishEventsRequest {
         worker: Some(worker),
         seq: 0,
         batch: batch(&[stored(&[1, 2], None, &tokens(0..2), "GPU")]).into(),
     };
     sender.send(first).await.expect("the stream is open");
     let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = router.events(requests).await.expect("the stream starts").into_inner();
+    let mut answers = router.publish_events(requests).await.expect("the stream starts").into_inner();
     let answer = answers.message().await.expect("the stream is open").expect("the router answers");
     assert_eq!((answer.seq, answer.needs_resync), (0, false));
     wait_gpu(&router, &[("caller", 2)]).await;
     // After a missing batch, the earlier state is dropped.
     let next = batch(&[stored(&[1], None, &tokens(0..1), "GPU")]);
     sender
-        .send(EventsRequest { seq: 2, batch: next.into(), ..EventsRequest::default() })
+        .send(PublishEventsRequest { seq: 2, batch: next.into(), ..PublishEventsRequest::default() })
         .await
         .expect("the stream is open");
     let answer = answers.message().await.expect("the stream is open").expect("the router answers");
     assert_eq!((answer.seq, answer.needs_resync), (2, true));
     wait_gpu(&router, &[("caller", 1)]).await;
-    let bad = EventsRequest { seq: 3, batch: vec![0xc1; 9].into(), ..EventsRequest::default() };
+    let bad = PublishEventsRequest { seq: 3, batch: vec![0xc1; 9].into(), ..PublishEventsRequest::default() };
     sender.send(bad).await.expect("the stream is open");
     assert!(answers.message().await.expect("the stream is open").expect("the router answers").needs_resync);
     wait_gpu(&router, &[("caller", 0)]).await;
@@ -263,11 +272,12 @@ async fn a_streaming_engine_is_known_while_its_stream_is_open() {
             ..EngineWorker::default()
         });
         sender
-            .send(EventsRequest { worker, seq, ..EventsRequest::default() })
+            .send(PublishEventsRequest { worker, seq, ..PublishEventsRequest::default() })
             .await
             .expect("the stream is open");
         let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let begun = tokio::time::timeout(TIMEOUT, router.events(requests)).await.expect("the node answers");
+        let begun =
+            tokio::time::timeout(TIMEOUT, router.publish_events(requests)).await.expect("the node answers");
         drop((sender, begun.expect("the stream starts")));
     }
     wait_gpu(&router, &[]).await;
@@ -284,10 +294,10 @@ async fn start_streaming_engine(mut router: RouterClient<Channel>) -> tokio::tas
     };
     let all = batch(&[stored(&[1, 2], None, &tokens(0..2), "GPU")]);
     let (sender, receiver) = tokio::sync::mpsc::channel(8);
-    let mut next = EventsRequest { worker: Some(worker), seq: 7, batch: all.into() };
+    let mut next = PublishEventsRequest { worker: Some(worker), seq: 7, batch: all.into() };
     sender.send(next.clone()).await.expect("the stream is open");
     let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = router.events(requests).await.expect("the stream starts").into_inner();
+    let mut answers = router.publish_events(requests).await.expect("the stream starts").into_inner();
     answers.message().await.expect("the stream is open").expect("the stream has a first message");
     tokio::spawn(async move {
         while let Some(answer) = answers.message().await.expect("the stream is open") {
@@ -342,22 +352,24 @@ async fn a_placement_plan_loads_blocks_from_nodes() {
         stored: Some(StoredChain { layout_id: layout.0.to_vec().into(), prefix_hashes: Vec::new() }),
         ..Chain::default()
     };
-    let request = LookupRequest { chain: Some(chain.clone()) };
+    let request = LookupPrefixRequest { chain: Some(chain.clone()) };
     wait_until("the directory knows them", async || {
-        let found = router.clone().lookup(request.clone()).await.expect("the node answers").into_inner();
+        let found =
+            router.clone().lookup_prefix(request.clone()).await.expect("the node answers").into_inner();
         found.cluster.is_some_and(|cluster| cluster.host_blocks == 30)
     })
     .await;
-    let found = router.lookup(request).await.expect("the node answers").into_inner();
+    let found = router.lookup_prefix(request).await.expect("the node answers").into_inner();
     assert_eq!((found.nodes.len(), found.nodes[0].host_blocks, found.workers[0].disk_blocks), (1, 30, 0));
-    let place = PlaceRequest {
+    let place = PlacePromptRequest {
         chain: Some(chain),
         prompt_tokens: 40 * BLOCK,
         block_bytes: 65_536,
         dry_run: true,
-        ..PlaceRequest::default()
+        ..PlacePromptRequest::default()
     };
-    let plan = router.place(place).await.expect("a worker is chosen").into_inner().plan.expect("a plan");
+    let plan =
+        router.place_prompt(place).await.expect("a worker is chosen").into_inner().plan.expect("a plan");
     assert_eq!((plan.loads.len(), plan.new_tokens), (1, 10 * BLOCK));
     let load = &plan.loads[0];
     assert_eq!((load.tier(), load.is_local, load.blocks), (Tier::Host, false, 30));
@@ -416,9 +428,9 @@ async fn invalid_placements_are_refused_with_the_reason() {
     assert_eq!((code, &answer["accepted"]), (200, &json!(1)), "{answer}");
     assert_eq!(answer["rejected"].as_array().map(Vec::len), Some(2), "{answer}");
     // A prompt shorter than a block is placed, one without tokens is refused.
-    assert_eq!(router.place(place(0)).await.expect_err("no token").code(), Code::InvalidArgument);
-    let short = PlaceRequest { prompt_tokens: 5, ..place(0) };
-    assert_eq!(router.place(short).await.expect("a worker is chosen").into_inner().instance, "e");
+    assert_eq!(router.place_prompt(place(0)).await.expect_err("no token").code(), Code::InvalidArgument);
+    let short = PlacePromptRequest { prompt_tokens: 5, ..place(0) };
+    assert_eq!(router.place_prompt(short).await.expect("a worker is chosen").into_inner().instance, "e");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -464,7 +476,7 @@ async fn the_openapi_description_matches_every_path_and_response() {
     };
     let (workers, dump) = (get("/workers").await, get("/dump").await);
     for (schema, answer) in [
-        ("PlaceResponse", &placed),
+        ("PlacePromptResponse", &placed),
         ("MooncakeMatch", &mooncakes["default"]["e"]),
         ("DynamoMatches", &dynamos),
         ("InstanceView", &workers[0]),

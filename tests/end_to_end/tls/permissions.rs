@@ -103,7 +103,7 @@ async fn every_role_has_exactly_the_documented_permissions() {
     assert!(rows.len() > 60, "{rows:?}");
     // Calls without a rule.
     rows.extend(["/new", "/hearth.v1.Admin/New"].map(|path| vec![path, "", "", "", "", "", ""]));
-    let lookup = rows.iter().find(|row| row[0] == "/hearth.v1.Directory/Lookup").expect("a rule");
+    let lookup = rows.iter().find(|row| row[0] == "/hearth.v1.Directory/LookupBlocks").expect("a rule");
     for (index, (certificate, column, reason)) in callers.iter().enumerate() {
         let client = raw_client(certificate.path());
         let has_blocks = lookup[1 + column] == "yes";
@@ -146,5 +146,5 @@ async fn a_node_without_a_cluster_serves_no_certificate_without_a_uri() {
     let answer = get(connect(&client, node.http_port).await, "/workers").await;
     assert!(answer.starts_with("HTTP/1.1 403") && answer.contains("has no URI with a role"), "{answer}");
     let stream = connect(&client, node.control_port).await;
-    assert_eq!(grpc_status(stream, "/hearth.v1.Discovery/Introduce").await, Code::PermissionDenied);
+    assert_eq!(grpc_status(stream, "/hearth.v1.Discovery/IntroduceNode").await, Code::PermissionDenied);
 }

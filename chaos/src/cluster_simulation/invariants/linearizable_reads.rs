@@ -64,7 +64,7 @@ fn check_read(
     }
 }
 
-fn is_state(state: &NamespaceState, found: &v1::PinsResponse) -> bool {
+fn is_state(state: &NamespaceState, found: &v1::ListPinsResponse) -> bool {
     (state.time_ms, state.pinned_bytes(0), state.quota(0))
         == (found.time_ms, found.pinned_bytes, Some(found.pin_quota_bytes))
         && state.list_pins(0) == found.pins

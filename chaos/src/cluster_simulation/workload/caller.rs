@@ -6,7 +6,7 @@ use hearth_proto::v1::claims_client::ClaimsClient;
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::v1::propose_response::Result as Answer;
+use hearth_proto::v1::propose_command_response::Result as Answer;
 use hearth_proto::v1::retention_client::RetentionClient;
 use hearth_proto::{GroupId, v1};
 use tonic::transport::{Channel, Endpoint};
@@ -59,13 +59,14 @@ impl Caller {
     /// Proposes a command until it is acknowledged. It may be committed more than once.
     pub(super) async fn propose(&mut self, group: GroupId, command: &v1::Command) -> (u64, Kind) {
         loop {
-            let request = v1::ProposeRequest {
+            let request = v1::ProposeCommandRequest {
                 epoch: vec![0xc5; 16].into(),
                 group_id: group.0,
                 command: Some(command.clone()),
             };
             let answer =
-                call_with_timeout(self.nodes[self.target].cluster.propose(Request::new(request))).await;
+                call_with_timeout(self.nodes[self.target].cluster.propose_command(Request::new(request)))
+                    .await;
             let hint = match answer.and_then(|answer| answer.result) {
                 // A refusal without a log entry, as before the cluster exists, is not an outcome.
                 Some(Answer::Applied(applied)) if applied.log_index > 0 => {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hearth_proto::limits::CLAIM_TTL_MS_MIN;
-use hearth_proto::v1::claim_response::Result as Claimed;
+use hearth_proto::v1::claim_block_response::Result as Claimed;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, GroupId, v1};
@@ -59,9 +59,9 @@ impl Worker {
     /// Claims a block through the service of a random node.
     async fn claim_via_service(&mut self, id: &BlockId, ttl_ms: u64) -> Option<Kind> {
         let keys = vec![id.key.0.to_vec().into()];
-        let request = Request::new(v1::ClaimRequest { keys, claimant: self.name.clone(), ttl_ms });
+        let request = Request::new(v1::ClaimBlockRequest { keys, claimant: self.name.clone(), ttl_ms });
         let node = self.caller.choose_node();
-        let answer = call_with_timeout(self.caller.nodes[node].claims.claim(request)).await?;
+        let answer = call_with_timeout(self.caller.nodes[node].claims.claim_block(request)).await?;
         let outcome = match answer.result {
             Some(Claimed::Granted(granted)) => Kind::ClaimGranted(granted),
             Some(Claimed::Held(held)) => Kind::ClaimHeld(held),
@@ -104,9 +104,9 @@ impl Worker {
             return;
         }
         if world().rng().chance(30) {
-            let request = Request::new(v1::ReleaseRequest { key, token });
+            let request = Request::new(v1::ReleaseClaimRequest { key, token });
             let node = self.caller.choose_node();
-            call_with_timeout(self.caller.nodes[node].claims.release(request)).await;
+            call_with_timeout(self.caller.nodes[node].claims.release_claim(request)).await;
             return;
         }
         let release = command(Body::ReleaseClaim(v1::ReleaseClaim { namespace_id, key, token }));
@@ -115,9 +115,9 @@ impl Worker {
 
     /// Waits on a random node until the block can be claimed.
     async fn watch(&mut self, id: &BlockId) {
-        let request = Request::new(v1::WatchRequest { key: id.key.0.to_vec().into(), wait_ms: 0 });
+        let request = Request::new(v1::WatchClaimRequest { key: id.key.0.to_vec().into(), wait_ms: 0 });
         let node = self.caller.choose_node();
-        let end = call_with_timeout(self.caller.nodes[node].claims.watch(request)).await;
+        let end = call_with_timeout(self.caller.nodes[node].claims.watch_claim(request)).await;
         world().record_event(&format!("a watch on {} ends with {end:?}", world().machines[node].name));
     }
 }

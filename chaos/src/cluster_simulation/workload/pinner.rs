@@ -39,8 +39,8 @@ pub(super) async fn run(clients: Clients, number: u64) {
             }
             65..85 if via_service => {
                 let node = pinner.caller.choose_node();
-                let unpin = Request::new(v1::UnpinRequest { pin_id });
-                call_with_timeout(pinner.caller.nodes[node].retention.unpin(unpin)).await;
+                let unpin = Request::new(v1::UnpinBlocksRequest { pin_id });
+                call_with_timeout(pinner.caller.nodes[node].retention.unpin_blocks(unpin)).await;
             }
             65..85 => {
                 pinner.control(Body::UnpinBlocks(v1::UnpinBlocks { pin_id, namespace_id })).await;
@@ -71,9 +71,9 @@ impl Pinner {
     /// Pins blocks through the service of a random node, which determines their size.
     async fn pin_via_service(&mut self, pin_id: Bytes, ttl_ms: u64) {
         let keys = choose_keys().iter().map(|key| key.0.to_vec().into()).collect();
-        let request = Request::new(v1::PinRequest { pin_id: pin_id.clone(), keys, ttl_ms });
+        let request = Request::new(v1::PinBlocksRequest { pin_id: pin_id.clone(), keys, ttl_ms });
         let node = self.caller.choose_node();
-        if let Some(pinned) = call_with_timeout(self.caller.nodes[node].retention.pin(request)).await {
+        if let Some(pinned) = call_with_timeout(self.caller.nodes[node].retention.pin_blocks(request)).await {
             self.clients.record_pin(ObservedPin {
                 pin_id,
                 expires_at_ms: pinned.expires_at_ms,

@@ -33,7 +33,7 @@ pub(crate) enum ReadResult {
     /// The last entry of the directory's log that a lookup reflects.
     Lookup(u64),
     /// The pins of the default namespace.
-    Pins(v1::PinsResponse),
+    Pins(v1::ListPinsResponse),
 }
 
 /// Runs one reader until the simulation ends.
@@ -50,7 +50,7 @@ pub(super) async fn run(clients: Clients) {
                 (ReadFreshness::Linearizable(indexes), look_up(&mut caller, machine, Some(fresh)).await)
             }
             45..75 => {
-                let pins = caller.nodes[machine].retention.pins(Request::new(v1::PinsRequest {}));
+                let pins = caller.nodes[machine].retention.list_pins(Request::new(v1::ListPinsRequest {}));
                 (ReadFreshness::Linearizable(indexes), call_with_timeout(pins).await.map(ReadResult::Pins))
             }
             75..90 => {
@@ -70,7 +70,7 @@ pub(super) async fn run(clients: Clients) {
 async fn look_up(caller: &mut Caller, machine: usize, fresh: Option<Fresh>) -> Option<ReadResult> {
     let keys: Vec<Bytes> = (0..BLOCKS).map(|number| block(number).key.0.to_vec().into()).collect();
     let freshness = fresh.map(|kind| v1::Freshness { kind: Some(kind) });
-    let request = Request::new(v1::LookupRequest { keys, freshness });
-    let found = call_with_timeout(caller.nodes[machine].directory.lookup(request)).await?;
+    let request = Request::new(v1::LookupBlocksRequest { keys, freshness });
+    let found = call_with_timeout(caller.nodes[machine].directory.lookup_blocks(request)).await?;
     found.applied.first().map(|of_group| ReadResult::Lookup(of_group.index))
 }

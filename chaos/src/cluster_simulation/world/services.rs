@@ -11,9 +11,9 @@ use hearth_proto::v1::retention_server::{Retention as RetentionRpc, RetentionSer
 use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
-use v1::claim_response::Result as Claimed;
-use v1::renew_response::Result as Renewed;
-use v1::watch_response::Result as Watched;
+use v1::claim_block_response::Result as Claimed;
+use v1::renew_claim_response::Result as Renewed;
+use v1::watch_claim_response::Result as Watched;
 
 use super::deadline::DeadlineGuard;
 
@@ -46,10 +46,10 @@ impl NodeServices {
 
 #[tonic::async_trait]
 impl Directory for NodeServices {
-    async fn lookup(
+    async fn lookup_blocks(
         &self,
-        request: Request<v1::LookupRequest>,
-    ) -> Result<Response<v1::LookupResponse>, Status> {
+        request: Request<v1::LookupBlocksRequest>,
+    ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a lookup");
         let request = request.into_inner();
         let keys = parse_keys(&request.keys)?;
@@ -69,7 +69,7 @@ impl Directory for NodeServices {
                 })
                 .collect(),
         });
-        Ok(Response::new(v1::LookupResponse {
+        Ok(Response::new(v1::LookupBlocksResponse {
             blocks: blocks.collect(),
             applied,
             node_id: self.0.node_id().0,
@@ -77,15 +77,21 @@ impl Directory for NodeServices {
         }))
     }
 
-    async fn nodes(&self, _: Request<v1::NodesRequest>) -> Result<Response<v1::NodesResponse>, Status> {
-        Ok(Response::new(v1::NodesResponse { nodes: self.0.nodes(), ..Default::default() }))
+    async fn list_nodes(
+        &self,
+        _: Request<v1::ListNodesRequest>,
+    ) -> Result<Response<v1::ListNodesResponse>, Status> {
+        Ok(Response::new(v1::ListNodesResponse { nodes: self.0.nodes(), ..Default::default() }))
     }
 }
 
 #[tonic::async_trait]
 impl Claims for NodeServices {
     /// Claims the first key. Finding the first missing block of a chain needs the server.
-    async fn claim(&self, request: Request<v1::ClaimRequest>) -> Result<Response<v1::ClaimResponse>, Status> {
+    async fn claim_block(
+        &self,
+        request: Request<v1::ClaimBlockRequest>,
+    ) -> Result<Response<v1::ClaimBlockResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a claim");
         let request = request.into_inner();
         let keys = parse_keys(&request.keys)?;
@@ -99,7 +105,7 @@ impl Claims for NodeServices {
             }
             ClaimState::Present => None,
         };
-        Ok(Response::new(v1::ClaimResponse {
+        Ok(Response::new(v1::ClaimBlockResponse {
             present_blocks: u32::from(result.is_none()),
             result,
             group_id: answer.group.0,
@@ -107,28 +113,34 @@ impl Claims for NodeServices {
         }))
     }
 
-    async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewResponse>, Status> {
+    async fn renew_claim(
+        &self,
+        request: Request<v1::RenewClaimRequest>,
+    ) -> Result<Response<v1::RenewClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a renewal");
-        let v1::RenewRequest { key, token, ttl_ms } = request.into_inner();
+        let v1::RenewClaimRequest { key, token, ttl_ms } = request.into_inner();
         let renewed = self.0.renew_claim(NAMESPACE, parse_key(&key)?, token, ttl_ms, deadline).await;
         let result = match renewed.map_err(aborted)? {
             Some(grant) => Renewed::Granted(claim_granted(grant)),
             None => Renewed::Ended(v1::ClaimEnded {}),
         };
-        Ok(Response::new(v1::RenewResponse { result: Some(result) }))
+        Ok(Response::new(v1::RenewClaimResponse { result: Some(result) }))
     }
 
-    async fn release(
+    async fn release_claim(
         &self,
-        request: Request<v1::ReleaseRequest>,
-    ) -> Result<Response<v1::ReleaseResponse>, Status> {
+        request: Request<v1::ReleaseClaimRequest>,
+    ) -> Result<Response<v1::ReleaseClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a release");
-        let v1::ReleaseRequest { key, token } = request.into_inner();
+        let v1::ReleaseClaimRequest { key, token } = request.into_inner();
         let released = self.0.release_claim(NAMESPACE, parse_key(&key)?, token, deadline).await;
-        Ok(Response::new(v1::ReleaseResponse { released: released.map_err(aborted)? }))
+        Ok(Response::new(v1::ReleaseClaimResponse { released: released.map_err(aborted)? }))
     }
 
-    async fn watch(&self, request: Request<v1::WatchRequest>) -> Result<Response<v1::WatchResponse>, Status> {
+    async fn watch_claim(
+        &self,
+        request: Request<v1::WatchClaimRequest>,
+    ) -> Result<Response<v1::WatchClaimResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a watch");
         let key = parse_key(&request.get_ref().key)?;
         let end = self.0.watch_claim(NAMESPACE, key, deadline, || false).await;
@@ -139,18 +151,21 @@ impl Claims for NodeServices {
                 Watched::Held(v1::ClaimHeld { claimant, expires_at_ms })
             }
         };
-        Ok(Response::new(v1::WatchResponse { result: Some(result) }))
+        Ok(Response::new(v1::WatchClaimResponse { result: Some(result) }))
     }
 }
 
 #[tonic::async_trait]
 impl RetentionRpc for NodeServices {
-    async fn pin(&self, request: Request<v1::PinRequest>) -> Result<Response<v1::PinResponse>, Status> {
+    async fn pin_blocks(
+        &self,
+        request: Request<v1::PinBlocksRequest>,
+    ) -> Result<Response<v1::PinBlocksResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a pin");
-        let v1::PinRequest { pin_id, keys, ttl_ms } = request.into_inner();
+        let v1::PinBlocksRequest { pin_id, keys, ttl_ms } = request.into_inner();
         let (id, keys) = (parse_pin_id(&pin_id)?, parse_keys(&keys)?);
         let pinned = self.0.pin(NAMESPACE, id, &keys, ttl_ms, |_| None, deadline).await.map_err(aborted)?;
-        Ok(Response::new(v1::PinResponse {
+        Ok(Response::new(v1::PinBlocksResponse {
             expires_at_ms: pinned.expires_at_ms,
             pinned_bytes: pinned.pinned_bytes,
             pin_quota_bytes: pinned.pin_quota_bytes,
@@ -158,15 +173,21 @@ impl RetentionRpc for NodeServices {
         }))
     }
 
-    async fn unpin(&self, request: Request<v1::UnpinRequest>) -> Result<Response<v1::UnpinResponse>, Status> {
+    async fn unpin_blocks(
+        &self,
+        request: Request<v1::UnpinBlocksRequest>,
+    ) -> Result<Response<v1::UnpinBlocksResponse>, Status> {
         let (_guard, deadline) = self.begin_call("an unpin");
         let id = parse_pin_id(&request.get_ref().pin_id)?;
         let changed = self.0.unpin(NAMESPACE, id, deadline).await.map_err(aborted)?;
-        Ok(Response::new(v1::UnpinResponse { changed }))
+        Ok(Response::new(v1::UnpinBlocksResponse { changed }))
     }
 
     /// Returns a linearizable list of pins, or an error.
-    async fn pins(&self, _: Request<v1::PinsRequest>) -> Result<Response<v1::PinsResponse>, Status> {
+    async fn list_pins(
+        &self,
+        _: Request<v1::ListPinsRequest>,
+    ) -> Result<Response<v1::ListPinsResponse>, Status> {
         let (_guard, deadline) = self.begin_call("a list of pins");
         match self.0.refresh_control(deadline).await {
             true => Ok(Response::new(self.0.pins(NAMESPACE))),
@@ -188,10 +209,10 @@ impl RetentionRpc for NodeServices {
         Ok(Response::new(v1::SetRetentionResponse {}))
     }
 
-    async fn prefetch(
+    async fn prefetch_blocks(
         &self,
-        _: Request<v1::PrefetchRequest>,
-    ) -> Result<Response<v1::PrefetchResponse>, Status> {
+        _: Request<v1::PrefetchBlocksRequest>,
+    ) -> Result<Response<v1::PrefetchBlocksResponse>, Status> {
         Err(Status::unimplemented("simulated nodes have no blocks"))
     }
 }

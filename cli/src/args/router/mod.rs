@@ -158,8 +158,8 @@ impl PlaceArgs {
     ///
     /// # Errors
     /// As [`ChainArgs::chain`].
-    pub(crate) fn request(self) -> Result<router::PlaceRequest, BadRequest> {
-        Ok(router::PlaceRequest {
+    pub(crate) fn request(self) -> Result<router::PlacePromptRequest, BadRequest> {
+        Ok(router::PlacePromptRequest {
             chain: Some(self.chain.chain()?),
             request_id: self.request_id.map(|RequestId(id)| id).unwrap_or_default(),
             output_tokens: self.output_tokens,
@@ -168,7 +168,7 @@ impl PlaceArgs {
             instances: self.instances,
             explain: self.explain,
             dry_run: !self.reserve,
-            ..router::PlaceRequest::default()
+            ..router::PlacePromptRequest::default()
         })
     }
 }

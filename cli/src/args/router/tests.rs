@@ -1,5 +1,5 @@
 use clap::Parser;
-use hearth_proto::router::{Chain, PlaceRequest, StoredChain, Urgency};
+use hearth_proto::router::{Chain, PlacePromptRequest, StoredChain, Urgency};
 
 use super::*;
 use crate::args::{Arguments, Command};
@@ -16,7 +16,7 @@ fn parse_chain(flags: &[&str]) -> Result<Chain, String> {
     }
 }
 
-fn parse_place(flags: &[&str]) -> Result<PlaceRequest, String> {
+fn parse_place(flags: &[&str]) -> Result<PlacePromptRequest, String> {
     match parse(&[&["place", "--model", "m", "--tokens", "1,2"], flags].concat())? {
         Command::Place(args) => args.request().map_err(|error| error.to_string()),
         other => panic!("not a place: {other:?}"),
@@ -112,7 +112,7 @@ fn place_reserves_nothing_without_the_flag() {
         "--instances",
         "a,b",
     ];
-    let expected = PlaceRequest {
+    let expected = PlacePromptRequest {
         chain: default_request.chain,
         request_id: id.to_lowercase(),
         output_tokens: Some(0),
@@ -121,7 +121,7 @@ fn place_reserves_nothing_without_the_flag() {
         instances: vec!["a".into(), "b".into()],
         explain: true,
         dry_run: false,
-        ..PlaceRequest::default()
+        ..PlacePromptRequest::default()
     };
     assert_eq!(parse_place(&flags), Ok(expected));
     for (flags, message) in

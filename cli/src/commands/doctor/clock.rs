@@ -5,7 +5,7 @@
 use std::time::{Duration, SystemTime};
 
 use hearth_client::Tls;
-use hearth_proto::v1::NodesRequest;
+use hearth_proto::v1::ListNodesRequest;
 use hearth_proto::v1::directory_client::DirectoryClient;
 
 use super::finding::{Finding, list};
@@ -34,7 +34,7 @@ pub(super) fn synchronization_finding(is_synchronized: Option<bool>) -> Finding 
 pub(super) async fn measure_offset(address: &str, tls: Option<&Tls>) -> Option<i64> {
     let channel = hearth_tls::connect_grpc(&hearth_tls::grpc_endpoint(address).ok()?, tls).await.ok()?;
     let sent = SystemTime::now();
-    let response = DirectoryClient::new(channel).nodes(NodesRequest {}).await.ok()?;
+    let response = DirectoryClient::new(channel).list_nodes(ListNodesRequest {}).await.ok()?;
     let date = httpdate::parse_http_date(response.metadata().get("date")?.to_str().ok()?).ok()?;
     Some(least_offset_seconds(sent, date, SystemTime::now()))
 }

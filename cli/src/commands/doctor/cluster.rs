@@ -22,14 +22,14 @@ pub(super) struct ClusterFacts {
     client: ClientConfig,
     /// All nodes that are not removed.
     nodes: Vec<NodeFacts>,
-    policy: Option<v1::PolicyResponse>,
+    policy: Option<v1::ReadPolicyResponse>,
 }
 
 /// Facts that the role of the certificate does not allow, or that a node did not provide, are `None`.
 #[derive(Debug, Default)]
 struct NodeFacts {
     node: v1::Node,
-    status: Option<Result<v1::StatusResponse, String>>,
+    status: Option<Result<v1::ReadStatusResponse, String>>,
     clock_offset_seconds: Option<i64>,
     certificate_expires_at: Option<SystemTime>,
     transports: Option<TransportFacts>,
@@ -86,7 +86,7 @@ impl ClusterFacts {
         }
     }
 
-    fn version_finding(&self, statuses: &[(String, &v1::StatusResponse)]) -> Finding {
+    fn version_finding(&self, statuses: &[(String, &v1::ReadStatusResponse)]) -> Finding {
         let mut versions: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for (node, status) in statuses {
             versions.entry(&status.version).or_default().push(node.clone());
@@ -161,7 +161,7 @@ impl NodeFacts {
     }
 }
 
-fn raft_finding(statuses: &[(String, &v1::StatusResponse)]) -> Finding {
+fn raft_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Finding {
     let groups = || statuses.iter().flat_map(|(node, status)| status.groups.iter().map(move |g| (node, g)));
     let stopped = groups().filter(|(_, group)| !group.stopped.is_empty());
     if let Some(stopped) =
@@ -185,7 +185,7 @@ fn raft_finding(statuses: &[(String, &v1::StatusResponse)]) -> Finding {
     Finding::ok("raft", "every group has a leader")
 }
 
-fn disk_error_finding(statuses: &[(String, &v1::StatusResponse)]) -> Option<Finding> {
+fn disk_error_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
     let damaged = statuses.iter().filter_map(|(node, status)| {
         let v1::StoreStatus { failed_extents, corrupt_blocks, .. } = status.store?;
         (failed_extents > 0 || corrupt_blocks > 0)
@@ -204,7 +204,7 @@ mod tests {
     fn healthy_cluster() -> ClusterFacts {
         let group = v1::GroupStatus { leader: 1, voters: vec![1, 2, 3], ..Default::default() };
         let status =
-            v1::StatusResponse { version: OWN_VERSION.into(), groups: vec![group], ..Default::default() };
+            v1::ReadStatusResponse { version: OWN_VERSION.into(), groups: vec![group], ..Default::default() };
         let node = |name: &str| NodeFacts {
             node: v1::Node { name: name.into(), command_version: 2, ..Default::default() },
             status: Some(Ok(status.clone())),
@@ -213,11 +213,11 @@ mod tests {
         ClusterFacts {
             client: ClientConfig::new(["a:7400"]),
             nodes: ["a", "b", "c"].map(node).into(),
-            policy: Some(v1::PolicyResponse { policy: None, finalized_version: 2 }),
+            policy: Some(v1::ReadPolicyResponse { policy: None, finalized_version: 2 }),
         }
     }
 
-    fn status(facts: &mut ClusterFacts, index: usize) -> &mut v1::StatusResponse {
+    fn status(facts: &mut ClusterFacts, index: usize) -> &mut v1::ReadStatusResponse {
         facts.nodes[index].status.as_mut().unwrap().as_mut().unwrap()
     }
 

@@ -114,7 +114,7 @@ pub(crate) async fn complete(
     };
     let changed = client.routing().complete(&id, stage, None).await?;
     if format == OutputFormat::Json {
-        output::print_json(&router::CompleteResponse { changed })?;
+        output::print_json(&router::ReportCompletionResponse { changed })?;
     } else {
         output::print_line(if changed {
             done
@@ -126,18 +126,18 @@ pub(crate) async fn complete(
 }
 
 /// The exit status is "missed" if any block of the chain is not cached.
-fn exit_status(lookup: &router::LookupResponse) -> ExitStatus {
+fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
     if held_blocks(lookup) < lookup.blocks { ExitStatus::Missed } else { ExitStatus::Done }
 }
 
 /// Length of the longest cached prefix, in blocks.
-fn held_blocks(lookup: &router::LookupResponse) -> u32 {
+fn held_blocks(lookup: &router::LookupPrefixResponse) -> u32 {
     let workers = lookup.workers.iter().map(|worker| worker.disk_blocks);
     workers.chain(lookup.cluster.map(|cluster| cluster.disk_blocks)).max().unwrap_or(0)
 }
 
 /// Prints the first block that is not cached, with the reason if it is known.
-fn print_miss(lookup: &router::LookupResponse) {
+fn print_miss(lookup: &router::LookupPrefixResponse) {
     if let Some(miss) = &lookup.miss {
         output::print_line(describe_miss(miss, now_ms()));
     } else if held_blocks(lookup) < lookup.blocks {
@@ -145,7 +145,7 @@ fn print_miss(lookup: &router::LookupResponse) {
     }
 }
 
-fn print_lookup(lookup: &router::LookupResponse) {
+fn print_lookup(lookup: &router::LookupPrefixResponse) {
     output::print_line(format_args!(
         "{}; length of the cached prefix in blocks, on each tier or a faster one:",
         describe_request(lookup)
@@ -165,11 +165,11 @@ fn print_lookup(lookup: &router::LookupResponse) {
     print_miss(lookup);
 }
 
-fn describe_request(lookup: &router::LookupResponse) -> String {
+fn describe_request(lookup: &router::LookupPrefixResponse) -> String {
     format!("{} blocks of {} tokens", lookup.blocks, lookup.block_size)
 }
 
-fn worker_rows(lookup: &router::LookupResponse) -> impl Iterator<Item = Vec<String>> {
+fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
     lookup.workers.iter().map(|worker| {
         vec![
             worker.instance.clone(),
@@ -183,7 +183,7 @@ fn worker_rows(lookup: &router::LookupResponse) -> impl Iterator<Item = Vec<Stri
 }
 
 /// One row per node, and one for all nodes together.
-fn node_rows(lookup: &router::LookupResponse) -> impl Iterator<Item = Vec<String>> {
+fn node_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
     let row = |id: String, name: &str, host_blocks: u32, disk_blocks: u32| {
         let [host, disk] = [host_blocks, disk_blocks].map(|blocks| blocks.to_string());
         vec![id, name.to_owned(), host, disk, prefix_tokens(lookup, disk_blocks)]
@@ -195,12 +195,12 @@ fn node_rows(lookup: &router::LookupResponse) -> impl Iterator<Item = Vec<String
     lookup.nodes.iter().map(node_row).chain(total)
 }
 
-fn prefix_tokens(lookup: &router::LookupResponse, blocks: u32) -> String {
+fn prefix_tokens(lookup: &router::LookupPrefixResponse, blocks: u32) -> String {
     (u64::from(blocks) * u64::from(lookup.block_size)).to_string()
 }
 
 /// Describes the end of each cached prefix, with the reason if it is known.
-fn describe_ends(answer: &router::ExplainResponse, now_ms: u64) -> Vec<String> {
+fn describe_ends(answer: &router::ExplainMissResponse, now_ms: u64) -> Vec<String> {
     let lookup = answer.lookup.clone().unwrap_or_default();
     let workers = lookup
         .workers
@@ -246,14 +246,14 @@ fn now_ms() -> u64 {
 #[cfg(test)]
 mod tests {
     use hearth_proto::router::{
-        Candidate, ClusterMatch, CostTerms, ExplainResponse, LoadPlan, LookupResponse, Miss, MissReason,
-        NodeMatch, WorkerMatch,
+        Candidate, ClusterMatch, CostTerms, ExplainMissResponse, LoadPlan, LookupPrefixResponse, Miss,
+        MissReason, NodeMatch, WorkerMatch,
     };
 
     use super::*;
 
-    fn lookup_response() -> LookupResponse {
-        LookupResponse {
+    fn lookup_response() -> LookupPrefixResponse {
+        LookupPrefixResponse {
             blocks: 4,
             block_size: 16,
             workers: vec![
@@ -269,7 +269,7 @@ mod tests {
             ],
             nodes: vec![NodeMatch { node_id: 7, name: "n".into(), host_blocks: 0, disk_blocks: 4 }],
             cluster: Some(ClusterMatch { host_blocks: 1, disk_blocks: 4 }),
-            ..LookupResponse::default()
+            ..LookupPrefixResponse::default()
         }
     }
 
@@ -283,7 +283,8 @@ mod tests {
 
     #[test]
     fn each_worker_shows_where_its_prefix_ends() {
-        let answer = ExplainResponse { lookup: Some(lookup_response()), ..ExplainResponse::default() };
+        let answer =
+            ExplainMissResponse { lookup: Some(lookup_response()), ..ExplainMissResponse::default() };
         assert_eq!(
             describe_ends(&answer, 1),
             [
@@ -299,7 +300,7 @@ mod tests {
             reason: MissReason::Corrupt.into(),
             ..Miss::default()
         };
-        let text = describe_ends(&ExplainResponse { prefix_ends: vec![end], ..answer }, 1);
+        let text = describe_ends(&ExplainMissResponse { prefix_ends: vec![end], ..answer }, 1);
         assert_eq!(text.len(), 4);
         let end = "a rank 1 holds the first 3 blocks, not the next: it was corrupt";
         assert_eq!(text[3], end);
@@ -308,12 +309,12 @@ mod tests {
     #[test]
     fn a_missing_block_sets_the_exit_status() {
         assert_eq!(exit_status(&lookup_response()), ExitStatus::Done);
-        assert_eq!(exit_status(&LookupResponse { blocks: 5, ..lookup_response() }), ExitStatus::Missed);
+        assert_eq!(exit_status(&LookupPrefixResponse { blocks: 5, ..lookup_response() }), ExitStatus::Missed);
         let of_nodes = ClusterMatch { host_blocks: 0, disk_blocks: 5 };
-        let elsewhere = LookupResponse { blocks: 5, cluster: Some(of_nodes), ..lookup_response() };
+        let elsewhere = LookupPrefixResponse { blocks: 5, cluster: Some(of_nodes), ..lookup_response() };
         assert_eq!(exit_status(&elsewhere), ExitStatus::Done);
         assert_eq!(
-            exit_status(&LookupResponse { blocks: 1, ..LookupResponse::default() }),
+            exit_status(&LookupPrefixResponse { blocks: 1, ..LookupPrefixResponse::default() }),
             ExitStatus::Missed
         );
     }

@@ -146,8 +146,11 @@ impl PeerClient {
         let candidate = Some(self.network.peers.own_folder());
         let request = v1::RaftRequest { candidate, ..self.request(rpc)? };
         let vote = |mut client: v1::raft_client::RaftClient<_>| async move {
-            let answer =
-                if is_pre_vote { client.pre_vote(request).await } else { client.vote(request).await };
+            let answer = if is_pre_vote {
+                client.request_pre_vote(request).await
+            } else {
+                client.request_vote(request).await
+            };
             self.record_time(answer)
         };
         self.call(RPCTypes::Vote, option.soft_ttl(), &rpc.vote, vote).await
@@ -218,7 +221,7 @@ impl PeerClient {
                 Some(encoded)
             }
         });
-        let opened = tokio::time::timeout(limit, client.append_stream(requests)).await;
+        let opened = tokio::time::timeout(limit, client.stream_entries(requests)).await;
         self.record_call(matches!(&opened, Ok(Ok(_))));
         let responses = match opened {
             Ok(Ok(responses)) => responses.into_inner(),
@@ -267,7 +270,8 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Err(RPCError::Network(NetworkError::from_string(detail)));
         }
         let request = self.request(&rpc)?;
-        let append = |mut client: v1::raft_client::RaftClient<_>| async move { client.append(request).await };
+        let append =
+            |mut client: v1::raft_client::RaftClient<_>| async move { client.append_entries(request).await };
         let answer = self.call(RPCTypes::AppendEntries, option.soft_ttl(), &rpc.vote, append).await?;
         check_conflict(&answer, rpc.prev_log_id).map(|()| answer)
     }
@@ -341,7 +345,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         let install = |mut client: v1::raft_client::RaftClient<_>| async move {
             // If an earlier transfer of this snapshot was interrupted, this one continues at the offset that the
             // receiver reports.
-            let offset = client.snapshot_offset(header.clone()).await?.into_inner().offset;
+            let offset = client.read_snapshot_offset(header.clone()).await?.into_inner().offset;
             let offset = offset.min(header.size_bytes);
             let header = v1::SnapshotHeader { offset, ..header };
             let first = v1::SnapshotChunk { header: Some(header), data: bytes::Bytes::new() };

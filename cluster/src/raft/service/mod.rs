@@ -189,7 +189,10 @@ pub(crate) fn check_epoch(expected: ClusterEpoch, given: &[u8]) -> Result<(), St
 
 #[tonic::async_trait]
 impl Raft for RaftService {
-    async fn append(&self, request: Request<v1::RaftRequest>) -> Result<Response<v1::RaftResponse>, Status> {
+    async fn append_entries(
+        &self,
+        request: Request<v1::RaftRequest>,
+    ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(request.get_ref())?;
         let report = CommitReport::new(&message, request.get_ref());
         let answer = group.raft().append_entries(message).await.map_err(stopped)?;
@@ -197,12 +200,12 @@ impl Raft for RaftService {
         self.respond_to_append(group, &answer)
     }
 
-    type AppendStreamStream = Pin<Box<dyn Stream<Item = Result<v1::RaftResponse, Status>> + Send>>;
+    type StreamEntriesStream = Pin<Box<dyn Stream<Item = Result<v1::RaftResponse, Status>> + Send>>;
 
-    async fn append_stream(
+    async fn stream_entries(
         &self,
         request: Request<Streaming<v1::RaftRequest>>,
-    ) -> Result<Response<Self::AppendStreamStream>, Status> {
+    ) -> Result<Response<Self::StreamEntriesStream>, Status> {
         let (service, responder) = (self.clone(), self.clone());
         let stopping = self.stopping.clone().cancelled_owned();
         let mut requests = Box::pin(request.into_inner().take_until(stopping));
@@ -244,13 +247,16 @@ impl Raft for RaftService {
         Ok(Response::new(Box::pin(flat)))
     }
 
-    async fn vote(&self, request: Request<v1::RaftRequest>) -> Result<Response<v1::RaftResponse>, Status> {
+    async fn request_vote(
+        &self,
+        request: Request<v1::RaftRequest>,
+    ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
         check_may_vote(group)?;
         self.respond_to_candidate(group, &group.raft().vote(message).await.map_err(stopped)?)
     }
 
-    async fn pre_vote(
+    async fn request_pre_vote(
         &self,
         request: Request<v1::RaftRequest>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
@@ -306,16 +312,16 @@ impl Raft for RaftService {
         respond(&installed.await.map_err(stopped)?.map_err(stopped)?)
     }
 
-    async fn snapshot_offset(
+    async fn read_snapshot_offset(
         &self,
         request: Request<v1::SnapshotHeader>,
-    ) -> Result<Response<v1::SnapshotOffsetResponse>, Status> {
+    ) -> Result<Response<v1::ReadSnapshotOffsetResponse>, Status> {
         let header = request.into_inner();
         let group = self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let receiver = group.snapshot_receiver().try_lock();
         let receiver =
             receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
-        Ok(Response::new(v1::SnapshotOffsetResponse { offset: receiver.offset(&header) }))
+        Ok(Response::new(v1::ReadSnapshotOffsetResponse { offset: receiver.offset(&header) }))
     }
 }
 

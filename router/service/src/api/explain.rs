@@ -2,17 +2,17 @@
 //!
 //! Eviction records are not replicated; the store or pool that evicts a block keeps its record for a while.
 //! Lookups and placements explain only the first block that no worker or node holds, from the records of
-//! this node and without calls. `Explain` serves operators who search for a cause: it queries all nodes that
-//! are up and searches the other pools of the model. Only `Explain` reveals that another tenant holds a
+//! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries all nodes that
+//! are up and searches the other pools of the model. Only `ExplainMiss` reveals that another tenant holds a
 //! chain (INV-TENANT).
 
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
-use hearth_proto::router::{ExplainRequest, ExplainResponse, LookupResponse, Miss, MissReason};
-use hearth_proto::routers::router_peers_client::RouterPeersClient;
-use hearth_proto::routers::{DepartedRequest, EvictionRecord};
+use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
+use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
+use hearth_proto::router_peers::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::v1::{self, NodeState};
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use hearth_router::catalog::{Pool, PrefixEnd, Query, QueryResult};
@@ -32,7 +32,7 @@ pub(super) const EXPLAIN_MS_MAX: u64 = 1_000;
 
 /// The local part of an explanation, and the nodes to query for the rest.
 struct ChainExplanation {
-    found: LookupResponse,
+    found: LookupPrefixResponse,
     ends: Vec<Miss>,
     /// Position of the first block that no worker and no node holds.
     first: usize,
@@ -93,13 +93,13 @@ impl Routing {
         source.eviction_records(&keys.iter().map(id).collect::<Vec<_>>())
     }
 
-    /// Answers `Explain`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_MS_MAX`. `read`
+    /// Answers `ExplainMiss`. It waits for other nodes until `deadline`, but at most for `EXPLAIN_MS_MAX`. `read`
     /// parses the request on a thread for blocking work, because a long request would delay others.
     pub(crate) async fn explain(
         &self,
-        read: impl FnOnce() -> Result<ExplainRequest, ApiError> + Send + 'static,
+        read: impl FnOnce() -> Result<ExplainMissRequest, ApiError> + Send + 'static,
         deadline: Instant,
-    ) -> Result<ExplainResponse, ApiError> {
+    ) -> Result<ExplainMissResponse, ApiError> {
         let _permit =
             self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
         let routing = self.clone();
@@ -151,7 +151,7 @@ impl Routing {
         }
     }
 
-    async fn query_nodes(&self, explanation: ChainExplanation, deadline: Instant) -> ExplainResponse {
+    async fn query_nodes(&self, explanation: ChainExplanation, deadline: Instant) -> ExplainMissResponse {
         let ChainExplanation {
             mut found,
             mut ends,
@@ -182,7 +182,7 @@ impl Routing {
             let cause = cause.or_else(|| in_other_pools.into_iter().next());
             *miss = cause.unwrap_or_else(|| std::mem::take(miss));
         }
-        ExplainResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
+        ExplainMissResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
     }
 
     /// Queries a node for the records of the first block that it lacks and of `other`. `None` if it does
@@ -198,14 +198,15 @@ impl Routing {
         let blocks = if end.node == cluster.node_id() {
             self.eviction_records(&keys)
         } else {
-            let request = DepartedRequest {
+            let request = ListEvictionsRequest {
                 cluster_id: cluster.cluster_id().0.to_vec().into(),
                 keys: keys.iter().map(|key| key.0.to_vec().into()).collect(),
             };
             // The call is too rare to keep a connection open for it.
             let channel = open_channel(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
             let mut peer = RouterPeersClient::new(channel);
-            let answer = tokio::time::timeout_at(deadline.into(), peer.departed(request)).await.ok()?.ok()?;
+            let answer =
+                tokio::time::timeout_at(deadline.into(), peer.list_evictions(request)).await.ok()?.ok()?;
             answer.into_inner().blocks
         };
         let mut blocks = blocks.into_iter();

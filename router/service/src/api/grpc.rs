@@ -5,8 +5,9 @@ use std::pin::Pin;
 use futures::Stream;
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
-    CompleteRequest, CompleteResponse, EventsRequest, EventsResponse, ExplainRequest, ExplainResponse,
-    LookupRequest, LookupResponse, PlaceRequest, PlaceResponse, ReportRequest, ReportResponse,
+    ExplainMissRequest, ExplainMissResponse, LookupPrefixRequest, LookupPrefixResponse, PlacePromptRequest,
+    PlacePromptResponse, PublishEventsRequest, PublishEventsResponse, ReportCompletionRequest,
+    ReportCompletionResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
 };
 use hearth_server_common::grpc::request::deadline_of;
 use hearth_server_common::run_blocking;
@@ -39,13 +40,19 @@ impl RouterApi {
 
 #[tonic::async_trait]
 impl Router for RouterApi {
-    type EventsStream = Pin<Box<dyn Stream<Item = Result<EventsResponse, Status>> + Send>>;
+    type PublishEventsStream = Pin<Box<dyn Stream<Item = Result<PublishEventsResponse, Status>> + Send>>;
 
-    async fn lookup(&self, request: Request<LookupRequest>) -> Result<Response<LookupResponse>, Status> {
+    async fn lookup_prefix(
+        &self,
+        request: Request<LookupPrefixRequest>,
+    ) -> Result<Response<LookupPrefixResponse>, Status> {
         self.handle(request.into_inner(), |routing, request| routing.lookup(&request)).await
     }
 
-    async fn place(&self, request: Request<PlaceRequest>) -> Result<Response<PlaceResponse>, Status> {
+    async fn place_prompt(
+        &self,
+        request: Request<PlacePromptRequest>,
+    ) -> Result<Response<PlacePromptResponse>, Status> {
         let mut response =
             self.handle(request.into_inner(), |routing, request| routing.place(&request)).await?;
         let worker = PlacedWorker::of(response.get_ref());
@@ -53,27 +60,33 @@ impl Router for RouterApi {
         Ok(response)
     }
 
-    async fn complete(
+    async fn report_completion(
         &self,
-        request: Request<CompleteRequest>,
-    ) -> Result<Response<CompleteResponse>, Status> {
+        request: Request<ReportCompletionRequest>,
+    ) -> Result<Response<ReportCompletionResponse>, Status> {
         Ok(Response::new(self.0.complete(request.get_ref())?))
     }
 
-    async fn report(&self, request: Request<ReportRequest>) -> Result<Response<ReportResponse>, Status> {
+    async fn report_measurements(
+        &self,
+        request: Request<ReportMeasurementsRequest>,
+    ) -> Result<Response<ReportMeasurementsResponse>, Status> {
         Ok(Response::new(self.0.report(request.into_inner())?))
     }
 
-    async fn explain(&self, request: Request<ExplainRequest>) -> Result<Response<ExplainResponse>, Status> {
+    async fn explain_miss(
+        &self,
+        request: Request<ExplainMissRequest>,
+    ) -> Result<Response<ExplainMissResponse>, Status> {
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
         Ok(Response::new(self.0.explain(move || Ok(request), deadline).await?))
     }
 
-    async fn events(
+    async fn publish_events(
         &self,
-        request: Request<Streaming<EventsRequest>>,
-    ) -> Result<Response<Self::EventsStream>, Status> {
+        request: Request<Streaming<PublishEventsRequest>>,
+    ) -> Result<Response<Self::PublishEventsStream>, Status> {
         let mut requests = request.into_inner();
         let first = requests.message().await?.unwrap_or_default();
         Ok(Response::new(Box::pin(self.0.events(first, requests, None).await?)))

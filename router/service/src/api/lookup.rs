@@ -1,10 +1,10 @@
-//! The `Lookup` call: the prefix of a chain that each worker and each node holds.
+//! The `LookupPrefix` call: the prefix of a chain that each worker and each node holds.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 
 use hearth_proto::BlockKey;
-use hearth_proto::router::{LookupRequest, LookupResponse, WorkerMatch};
+use hearth_proto::router::{LookupPrefixRequest, LookupPrefixResponse, WorkerMatch};
 use hearth_router::catalog::{Pool, QueryResult};
 
 use super::chain::ChainQuery;
@@ -42,8 +42,8 @@ impl Routing {
         })
     }
 
-    /// Answers `Lookup`.
-    pub(crate) fn lookup(&self, request: &LookupRequest) -> Result<LookupResponse, ApiError> {
+    /// Answers `LookupPrefix`.
+    pub(crate) fn lookup(&self, request: &LookupPrefixRequest) -> Result<LookupPrefixResponse, ApiError> {
         let _timer = self.metrics().time_lookup();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
         self.lookup_chain(&chain_query, |found| {
@@ -58,7 +58,7 @@ impl Routing {
         &self,
         chain_query: &ChainQuery<'_>,
         found: &LookupResult<'_>,
-    ) -> LookupResponse {
+    ) -> LookupPrefixResponse {
         let LookupResult { result, holdings, .. } = found;
         let worker = |found: hearth_router::catalog::WorkerMatch<'_>| WorkerMatch {
             instance: found.worker.instance().to_owned(),
@@ -68,7 +68,7 @@ impl Routing {
             disk_blocks: found.prefix.disk_blocks,
         };
         let nodes = holdings.as_ref().zip(self.cluster());
-        LookupResponse {
+        LookupPrefixResponse {
             blocks: result.blocks() as u32,
             block_size: result.block_size(),
             workers: result.workers().map(worker).collect(),

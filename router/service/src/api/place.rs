@@ -1,9 +1,11 @@
-//! The `Place` and `Complete` calls: selection of a worker, and the end of its reservation.
+//! The `PlacePrompt` and `ReportCompletion` calls: selection of a worker, and the end of its reservation.
 
 use std::collections::BTreeSet;
 
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
-use hearth_proto::router::{self, CompleteRequest, CompleteResponse, PlaceRequest, PlaceResponse, Stage};
+use hearth_proto::router::{
+    self, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, Stage,
+};
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
     ReservationChange,
@@ -36,15 +38,15 @@ pub struct PlacedWorker {
 }
 
 impl PlacedWorker {
-    pub(super) fn of(placed: &PlaceResponse) -> Self {
+    pub(super) fn of(placed: &PlacePromptResponse) -> Self {
         let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
         Self { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
     }
 }
 
 impl Routing {
-    /// Answers `Place`.
-    pub(crate) fn place(&self, request: &PlaceRequest) -> Result<PlaceResponse, ApiError> {
+    /// Answers `PlacePrompt`.
+    pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics().time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
         self.lookup_chain(&chain_query, |found| {
@@ -71,14 +73,17 @@ impl Routing {
                 self.metrics().count_miss(found.pool.key(), miss.as_ref());
             }
             let response =
-                PlaceResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
+                PlacePromptResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
             self.record_placement_usage(request, found.pool.key(), &response);
             Ok(response)
         })
     }
 
-    /// Answers `Complete`. A request may be completed at any router, not only at the one that placed it.
-    pub(crate) fn complete(&self, request: &CompleteRequest) -> Result<CompleteResponse, ApiError> {
+    /// Answers `ReportCompletion`. A request may be completed at any router, not only at the one that placed it.
+    pub(crate) fn complete(
+        &self,
+        request: &ReportCompletionRequest,
+    ) -> Result<ReportCompletionResponse, ApiError> {
         let id = parse_request_id(&request.request_id)
             .ok_or_else(|| ApiError::RequestId(request.request_id.clone()))?;
         let change = match Stage::try_from(request.stage) {
@@ -89,13 +94,13 @@ impl Routing {
         // `apply_change` can reject only a new reservation, so it does not fail for this change.
         let applied = self.fleet().apply_change(change, None, unix_ms()).unwrap_or(ChangeOutcome::Late);
         self.send_to_peers(PeerUpdate::Placed { change, session: None });
-        Ok(CompleteResponse { changed: applied == ChangeOutcome::Changed })
+        Ok(ReportCompletionResponse { changed: applied == ChangeOutcome::Changed })
     }
 }
 
 /// Builds the part of a routing request that does not depend on the workers.
 fn build_request(
-    request: &PlaceRequest,
+    request: &PlacePromptRequest,
     chain_query: &ChainQuery<'_>,
     found: &LookupResult<'_>,
 ) -> Result<RoutingRequest, ApiError> {
@@ -157,10 +162,10 @@ impl<'a> PlacementCandidates<'a> {
         routing_request: &RoutingRequest,
         outcome: RoutingDecision,
         explanation: Option<Explanation>,
-    ) -> PlaceResponse {
+    ) -> PlacePromptResponse {
         let RoutingDecision { placement, reservation } = outcome;
         let (instance, dp_rank) = self.names[placement.candidate_index];
-        PlaceResponse {
+        PlacePromptResponse {
             request_id: format!("{:032x}", routing_request.request.0),
             instance: instance.to_owned(),
             dp_rank,

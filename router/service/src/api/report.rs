@@ -1,8 +1,8 @@
-//! The `Report` call: measurements and load of workers.
+//! The `ReportMeasurements` call: measurements and load of workers.
 
 use hearth_proto::Tier;
 use hearth_proto::limits::ROUTER_MEASURES_MAX;
-use hearth_proto::router::{self, ReportRequest, ReportResponse};
+use hearth_proto::router::{self, ReportMeasurementsRequest, ReportMeasurementsResponse};
 use hearth_router::catalog::WorkerKey;
 use hearth_router::placement::{DecodeReport, PrefillReport, TransferReport};
 use hearth_router::workers::{FamilyId, ReportOutcome, ReportedLoad, SourceTier, WorkerReport};
@@ -14,19 +14,25 @@ use crate::pool_names::{model_with_salt, tenant_or_default};
 use crate::{Routing, unix_ms};
 
 impl Routing {
-    /// Answers `Report` and forwards the report to the other routers.
-    pub(crate) fn report(&self, request: ReportRequest) -> Result<ReportResponse, ApiError> {
+    /// Answers `ReportMeasurements` and forwards the report to the other routers.
+    pub(crate) fn report(
+        &self,
+        request: ReportMeasurementsRequest,
+    ) -> Result<ReportMeasurementsResponse, ApiError> {
         let outcome = self.apply_report(&request)?;
         count_loads(&request.transfers);
         self.send_to_peers(PeerUpdate::Reported(Box::new(request)));
-        Ok(ReportResponse {
+        Ok(ReportMeasurementsResponse {
             accepted: outcome.accepted,
             rejected: outcome.rejected.iter().map(ToString::to_string).collect(),
         })
     }
 
     /// Applies a report from a worker or from another router.
-    pub(crate) fn apply_report(&self, request: &ReportRequest) -> Result<ReportOutcome, ApiError> {
+    pub(crate) fn apply_report(
+        &self,
+        request: &ReportMeasurementsRequest,
+    ) -> Result<ReportOutcome, ApiError> {
         let lengths = [request.prefills.len(), request.decodes.len(), request.transfers.len()];
         if lengths.into_iter().any(|len| len > ROUTER_MEASURES_MAX) {
             return Err(ApiError::TooManyMeasurements);
@@ -68,7 +74,7 @@ fn count_loads(transfers: &[router::TransferMeasure]) {
     }
 }
 
-fn parse_report(request: &ReportRequest) -> Result<WorkerReport, ApiError> {
+fn parse_report(request: &ReportMeasurementsRequest) -> Result<WorkerReport, ApiError> {
     let prefill = |measure: &router::PrefillMeasure| PrefillReport {
         new_tokens: measure.new_tokens,
         cached_tokens: measure.cached_tokens,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use hearth_proto::NodeId;
-use hearth_proto::router::{EngineWorker, EventsRequest, EventsResponse};
+use hearth_proto::router::{EngineWorker, PublishEventsRequest, PublishEventsResponse};
 use hearth_router::catalog::{PoolKey, WorkerKey};
 use hearth_router::events::{ClearReason, StreamStats};
 use metrics::counter;
@@ -29,7 +29,7 @@ use crate::pool_names::{model_with_salt, tenant_or_default};
 const EVENT_STREAM_BATCHES_MAX: usize = 16;
 
 /// Responses to a stream of batches.
-pub(crate) type EventResponses = ReceiverStream<Result<EventsResponse, GrpcStatus>>;
+pub(crate) type EventResponses = ReceiverStream<Result<PublishEventsResponse, GrpcStatus>>;
 
 /// Interval at which the relay checks whether other routers lack events.
 const RELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -44,16 +44,16 @@ struct EventStreamReader {
     status: Arc<SourceStatus>,
     last_seq: Option<u64>,
     stats: StreamStats,
-    answers: mpsc::Sender<Result<EventsResponse, GrpcStatus>>,
+    answers: mpsc::Sender<Result<PublishEventsResponse, GrpcStatus>>,
 }
 
 impl Routing {
-    /// Answers `Events`, for a worker or for a router that relays one. The worker belongs to its pool until
+    /// Answers `PublishEvents`, for a worker or for a router that relays one. The worker belongs to its pool until
     /// the stream ends.
     pub(crate) async fn events(
         &self,
-        first: EventsRequest,
-        requests: impl Stream<Item = Result<EventsRequest, GrpcStatus>> + Send + Unpin + 'static,
+        first: PublishEventsRequest,
+        requests: impl Stream<Item = Result<PublishEventsRequest, GrpcStatus>> + Send + Unpin + 'static,
         relayed_by: Option<NodeId>,
     ) -> Result<EventResponses, GrpcStatus> {
         let worker = first.worker.clone().ok_or(ApiError::MissingWorker)?;
@@ -91,8 +91,8 @@ fn parse_engine_key(worker: &EngineWorker) -> Result<EngineKey, ApiError> {
 impl EventStreamReader {
     async fn run(
         mut self,
-        first: EventsRequest,
-        requests: impl Stream<Item = Result<EventsRequest, GrpcStatus>> + Unpin,
+        first: PublishEventsRequest,
+        requests: impl Stream<Item = Result<PublishEventsRequest, GrpcStatus>> + Unpin,
         stop: CancellationToken,
     ) {
         self.status.set_connected();
@@ -108,8 +108,8 @@ impl EventStreamReader {
     /// Processes requests until the worker ends the stream or no longer reads responses.
     async fn process_requests(
         &mut self,
-        first: EventsRequest,
-        mut requests: impl Stream<Item = Result<EventsRequest, GrpcStatus>> + Unpin,
+        first: PublishEventsRequest,
+        mut requests: impl Stream<Item = Result<PublishEventsRequest, GrpcStatus>> + Unpin,
     ) {
         let mut answer = Some(self.process_batch(first.seq, first.batch).await);
         let mut checks = interval(RELAY_CHECK_INTERVAL);
@@ -131,19 +131,19 @@ impl EventStreamReader {
                 }
                 _ = checks.tick() => {
                     let is_lost = self.relay.as_mut().is_some_and(Relay::refresh_connections);
-                    answer = self.last_seq.filter(|_| is_lost).map(|seq| EventsResponse { seq, needs_resync: is_lost });
+                    answer = self.last_seq.filter(|_| is_lost).map(|seq| PublishEventsResponse { seq, needs_resync: is_lost });
                 }
             }
         }
     }
 
-    async fn process_batch(&mut self, seq: u64, batch: Bytes) -> EventsResponse {
+    async fn process_batch(&mut self, seq: u64, batch: Bytes) -> PublishEventsResponse {
         let now_ms = self.routing.now_ms();
         let is_lost = match self.last_seq {
             Some(last_seq) if seq <= last_seq => {
                 self.stats.ignored += 1;
                 self.status.update(self.stats, false);
-                return EventsResponse { seq: last_seq, needs_resync: false };
+                return PublishEventsResponse { seq: last_seq, needs_resync: false };
             }
             Some(last_seq) => seq > last_seq + 1,
             None => false,
@@ -154,7 +154,7 @@ impl EventStreamReader {
         self.last_seq = Some(seq);
         // The first message may only identify the worker.
         if batch.is_empty() {
-            return EventsResponse { seq, needs_resync: is_lost };
+            return PublishEventsResponse { seq, needs_resync: is_lost };
         }
         let is_read = self.feed.apply(&batch, now_ms).await.inspect_err(|error| {
             tracing::warn!(
@@ -170,7 +170,7 @@ impl EventStreamReader {
         self.stats.applied += u64::from(is_read.is_ok());
         self.stats.losses += u64::from(is_lost);
         self.status.update(self.stats, false);
-        EventsResponse { seq, needs_resync: is_lost }
+        PublishEventsResponse { seq, needs_resync: is_lost }
     }
 
     fn clear(&mut self, reason: ClearReason, now_ms: u64) {

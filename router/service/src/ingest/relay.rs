@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::NodeId;
-use hearth_proto::router::{EngineWorker, EventsRequest};
-use hearth_proto::routers::RelayRequest;
-use hearth_proto::routers::router_peers_client::RouterPeersClient;
+use hearth_proto::router::{EngineWorker, PublishEventsRequest};
+use hearth_proto::router_peers::RelayEventsRequest;
+use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio_stream::wrappers::ReceiverStream;
@@ -40,7 +40,7 @@ pub(super) struct Relay {
 /// Relay to one router.
 struct PeerRelay {
     /// Closed when the call to the router has ended.
-    batches: mpsc::Sender<RelayRequest>,
+    batches: mpsc::Sender<RelayEventsRequest>,
     /// Set if the router missed events and has discarded the blocks of the worker.
     is_lost: Arc<AtomicBool>,
     started_at: Instant,
@@ -65,8 +65,8 @@ impl Relay {
     pub(super) fn forward(&mut self, seq: u64, batch: &Bytes) {
         self.seq = seq;
         self.relays.retain(|_, relay| {
-            let events = EventsRequest { worker: None, seq, batch: batch.clone() };
-            let request = RelayRequest { events: Some(events), ..RelayRequest::default() };
+            let events = PublishEventsRequest { worker: None, seq, batch: batch.clone() };
+            let request = RelayEventsRequest { events: Some(events), ..RelayEventsRequest::default() };
             !matches!(relay.batches.try_send(request), Err(TrySendError::Full(_)))
         });
     }
@@ -104,10 +104,10 @@ impl Relay {
         let cluster = self.routing.cluster()?;
         let (batches, waiting) = mpsc::channel(RELAY_QUEUE_MAX);
         let worker = Some(self.worker.clone());
-        let first = RelayRequest {
+        let first = RelayEventsRequest {
             cluster_id: cluster.cluster_id().0.to_vec().into(),
             node_id: cluster.node_id().0,
-            events: Some(EventsRequest {
+            events: Some(PublishEventsRequest {
                 worker,
                 seq: self.seq,
                 batch: initial_batch.cloned().unwrap_or_default(),
@@ -120,7 +120,7 @@ impl Relay {
         // The task ends with the call. The router then removes the worker.
         tokio::spawn(async move {
             let mut service = RouterPeersClient::new(channel);
-            let Ok(answers) = service.relay(ReceiverStream::new(waiting)).await else { return };
+            let Ok(answers) = service.relay_events(ReceiverStream::new(waiting)).await else { return };
             // The flag is set only after the call succeeded, because only a router that accepted the call can have
             // missed events.
             lost_flag.fetch_or(needs_resync, Ordering::Relaxed);

@@ -1,7 +1,7 @@
 //! Synchronization with another router, to recover lost updates: reservations and completed requests. A router that has just started also receives sessions.
 
 use bytes::Bytes;
-use hearth_proto::routers::{Change, KnownRequest, KnownResponse, Session};
+use hearth_proto::router_peers::{Change, ListReservationsRequest, ListReservationsResponse, Session};
 use hearth_router::placement::{RequestId, Reservation, WorkerId};
 use hearth_router::workers::Sessions;
 
@@ -15,18 +15,18 @@ const PEER_SYNC_SESSIONS_MAX: usize = 32_768;
 
 impl Routing {
     /// Builds the request for synchronization with another router.
-    pub(super) fn known_request(&self, cluster_id: Bytes, is_starting: bool) -> KnownRequest {
+    pub(super) fn known_request(&self, cluster_id: Bytes, is_starting: bool) -> ListReservationsRequest {
         let live: Vec<RequestId> = {
             let fleet = self.fleet();
             let live = fleet.reservations().take(PEER_SYNC_RESERVATIONS_MAX);
             live.map(|(reservation, _)| reservation.request).collect()
         };
         let reserved = live.into_iter().map(wire::encode_request_id).collect();
-        KnownRequest { cluster_id, is_starting, reserved }
+        ListReservationsRequest { cluster_id, is_starting, reserved }
     }
 
     /// Answers such a request with the state of this router.
-    pub(super) async fn known_response(&self, request: &KnownRequest) -> KnownResponse {
+    pub(super) async fn known_response(&self, request: &ListReservationsRequest) -> ListReservationsResponse {
         let requested_ids = request.reserved.iter().take(PEER_SYNC_RESERVATIONS_MAX);
         let requested_ids: Vec<RequestId> =
             requested_ids.filter_map(|request| wire::decode_request_id(request)).collect();
@@ -46,7 +46,7 @@ impl Routing {
             .iter()
             .map(|(live, is_prefilled)| wire::encode_reservation(live, None, *is_prefilled, now_ms));
         let session = |(session, worker): (u64, WorkerId)| Session { session, worker: worker.0 };
-        KnownResponse {
+        ListReservationsResponse {
             reserved: reserved.collect(),
             finished: over.into_iter().map(wire::encode_request_id).collect(),
             sessions: latest.into_iter().rev().map(session).collect(),
@@ -54,8 +54,8 @@ impl Routing {
     }
 
     /// Merges the state of another router.
-    pub(super) async fn apply_known(&self, known: KnownResponse) {
-        let KnownResponse { reserved, finished, sessions } = known;
+    pub(super) async fn apply_known(&self, known: ListReservationsResponse) {
+        let ListReservationsResponse { reserved, finished, sessions } = known;
         if !sessions.is_empty() {
             let earlier: Sessions =
                 sessions.iter().map(|earlier| (earlier.session, WorkerId(earlier.worker))).collect();

@@ -13,9 +13,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
-use hearth_proto::router::ReportRequest;
-use hearth_proto::routers::router_peers_client::RouterPeersClient;
-use hearth_proto::routers::{Change, TellRequest};
+use hearth_proto::router::ReportMeasurementsRequest;
+use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
+use hearth_proto::router_peers::{Change, PushChangesRequest};
 use hearth_proto::{NodeId, limits, v1};
 use hearth_router::placement;
 use hearth_server_common::metrics::latency::PEER_UPDATE_SECONDS;
@@ -53,7 +53,7 @@ pub(super) enum PeerUpdate {
     /// A reservation was created, changed or completed. `session` is the hash of the request's session.
     Placed { change: placement::ReservationChange, session: Option<u64> },
     /// A worker sent a report to this router.
-    Reported(Box<ReportRequest>),
+    Reported(Box<ReportMeasurementsRequest>),
 }
 
 /// Queue of updates for the other routers.
@@ -78,7 +78,7 @@ struct RouterPeer {
     name: String,
     address: String,
     channel: Channel,
-    batches: mpsc::Sender<TellRequest>,
+    batches: mpsc::Sender<PushChangesRequest>,
     is_reachable: tokio::sync::watch::Receiver<bool>,
 }
 
@@ -179,7 +179,9 @@ impl Routing {
         peers.tasks.spawn(async move {
             let _permit = permit;
             let call_timeout = Duration::from_millis(PEER_CALL_MS_MAX);
-            let Ok(Ok(answer)) = timeout(call_timeout, service.known(request)).await else { return };
+            let Ok(Ok(answer)) = timeout(call_timeout, service.list_reservations(request)).await else {
+                return;
+            };
             routing.apply_known(answer.into_inner()).await;
             has_synced.store(true, Ordering::Relaxed);
         });
@@ -241,7 +243,7 @@ impl PeerSet {
             return;
         }
         let request =
-            TellRequest { cluster_id: self.cluster_id(), node_id: self.cluster.node_id().0, changes };
+            PushChangesRequest { cluster_id: self.cluster_id(), node_id: self.cluster.node_id().0, changes };
         for peer in self.connected.values() {
             if peer.batches.try_send(request.clone()).is_err() {
                 counter!("hearth_router_peer_updates_dropped_total").increment(request.changes.len() as u64);
@@ -254,11 +256,11 @@ impl RouterPeer {
     fn start(cluster: &Cluster, node: v1::Node, tasks: &mut JoinSet<()>) -> Option<Self> {
         let call_timeout = Duration::from_millis(PEER_CALL_MS_MAX);
         let channel = open_channel(cluster, &node.control_address, call_timeout)?;
-        let (batches, mut waiting) = mpsc::channel::<TellRequest>(PEER_CALLS_QUEUED_MAX);
+        let (batches, mut waiting) = mpsc::channel::<PushChangesRequest>(PEER_CALLS_QUEUED_MAX);
         let (reachability, is_reachable) = tokio::sync::watch::channel(false);
         let service_channel = channel.clone();
         // An empty call detects whether the router is reachable when there are no updates.
-        let heartbeat = TellRequest {
+        let heartbeat = PushChangesRequest {
             cluster_id: cluster.cluster_id().0.to_vec().into(),
             node_id: cluster.node_id().0,
             changes: Vec::new(),
@@ -272,7 +274,8 @@ impl RouterPeer {
             while let Some(request) = next {
                 let changes = request.changes.len() as u64;
                 let started_at = Instant::now();
-                let is_delivered = matches!(timeout(call_timeout, service.tell(request)).await, Ok(Ok(_)));
+                let is_delivered =
+                    matches!(timeout(call_timeout, service.push_changes(request)).await, Ok(Ok(_)));
                 if !is_delivered {
                     counter!("hearth_router_peer_updates_dropped_total").increment(changes);
                 }

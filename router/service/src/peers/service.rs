@@ -1,11 +1,11 @@
 //! gRPC service through which the routers of a cluster exchange their state.
 
 use futures::StreamExt;
-use hearth_proto::routers::change::Kind;
-use hearth_proto::routers::router_peers_server::RouterPeers;
-use hearth_proto::routers::{
-    Change, DepartedRequest, DepartedResponse, KnownRequest, KnownResponse, RelayRequest, TellRequest,
-    TellResponse,
+use hearth_proto::router_peers::change::Kind;
+use hearth_proto::router_peers::router_peers_server::RouterPeers;
+use hearth_proto::router_peers::{
+    Change, ListEvictionsRequest, ListEvictionsResponse, ListReservationsRequest, ListReservationsResponse,
+    PushChangesRequest, PushChangesResponse, RelayEventsRequest,
 };
 use hearth_proto::{ClusterId, NodeId};
 use hearth_router::placement;
@@ -38,9 +38,12 @@ impl RouterPeersService {
 
 #[tonic::async_trait]
 impl RouterPeers for RouterPeersService {
-    type RelayStream = EventResponses;
+    type RelayEventsStream = EventResponses;
 
-    async fn tell(&self, request: Request<TellRequest>) -> Result<Response<TellResponse>, Status> {
+    async fn push_changes(
+        &self,
+        request: Request<PushChangesRequest>,
+    ) -> Result<Response<PushChangesResponse>, Status> {
         let request = request.into_inner();
         self.check(&request.cluster_id)?;
         if request.changes.len() > PEER_UPDATES_PER_CALL_MAX {
@@ -51,27 +54,30 @@ impl RouterPeers for RouterPeersService {
         for change in request.changes {
             self.routing.apply_peer_change(change).await;
         }
-        Ok(Response::new(TellResponse {}))
+        Ok(Response::new(PushChangesResponse {}))
     }
 
-    async fn known(&self, request: Request<KnownRequest>) -> Result<Response<KnownResponse>, Status> {
+    async fn list_reservations(
+        &self,
+        request: Request<ListReservationsRequest>,
+    ) -> Result<Response<ListReservationsResponse>, Status> {
         self.check(&request.get_ref().cluster_id)?;
         Ok(Response::new(self.routing.known_response(request.get_ref()).await))
     }
 
-    async fn departed(
+    async fn list_evictions(
         &self,
-        request: Request<DepartedRequest>,
-    ) -> Result<Response<DepartedResponse>, Status> {
-        let DepartedRequest { cluster_id, keys } = request.into_inner();
+        request: Request<ListEvictionsRequest>,
+    ) -> Result<Response<ListEvictionsResponse>, Status> {
+        let ListEvictionsRequest { cluster_id, keys } = request.into_inner();
         self.check(&cluster_id)?;
         let blocks = self.routing.eviction_records(&keys_of(&keys, 1)?);
-        Ok(Response::new(DepartedResponse { blocks }))
+        Ok(Response::new(ListEvictionsResponse { blocks }))
     }
 
-    async fn relay(
+    async fn relay_events(
         &self,
-        request: Request<Streaming<RelayRequest>>,
+        request: Request<Streaming<RelayEventsRequest>>,
     ) -> Result<Response<EventResponses>, Status> {
         let mut relayed = request.into_inner();
         let first = relayed.message().await?.unwrap_or_default();

@@ -2,14 +2,14 @@
 //! `None`; they come from a faulty or a newer router.
 
 use hearth_proto::router;
-use hearth_proto::routers::change::Kind;
-use hearth_proto::routers::{self, Reserved};
+use hearth_proto::router_peers::change::Kind;
+use hearth_proto::router_peers::{self, Reserved};
 use hearth_router::placement::{self, RequestId, Reservation, WorkerId};
 
 use super::PeerUpdate;
 use crate::unix_ms;
 
-pub(super) use hearth_proto::routers::change::Kind as ChangeKind;
+pub(super) use hearth_proto::router_peers::change::Kind as ChangeKind;
 
 pub(super) fn encode_change(update: PeerUpdate) -> routers::Change {
     let kind = match update {

@@ -38,7 +38,7 @@ const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The status of a node, or why there is none.
-type NodeAnswer = Result<v1::StatusResponse, String>;
+type NodeAnswer = Result<v1::ReadStatusResponse, String>;
 
 /// The cluster as this node sees it.
 pub(crate) struct ClusterView {
@@ -143,10 +143,10 @@ impl ClusterView {
 
     async fn ask(&self, node_id: u64, channel: Option<Channel>) {
         let call = async {
-            let request = Request::new(v1::StatusRequest {});
+            let request = Request::new(v1::ReadStatusRequest {});
             let answer = match channel {
-                _ if node_id == self.cluster.node_id().0 => self.own_status.status(request).await,
-                Some(channel) => AdminClient::new(channel).status(request).await,
+                _ if node_id == self.cluster.node_id().0 => self.own_status.read_status(request).await,
+                Some(channel) => AdminClient::new(channel).read_status(request).await,
                 None => return Err("its address is invalid".to_owned()),
             };
             let status = answer.map_err(|status| status.message().to_owned())?.into_inner();
@@ -180,7 +180,7 @@ impl ClusterView {
     }
 }
 
-fn describe_status(status: &v1::StatusResponse) -> Value {
+fn describe_status(status: &v1::ReadStatusResponse) -> Value {
     let store = status.store.unwrap_or_default();
     let tier = |capacity: u64, used: u64, blocks: u64, gets: u64| json!({ "capacity_bytes": capacity, "used_bytes": used, "blocks": blocks, "gets": gets });
     json!({
@@ -195,7 +195,7 @@ fn describe_status(status: &v1::StatusResponse) -> Value {
     })
 }
 
-fn describe_progress(progress: v1::ProgressResponse) -> Value {
+fn describe_progress(progress: v1::ReadProgressResponse) -> Value {
     let drain = |drain: &v1::DrainProgress| {
         json!({
             "node_id": drain.node.as_ref().map(|node| node.node_id),

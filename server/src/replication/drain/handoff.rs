@@ -55,11 +55,13 @@ impl HandoffCheck {
         let address = &node.control_address;
         let channel = open_channel(&self.cluster, address, time_left)
             .ok_or_else(|| no_answer("its address is invalid"))?;
-        let mut request = Request::new(v1::UnreportedRequest {});
+        let mut request = Request::new(v1::CountUnreportedBlocksRequest {});
         request.set_timeout(time_left);
-        match tokio::time::timeout(time_left, OperateClient::new(channel).unreported(request)).await {
+        match tokio::time::timeout(time_left, OperateClient::new(channel).count_unreported_blocks(request))
+            .await
+        {
             Ok(Ok(answer)) => {
-                let v1::UnreportedResponse { blocks, bytes } = answer.into_inner();
+                let v1::CountUnreportedBlocksResponse { blocks, bytes } = answer.into_inner();
                 Ok(BlockTotals { blocks, bytes })
             }
             Ok(Err(status)) => Err(no_answer(status.message())),

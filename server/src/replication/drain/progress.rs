@@ -113,7 +113,7 @@ impl ProgressTracker {
         }
     }
 
-    /// Answers [`v1::ProgressRequest`]. The directory is refreshed first if that is possible
+    /// Answers [`v1::ReadProgressRequest`]. The directory is refreshed first if that is possible
     /// before the deadline.
     ///
     /// # Errors
@@ -121,7 +121,7 @@ impl ProgressTracker {
     pub(crate) async fn report(
         &self,
         refresh_deadline: Instant,
-    ) -> Result<v1::ProgressResponse, ProgressError> {
+    ) -> Result<v1::ReadProgressResponse, ProgressError> {
         // Without a leader the directory does not change, so its current state is good enough.
         self.0.cluster.refresh(refresh_deadline).await.ok();
         let cache = tokio::time::timeout_at(refresh_deadline.into(), self.0.cache.lock());
@@ -155,7 +155,7 @@ impl ProgressTracker {
                 node: Some(node.clone()),
             }
         });
-        Ok(v1::ProgressResponse {
+        Ok(v1::ReadProgressResponse {
             drains: drains.collect(),
             missing_blocks: totals.missing.blocks,
             missing_bytes: totals.missing.bytes,
