@@ -36,7 +36,7 @@
 //! store/     the public API: configuration, gets, puts; recovery/ opens a store
 //! tiers/     state that callers and threads share; adds blocks to the tiers and removes them
 //! arena/     memory of the DRAM tier: extents, slots, leases
-//! nvme/      devices, disk formats, the volume of all slabs, the index in RocksDB (catalog/)
+//! nvme/      devices, disk formats, the volume of all slabs, the index in RocksDB (disk_index/)
 //! index/     the index in memory, and the history of evictions
 //! eviction/  the order of eviction
 //! writer/    the durability thread: writes blocks and commits changes of the index on disk

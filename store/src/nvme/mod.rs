@@ -1,7 +1,7 @@
 //! The NVMe tier on disk: devices, formats, the volume of all slabs, and the index of the records.
 
-pub(crate) mod catalog;
 pub(crate) mod device;
+pub(crate) mod disk_index;
 pub(crate) mod format;
 pub(crate) mod growth;
 pub(crate) mod preallocated;

@@ -76,8 +76,8 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(),
     }
     world.close()?;
     let images: Vec<_> = world.medium.disks.iter().map(|disk| lock(disk).image()).collect();
-    let blocks = lock(&world.medium.catalog).blocks.clone();
-    let extents = lock(&world.medium.catalog).extents.clone();
+    let blocks = lock(&world.medium.disk_index).blocks.clone();
+    let extents = lock(&world.medium.disk_index).extents.clone();
     while flips.total() < until {
         let regions: Vec<_> = blocks.values().map(|entry| flip(world, entry)).collect();
         world.open()?;
@@ -105,10 +105,10 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(),
         for (disk, image) in world.medium.disks.iter().zip(&images) {
             lock(disk).restore_image(image);
         }
-        let mut catalog = lock(&world.medium.catalog);
-        catalog.blocks.clone_from(&blocks);
-        catalog.extents.clone_from(&extents);
-        drop(catalog);
+        let mut disk_index = lock(&world.medium.disk_index);
+        disk_index.blocks.clone_from(&blocks);
+        disk_index.extents.clone_from(&extents);
+        drop(disk_index);
         world.oracle.step = 1;
     }
     Ok(())
@@ -125,7 +125,7 @@ enum FlippedRegion {
 /// Flips one bit in the record of an entry.
 fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
-        lock(&world.medium.catalog).location_of(entry).expect("the store was closed without a crash");
+        lock(&world.medium.disk_index).location_of(entry).expect("the store was closed without a crash");
     let at = match world.rng.below(4) {
         // Footers and last sectors are chosen more often, because they are a small part of a record and would rarely be
         // hit otherwise.

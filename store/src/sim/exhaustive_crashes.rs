@@ -1,7 +1,7 @@
 //! Crashes a small history at every boundary, with every possible effect on each volatile write.
 
 use super::disk::CrashEffect;
-use super::disk::catalog::PowerFailure;
+use super::disk::disk_index::PowerFailure;
 use super::disk::faults::Faults;
 use super::oracle::history::BrokenInvariant;
 use super::run::{SimulationOutcome, Violation, watch};
@@ -56,7 +56,7 @@ pub fn explore_crashes(seed: u64) -> Result<CrashCoverage, Box<Violation>> {
         begin(world)?;
         while world.step()? {}
         completions = world.completions;
-        commits = lock(&world.medium.catalog).commits;
+        commits = lock(&world.medium.disk_index).commits;
         Ok(())
     })?;
     let halves = [false, true];
@@ -84,7 +84,7 @@ fn crash_at(seed: u64, boundary: Boundary, effects: u64) -> Result<u64, Box<Viol
     let mut volatile = 0;
     let played = play(seed, |world| {
         if let Boundary::Commit(power_failure) = boundary {
-            lock(&world.medium.catalog).power_failure = Some(power_failure);
+            lock(&world.medium.disk_index).power_failure = Some(power_failure);
         }
         begin(world)?;
         let until = match boundary {
@@ -92,7 +92,7 @@ fn crash_at(seed: u64, boundary: Boundary, effects: u64) -> Result<u64, Box<Viol
             Boundary::Commit(_) => u64::MAX,
         };
         while world.completions < until && !world.power_failed() && world.step()? {}
-        lock(&world.medium.catalog).power_failure = None;
+        lock(&world.medium.disk_index).power_failure = None;
         let mut rest = effects;
         world.crash_with(
             |lens| if effects.is_multiple_of(2) { lens.end } else { lens.start },

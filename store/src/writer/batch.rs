@@ -7,7 +7,7 @@ use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use crate::index::{BlockVersion, NvmeReplica};
-use crate::nvme::catalog::CatalogChanges;
+use crate::nvme::disk_index::DiskIndexChanges;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot};
 use crate::planted_bugs::PlantedBug;
 use crate::tiers::Core;
@@ -112,8 +112,8 @@ impl Batch {
     /// The changes in their order: the old record of a slot is deleted before the slot is preallocated again,
     /// and an extent is listed before its records. `is_unindexed`
     /// is true for slots that the index lists only as preallocated.
-    pub(super) fn changes(&self, core: &Core, is_unindexed: impl Fn(u32) -> bool) -> CatalogChanges {
-        let mut changes = CatalogChanges::default();
+    pub(super) fn changes(&self, core: &Core, is_unindexed: impl Fn(u32) -> bool) -> DiskIndexChanges {
+        let mut changes = DiskIndexChanges::default();
         for version in &self.deletes {
             if stored_at(core, version).is_none_or(&is_unindexed) {
                 changes.delete_block(&version.id);
@@ -133,7 +133,7 @@ impl Batch {
             }
         }
         for record in &self.records {
-            if let Some(entry) = record.job.catalog_entry(core, record.sector) {
+            if let Some(entry) = record.job.disk_index_entry(core, record.sector) {
                 changes.put_block(entry);
             }
         }

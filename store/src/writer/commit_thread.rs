@@ -5,39 +5,39 @@ use std::io;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use crate::nvme::catalog::{Catalog, CatalogChanges};
 use crate::nvme::device::CompletionCallback;
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges};
 
 /// Makes changes of the index durable, in the order in which they were submitted.
 pub(crate) trait CommitQueue: Send {
     /// Queues changes. `done` is called when all of them are durable, or when they were refused; they may
     /// then be durable or not. The caller waits for that before it queues more.
-    fn submit(&mut self, changes: CatalogChanges, done: CompletionCallback);
+    fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback);
 
     /// Makes changes durable before it returns.
-    fn commit_now(&mut self, changes: CatalogChanges) -> io::Result<()>;
+    fn commit_now(&mut self, changes: DiskIndexChanges) -> io::Result<()>;
 }
 
 /// The thread that owns the index in RocksDB while the store is open.
 pub(crate) struct CommitThread {
-    queue: Option<SyncSender<(CatalogChanges, CommitCallback)>>,
+    queue: Option<SyncSender<(DiskIndexChanges, CommitCallback)>>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl CommitThread {
     /// # Errors
     /// The system cannot start a thread.
-    pub(crate) fn spawn(catalog: Box<dyn Catalog>) -> io::Result<Self> {
+    pub(crate) fn spawn(disk_index: Box<dyn DiskIndex>) -> io::Result<Self> {
         let (queue, batches) = sync_channel(1);
         let thread = std::thread::Builder::new().name("hearth-index".into());
-        let thread = thread.spawn(move || run(catalog, &batches))?;
+        let thread = thread.spawn(move || run(disk_index, &batches))?;
         Ok(Self { queue: Some(queue), thread: Some(thread) })
     }
 }
 
-fn run(mut catalog: Box<dyn Catalog>, batches: &Receiver<(CatalogChanges, CommitCallback)>) {
+fn run(mut disk_index: Box<dyn DiskIndex>, batches: &Receiver<(DiskIndexChanges, CommitCallback)>) {
     while let Ok((changes, callback)) = batches.recv() {
-        callback.complete(catalog.commit(&changes));
+        callback.complete(disk_index.commit(&changes));
     }
 }
 
@@ -61,13 +61,13 @@ impl Drop for CommitCallback {
 }
 
 impl CommitQueue for CommitThread {
-    fn submit(&mut self, changes: CatalogChanges, done: CompletionCallback) {
+    fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback) {
         let queue = self.queue.as_ref().expect("the queue exists until the thread is dropped");
         // If the thread has ended, the dropped callback reports that.
         let _ = queue.send((changes, CommitCallback(Some(done))));
     }
 
-    fn commit_now(&mut self, changes: CatalogChanges) -> io::Result<()> {
+    fn commit_now(&mut self, changes: DiskIndexChanges) -> io::Result<()> {
         let (done, wait) = sync_channel(1);
         self.submit(changes, Box::new(move |result| drop(done.send(result))));
         wait.recv().unwrap_or_else(|error| Err(io::Error::other(error)))
@@ -89,13 +89,13 @@ impl Drop for CommitThread {
 mod tests {
     use super::*;
     use crate::error::OpenError;
-    use crate::nvme::catalog::CatalogMetadata;
+    use crate::nvme::disk_index::DiskIndexMetadata;
     use crate::nvme::format::BlockEntry;
 
-    struct PanickingCatalog;
+    struct PanickingDiskIndex;
 
-    impl Catalog for PanickingCatalog {
-        fn metadata(&self) -> Result<CatalogMetadata, OpenError> {
+    impl DiskIndex for PanickingDiskIndex {
+        fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
             unreachable!("the test does not open it")
         }
 
@@ -103,15 +103,15 @@ mod tests {
             unreachable!("the test does not open it")
         }
 
-        fn commit(&mut self, _changes: &CatalogChanges) -> io::Result<()> {
+        fn commit(&mut self, _changes: &DiskIndexChanges) -> io::Result<()> {
             panic!("a bug in the index")
         }
     }
 
     #[test]
     fn a_commit_fails_when_its_thread_panics() {
-        let mut commits = CommitThread::spawn(Box::new(PanickingCatalog)).unwrap();
-        assert!(commits.commit_now(CatalogChanges::default()).is_err());
-        assert!(commits.commit_now(CatalogChanges::default()).is_err());
+        let mut commits = CommitThread::spawn(Box::new(PanickingDiskIndex)).unwrap();
+        assert!(commits.commit_now(DiskIndexChanges::default()).is_err());
+        assert!(commits.commit_now(DiskIndexChanges::default()).is_err());
     }
 }

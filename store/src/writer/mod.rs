@@ -27,7 +27,7 @@ use tokio::sync::oneshot;
 use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::index::BlockVersion;
-use crate::nvme::catalog::CatalogChanges;
+use crate::nvme::disk_index::DiskIndexChanges;
 use crate::nvme::format::PreallocatedSlot;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::planted_bugs::PlantedBug;
@@ -281,7 +281,7 @@ impl Writer {
     }
 
     /// The changes for the next commit.
-    fn changes(&self) -> CatalogChanges {
+    fn changes(&self) -> DiskIndexChanges {
         self.next_batch.changes(&self.core, |sector| self.indexed_preallocations.contains_key(&sector))
     }
 

@@ -4,13 +4,13 @@ use std::sync::{Arc, Mutex};
 
 use hearth_proto::{BlockId, Generation};
 
-use super::catalog::{CatalogState, Disks, RecordLocation, SimulatedCatalog, is_durable};
 use super::device::SimulatedDevice;
+use super::disk_index::{DiskIndexState, Disks, RecordLocation, SimulatedDiskIndex, is_durable};
 use crate::sync::lock;
 
 pub(crate) struct Medium {
     pub(crate) disks: Disks,
-    pub(crate) catalog: Arc<Mutex<CatalogState>>,
+    pub(crate) disk_index: Arc<Mutex<DiskIndexState>>,
     /// The devices of this run, if a store is open.
     pub(crate) devices: Vec<Arc<SimulatedDevice>>,
     /// Errors that devices injected during failed attempts to open the store for this run.
@@ -26,21 +26,21 @@ pub(crate) struct DurableReplica {
 
 impl Medium {
     /// The index, for a store.
-    pub(crate) fn index(&self) -> SimulatedCatalog {
-        SimulatedCatalog { state: Arc::clone(&self.catalog), disks: self.disks.clone() }
+    pub(crate) fn index(&self) -> SimulatedDiskIndex {
+        SimulatedDiskIndex { state: Arc::clone(&self.disk_index), disks: self.disks.clone() }
     }
 
     /// The replica of a block that would survive a crash now; `None` if a fault makes this uncertain. The
     /// error describes why there is none.
     pub(crate) fn durable(&self, id: BlockId) -> Result<Option<DurableReplica>, &'static str> {
-        let catalog = lock(&self.catalog);
-        if catalog.preallocated_locations().any(|location| location.is_excused(&self.disks)) {
+        let disk_index = lock(&self.disk_index);
+        if disk_index.preallocated_locations().any(|location| location.is_excused(&self.disks)) {
             return Ok(None);
         }
-        let entry = catalog.blocks.get(&id);
+        let entry = disk_index.blocks.get(&id);
         // A record in a preallocated slot counts unless the index names a later put. If both are of the same
         // put, it is preferred.
-        let unindexed = catalog
+        let unindexed = disk_index
             .unindexed(&self.disks)
             .filter(|(found, _)| found.id == id)
             .max_by_key(|(found, _)| found.generation);
@@ -52,7 +52,7 @@ impl Medium {
         let Some(entry) = entry else {
             return Err("the index on disk does not name it, and it is in no preallocated slot");
         };
-        let Some(location) = catalog.location_of(entry) else {
+        let Some(location) = disk_index.location_of(entry) else {
             return Err("the index does not know its extent");
         };
         if location.is_excused(&self.disks) {
@@ -67,7 +67,7 @@ impl Medium {
     /// True if a misdirected write may have left a complete record of another block in a preallocated slot.
     /// The record does not contain its place, so recovery accepts it.
     pub(crate) fn is_preallocated_tainted(&self) -> bool {
-        lock(&self.catalog).preallocated_locations().any(|location| location.is_tainted(&self.disks))
+        lock(&self.disk_index).preallocated_locations().any(|location| location.is_tainted(&self.disks))
     }
 
     /// True if a fault may have caused a failed read of the record in this run.
@@ -83,10 +83,10 @@ impl Medium {
     /// Length of a block's record; zero if the index on disk does not name it and it is in no preallocated
     /// slot.
     pub(crate) fn record_len(&self, id: &BlockId) -> usize {
-        let catalog = lock(&self.catalog);
-        let named = catalog.blocks.get(id).and_then(|entry| catalog.location_of(entry));
+        let disk_index = lock(&self.disk_index);
+        let named = disk_index.blocks.get(id).and_then(|entry| disk_index.location_of(entry));
         let unindexed = || {
-            catalog.unindexed(&self.disks).find(|(entry, _)| entry.id == *id).map(|(_, location)| location)
+            disk_index.unindexed(&self.disks).find(|(entry, _)| entry.id == *id).map(|(_, location)| location)
         };
         named.or_else(unindexed).map_or(0, |location| location.len)
     }

@@ -4,8 +4,8 @@
 //! affects each volatile write separately. The disk makes no random decisions: the caller of
 //! [`SimulatedDisk::crash`] decides the effect on each write.
 
-pub(crate) mod catalog;
 pub(crate) mod device;
+pub(crate) mod disk_index;
 pub(crate) mod faults;
 pub(crate) mod medium;
 

@@ -5,7 +5,7 @@ use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{FOOTER_BYTES, Footer, RecordTag};
-use crate::sim::disk::catalog::FIRST_GENERATION;
+use crate::sim::disk::disk_index::FIRST_GENERATION;
 use crate::tiers::GenerationAllocator;
 
 /// Number of blocks in a run. Each two of them differ only in their namespace.

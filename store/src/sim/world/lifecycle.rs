@@ -13,8 +13,8 @@ use crate::nvme::device::Device;
 use crate::nvme::format::ExtentLocation;
 use crate::nvme::volume::VolumeSlab;
 use crate::sim::disk::CrashEffect;
-use crate::sim::disk::catalog::{DATA_OFFSET, FailedExtents};
 use crate::sim::disk::device::SimulatedDevice;
+use crate::sim::disk::disk_index::{DATA_OFFSET, FailedExtents};
 use crate::sim::disk::faults::Faults;
 use crate::sim::disk::medium::Medium;
 use crate::sim::oracle::foreign_tier;
@@ -40,9 +40,9 @@ impl World {
         self.medium.errors_before = 0;
         for attempt in 0..OPENINGS_MAX {
             let faults = if attempt + 1 == OPENINGS_MAX { Faults::default() } else { self.faults };
-            lock(&self.medium.catalog).begin_run(faults);
+            lock(&self.medium.disk_index).begin_run(faults);
             self.reuses_failed_extents = self.rng.below(4) == 0;
-            let failed = lock(&self.medium.catalog).failed();
+            let failed = lock(&self.medium.disk_index).failed();
             let config = self.config();
             let arena = Arena::new(config.arena_bytes, config.extent_bytes)
                 .map_err(|error| BrokenInvariant { invariant: "OPEN", detail: error.to_string() })?;
@@ -71,8 +71,8 @@ impl World {
     /// Checks that failed extents returned to service if that was configured, without their old blocks
     /// (INV-EIO).
     fn check_reused_extents(&self, store: &Store, failed: &FailedExtents) -> Result<(), BrokenInvariant> {
-        let catalog = lock(&self.medium.catalog);
-        let left = (store.stats().failed_extents, catalog.failed().extents.len());
+        let disk_index = lock(&self.medium.disk_index);
+        let left = (store.stats().failed_extents, disk_index.failed().extents.len());
         let expected = if self.reuses_failed_extents { 0 } else { failed.extents.len() };
         // An unreadable preallocated slot makes its extent fail while the store opens.
         let failed_now = self.medium.errors() > 0 && left.0 == left.1 as u64;
@@ -80,8 +80,8 @@ impl World {
             return violated("INV-EIO", format!("{left:?} extents have failed, expected {expected}"));
         }
         let came_back = |block: &&BlockId| {
-            let entry = catalog.blocks.get(block);
-            entry.is_some_and(|entry| failed.extents.contains(&catalog.extent_of(entry)))
+            let entry = disk_index.blocks.get(block);
+            entry.is_some_and(|entry| failed.extents.contains(&disk_index.extent_of(entry)))
         };
         match failed.blocks.iter().find(came_back) {
             Some(block) => violated("INV-EIO", format!("{block:?} came back from a failed extent")),
@@ -100,12 +100,12 @@ impl World {
             extents_max: self.shape.disk_extents as u32,
         };
         let slabs = (0..).zip(&self.medium.devices).map(opened).collect();
-        let catalog = Box::new(self.medium.index());
+        let disk_index = Box::new(self.medium.index());
         let clock = Clock::simulated(Arc::clone(&self.time));
         let wait = wait_for_reads(&self.medium, self.rng.fork(), faults);
         StoreParts {
             slabs,
-            catalog,
+            disk_index,
             clock,
             wait,
             preallocation: self.shape.preallocation,
@@ -149,7 +149,7 @@ impl World {
         self.trace_changes();
         store_run.end_leases()?;
         self.abandon_calls();
-        if lock(&self.medium.catalog).refusals > 0 {
+        if lock(&self.medium.disk_index).refusals > 0 {
             self.oracle.history.forget_removals();
         }
         self.medium.devices.iter().for_each(|device| device.crash());
@@ -225,7 +225,7 @@ impl World {
             return violated("INV-LEAK", format!("writes are pending after closing: {stats:?}"));
         }
         let errors = self.medium.errors();
-        let refusals = lock(&self.medium.catalog).refusals;
+        let refusals = lock(&self.medium.disk_index).refusals;
         if errors + refusals == 0 && stats.io_errors > 0 {
             return violated("INV-EIO", format!("errors were counted without a cause: {stats:?}"));
         }
@@ -252,7 +252,7 @@ impl World {
     /// this for the next start (INV-EIO).
     fn check_failed_extents(&self, store_run: &StoreRun) -> Result<(), BrokenInvariant> {
         let Some(nvme) = &store_run.store.core().nvme else { return Ok(()) };
-        let catalog = lock(&self.medium.catalog);
+        let disk_index = lock(&self.medium.disk_index);
         let space = lock(&nvme.space);
         for (slab, device) in (0..).zip(&self.medium.devices) {
             for offset in device.failed_writes() {
@@ -265,8 +265,8 @@ impl World {
             }
         }
         for extent in (0..space.count()).filter(|extent| space.is_failed(*extent)) {
-            let is_recorded = catalog.extents.get(&extent).is_some_and(|entry| entry.failed);
-            if !is_recorded && catalog.refusals == 0 {
+            let is_recorded = disk_index.extents.get(&extent).is_some_and(|entry| entry.failed);
+            if !is_recorded && disk_index.refusals == 0 {
                 return violated("INV-EIO", format!("extent {extent} is back in service after a restart"));
             }
         }
@@ -276,12 +276,12 @@ impl World {
     /// Reads every block of the store, on devices without faults.
     pub(crate) fn verify(&mut self) -> Result<(), BrokenInvariant> {
         let faults = std::mem::take(&mut self.faults);
-        lock(&self.medium.catalog).set_faults(Faults::default());
+        lock(&self.medium.disk_index).set_faults(Faults::default());
         for name in self.oracle.held() {
             self.begin(CallKind::Get(Urgency::Normal), name, TIMEOUT_US);
             self.run_calls()?;
         }
-        lock(&self.medium.catalog).set_faults(faults);
+        lock(&self.medium.disk_index).set_faults(faults);
         self.faults = faults;
         Ok(())
     }
@@ -330,12 +330,12 @@ impl World {
 
 /// Runs the devices until a read has ended.
 fn wait_for_reads(medium: &Medium, mut rng: Rng, faults: Faults) -> WaitForRead {
-    let (devices, catalog) = (medium.devices.clone(), Arc::clone(&medium.catalog));
+    let (devices, disk_index) = (medium.devices.clone(), Arc::clone(&medium.disk_index));
     Box::new(move |mut end| {
         loop {
             devices.iter().for_each(|device| device.pump());
             if let Some(answer) = end.try_take() {
-                lock(&catalog).misread |= devices.iter().any(|device| device.injected_faults().1 > 0);
+                lock(&disk_index).misread |= devices.iter().any(|device| device.injected_faults().1 > 0);
                 return answer;
             }
             let busy: Vec<_> = devices.iter().filter(|device| device.in_flight() > 0).collect();

@@ -12,7 +12,7 @@ use std::time::Duration;
 use hearth_proto::Tier;
 
 use super::disk::SimulatedDisk;
-use super::disk::catalog::{CatalogState, DATA_OFFSET};
+use super::disk::disk_index::{DATA_OFFSET, DiskIndexState};
 use super::disk::faults::Faults;
 use super::disk::medium::Medium;
 use super::oracle::Oracle;
@@ -23,7 +23,7 @@ use super::workload::payload::{BlockName, PayloadVersion, identify, is_payload_o
 use super::workload::tasks::Tasks;
 use super::workload::{Call, CallKind, CallResult, choose_name, perform, timeout_us};
 use crate::arena::{Arena, Lease};
-use crate::nvme::catalog::CatalogChange;
+use crate::nvme::disk_index::DiskIndexChange;
 use crate::nvme::format::codec::Compression;
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::store::Store;
@@ -149,10 +149,10 @@ impl World {
         };
         let faults = Faults::choose(&mut rng);
         let verbose = options.verbose;
-        let catalog = CatalogState::new(shape.extent_bytes, rng.fork());
+        let disk_index = DiskIndexState::new(shape.extent_bytes, rng.fork());
         let disk = || Arc::new(Mutex::new(SimulatedDisk::new(shape.disk_bytes(shape.disk_extents))));
         let disks = (0..shape.disks).map(|_| disk()).collect();
-        let medium = Medium { disks, catalog, devices: Vec::new(), errors_before: 0 };
+        let medium = Medium { disks, disk_index, devices: Vec::new(), errors_before: 0 };
         Self {
             rng,
             trace: Trace::new(verbose),
@@ -180,7 +180,7 @@ impl World {
 
     /// True after the power failed during a commit.
     pub(crate) fn power_failed(&self) -> bool {
-        lock(&self.medium.catalog).crashed
+        lock(&self.medium.disk_index).crashed
     }
 
     /// Starts a call.
@@ -228,7 +228,7 @@ impl World {
         let followed = self.oracle.apply_deltas(&store_run.store, &self.medium);
         self.trace_changes();
         followed?;
-        if let Some(entry) = lock(&self.medium.catalog).premature.take() {
+        if let Some(entry) = lock(&self.medium.disk_index).premature.take() {
             return violated(
                 "INV-PUBLISH",
                 format!("the index on disk names what is not durable: {entry:?}"),
@@ -262,23 +262,25 @@ impl World {
     /// Traces the changes of the index on disk and the deltas of the store.
     pub(crate) fn trace_changes(&mut self) {
         let now_us = self.time.now_us();
-        for change in std::mem::take(&mut lock(&self.medium.catalog).committed) {
+        for change in std::mem::take(&mut lock(&self.medium.disk_index).committed) {
             let (name, numbers) = match change {
-                CatalogChange::PutBlock(entry) => {
+                DiskIndexChange::PutBlock(entry) => {
                     let name = u64::from(BlockName::of(&entry.id).0);
                     ("index: put", [name, u64::from(entry.sector), entry.generation.0])
                 }
-                CatalogChange::DeleteBlock(id) => ("index: delete", [u64::from(BlockName::of(&id).0), 0, 0]),
-                CatalogChange::PutExtent(entry) => {
+                DiskIndexChange::DeleteBlock(id) => {
+                    ("index: delete", [u64::from(BlockName::of(&id).0), 0, 0])
+                }
+                DiskIndexChange::PutExtent(entry) => {
                     let numbers =
                         [entry.extent, entry.location.local, u32::from(entry.failed)].map(u64::from);
                     ("index: extent", numbers)
                 }
-                CatalogChange::PutPreallocated(slot) => {
+                DiskIndexChange::PutPreallocated(slot) => {
                     ("index: preallocate", [u64::from(slot.sector), slot.from.0, 0])
                 }
-                CatalogChange::DeletePreallocated(sector) => ("index: cancel", [u64::from(sector), 0, 0]),
-                CatalogChange::ReserveGenerations(until) => ("index: reserve generations", [until, 0, 0]),
+                DiskIndexChange::DeletePreallocated(sector) => ("index: cancel", [u64::from(sector), 0, 0]),
+                DiskIndexChange::ReserveGenerations(until) => ("index: reserve generations", [until, 0, 0]),
             };
             self.trace.event(now_us, name, &numbers);
         }
@@ -347,7 +349,7 @@ impl World {
             Action::Complete => self.complete_any(),
             Action::Commit => {
                 self.medium.index().end_commit();
-                let commits = lock(&self.medium.catalog).commits;
+                let commits = lock(&self.medium.disk_index).commits;
                 self.trace.event(now_us, "commit", &[commits]);
             }
             Action::RunWriter => {

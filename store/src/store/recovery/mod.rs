@@ -25,7 +25,7 @@ use crate::arena::space::{SpaceMap, record_sectors};
 use crate::error::OpenError;
 use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Random, Segment, Tick};
 use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
-use crate::nvme::catalog::{Catalog, CatalogChanges};
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges};
 use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, RecordTag};
 use crate::nvme::preallocated::PreallocationLimits;
@@ -64,7 +64,7 @@ pub struct RecoveryReport {
 /// The dependencies of a store with an NVMe tier. Tests and the simulation replace them.
 pub(crate) struct StoreParts {
     pub(crate) slabs: Vec<VolumeSlab>,
-    pub(crate) catalog: Box<dyn Catalog>,
+    pub(crate) disk_index: Box<dyn DiskIndex>,
     pub(crate) clock: Clock,
     /// Waits for a read of a device.
     pub(crate) wait: WaitForRead,
@@ -74,7 +74,7 @@ pub(crate) struct StoreParts {
 }
 
 /// A store, the index on disk that takes its changes, and the report.
-pub(crate) type AssembledStore = (Arc<Core>, Box<dyn Catalog>, RecoveryReport);
+pub(crate) type AssembledStore = (Arc<Core>, Box<dyn DiskIndex>, RecoveryReport);
 
 /// Builds a store with an NVMe tier, without starting threads. Returns the index on disk for the thread that
 /// commits the changes.
@@ -83,11 +83,11 @@ pub(crate) fn assemble(
     arena: Arc<Arena>,
     parts: StoreParts,
 ) -> Result<AssembledStore, OpenError> {
-    let StoreParts { slabs, mut catalog, clock, mut wait, preallocation, seed } = parts;
+    let StoreParts { slabs, mut disk_index, clock, mut wait, preallocation, seed } = parts;
     let mut core = new_core(config, arena, clock, seed);
-    let (nvme, report) = recover(&core, config, slabs, &mut *catalog, &mut wait, preallocation)?;
+    let (nvme, report) = recover(&core, config, slabs, &mut *disk_index, &mut wait, preallocation)?;
     core.nvme = Some(nvme);
-    Ok((Arc::new(core), catalog, report))
+    Ok((Arc::new(core), disk_index, report))
 }
 
 /// A store without an NVMe tier.
@@ -118,12 +118,12 @@ fn recover(
     core: &Core,
     config: &StoreConfig,
     slabs: Vec<VolumeSlab>,
-    catalog: &mut dyn Catalog,
+    disk_index: &mut dyn DiskIndex,
     wait: &mut WaitForRead,
     preallocation: PreallocationLimits,
 ) -> Result<(NvmeTier, RecoveryReport), OpenError> {
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
-    let mut metadata = catalog.metadata()?;
+    let mut metadata = disk_index.metadata()?;
     // Greater extents have no sector numbers: no version of Hearth wrote such an entry.
     metadata.extents.retain(|entry| entry.extent < SECTORS_MAX / extent_sectors);
     let locations: Vec<_> = metadata.extents.iter().map(|entry| (entry.extent, entry.location)).collect();
@@ -135,7 +135,7 @@ fn recover(
     }
     let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata.extents, metadata.generation);
     let unreadable =
-        catalog.blocks(&mut |entry| loader.add(&entry, PlantedBug::StaleIndexTrusted.is_on()))?;
+        disk_index.blocks(&mut |entry| loader.add(&entry, PlantedBug::StaleIndexTrusted.is_on()))?;
     loader.resolve_overlaps();
     let tag = RecordTag::of(metadata.store);
     // The slots are selected before failed extents return to service, because records in those extents must not be
@@ -181,7 +181,7 @@ fn recover(
     if !PlantedBug::GenerationsReused.is_on() {
         changes.reserve_generations(until);
     }
-    catalog.commit(&changes).map_err(OpenError::io("write the index"))?;
+    disk_index.commit(&changes).map_err(OpenError::io("write the index"))?;
     let generations = GenerationAllocator::new(metadata.generation, until);
     let compression = config.nvme.as_ref().map_or(Compression::Off, |nvme| nvme.compression);
     let nvme =
@@ -197,7 +197,7 @@ struct IndexLoader<'a> {
     /// The stripe of each extent; `None` if it is missing.
     stripes: Vec<Option<u16>>,
     generation: u64,
-    changes: CatalogChanges,
+    changes: DiskIndexChanges,
     report: RecoveryReport,
 }
 
@@ -218,7 +218,7 @@ impl<'a> IndexLoader<'a> {
         for entry in extents.iter().filter(|entry| entry.failed) {
             space.mark_failed(entry.extent);
         }
-        let (changes, report) = (CatalogChanges::default(), RecoveryReport::default());
+        let (changes, report) = (DiskIndexChanges::default(), RecoveryReport::default());
         Self { core, space, stripes, generation, changes, report }
     }
 

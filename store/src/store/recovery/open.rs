@@ -8,8 +8,8 @@ use super::slabs::{OpenedSlabs, ProbedSlabs};
 use super::{RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
-use crate::nvme::catalog::{Catalog, CreateOptions, RocksCatalog};
 use crate::nvme::device::{self, Device, ReadFuture, SlabFile, StartedDevice};
+use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::format::{StoreId, Superblock};
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::nvme::volume::VolumeSlab;
@@ -60,7 +60,7 @@ pub(crate) fn open(
     let mut opened = open_once(config, wrap_parts);
     if let (Err(OpenError::IndexDamaged { detail, .. }), Some(nvme)) = (&opened, &config.nvme) {
         let refuse = OpenError::io("rename the damaged index");
-        let damaged_index = RocksCatalog::set_aside(&nvme.dir, clock.unix_ms()).map_err(refuse)?;
+        let damaged_index = RocksDiskIndex::set_aside(&nvme.dir, clock.unix_ms()).map_err(refuse)?;
         tracing::error!(
             detail, damaged_index = %damaged_index.display(),
             "the index on disk is damaged: it was renamed, and the store starts without its blocks"
@@ -89,21 +89,21 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let probed = ProbedSlabs::probe(nvme)?;
     // Nothing is written before the index has granted its lock.
     let create_options = create_options(config, &clock, probed.store_id(dir))?;
-    let catalog = RocksCatalog::open(dir, create_options, nvme.data_key.as_ref())?;
+    let disk_index = RocksDiskIndex::open(dir, create_options, nvme.data_key.as_ref())?;
     let OpenedSlabs { slabs, set_aside } =
-        probed.open(config, nvme, &catalog.metadata()?, clock.unix_ms())?;
+        probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
     let started = start(nvme, slabs, &arena)?;
     let devices: Vec<_> = started.iter().map(|(_, started)| Arc::clone(&started.device)).collect();
     let slabs = volume_slabs(config, nvme, &started);
     let wait = Box::new(ReadFuture::wait);
     let preallocation = PreallocationLimits::of_bytes(nvme.preallocated_bytes);
-    let parts = StoreParts { slabs, catalog: Box::new(catalog), clock, wait, preallocation, seed };
+    let parts = StoreParts { slabs, disk_index: Box::new(disk_index), clock, wait, preallocation, seed };
     let parts = match wrap_parts {
         Some(wrap_parts) => wrap_parts(parts),
         None => parts,
     };
-    let opened = assemble(config, arena, parts).and_then(|(core, catalog, report)| {
-        let writer = spawn(&core, catalog)?;
+    let opened = assemble(config, arena, parts).and_then(|(core, disk_index, report)| {
+        let writer = spawn(&core, disk_index)?;
         Ok((core, writer, report))
     });
     started.iter().for_each(|(_, started)| started.wait_until_ready());
@@ -193,8 +193,8 @@ fn volume_slabs(
 }
 
 /// Starts the durability thread and the thread of the index.
-fn spawn(core: &Arc<Core>, catalog: Box<dyn Catalog>) -> Result<JoinHandle<()>, OpenError> {
-    let commits = CommitThread::spawn(catalog).map_err(OpenError::io("start the thread of the index"))?;
+fn spawn(core: &Arc<Core>, disk_index: Box<dyn DiskIndex>) -> Result<JoinHandle<()>, OpenError> {
+    let commits = CommitThread::spawn(disk_index).map_err(OpenError::io("start the thread of the index"))?;
     let writer = Writer::new(Arc::clone(core), Box::new(commits));
     std::thread::Builder::new()
         .name("hearth-durable".into())

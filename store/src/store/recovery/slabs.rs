@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use hearth_proto::limits::{SLAB_DATA_OFFSET_BYTES, SUPERBLOCK_BYTES};
 
 use crate::error::OpenError;
-use crate::nvme::catalog::CatalogMetadata;
 use crate::nvme::device::SlabFile;
+use crate::nvme::disk_index::DiskIndexMetadata;
 use crate::nvme::format::{CreatedWith, StoreId, Superblock, SuperblockError};
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 
@@ -60,7 +60,7 @@ impl ProbedSlabs {
         self,
         config: &StoreConfig,
         nvme: &NvmeConfig,
-        metadata: &CatalogMetadata,
+        metadata: &DiskIndexMetadata,
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
         for (slab, found) in nvme.slabs.iter().zip(&self.contents) {
@@ -114,7 +114,7 @@ impl ProbedSlabs {
         &self,
         config: &StoreConfig,
         nvme: &NvmeConfig,
-        metadata: &CatalogMetadata,
+        metadata: &DiskIndexMetadata,
     ) -> Result<(), OpenError> {
         let mut numbers = BTreeSet::new();
         for (slab, found) in nvme.slabs.iter().zip(&self.contents) {
@@ -140,7 +140,7 @@ fn check_slab(
     nvme: &NvmeConfig,
     slab: &SlabConfig,
     superblock: &Superblock,
-    metadata: &CatalogMetadata,
+    metadata: &DiskIndexMetadata,
 ) -> Result<(), OpenError> {
     if superblock.store_id != metadata.store {
         return Err(OpenError::ForeignSlab { path: slab.path.clone() });

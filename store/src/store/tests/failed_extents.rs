@@ -5,7 +5,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::queued_device::QueuedDevice;
 use super::{BLOCK_BYTES, BLOCKS_PER_EXTENT, CREATE_OPTIONS, bytes, config, get, id, open, put, soon};
-use crate::nvme::catalog::{Catalog, CatalogChanges, RocksCatalog};
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, RocksDiskIndex};
 use crate::nvme::format::{BlockEntry, ExtentEntry};
 use crate::{GetError, GetOutcome, MissReason, RecoveryReport, Store};
 
@@ -66,12 +66,12 @@ async fn reused_extents_contain_no_blocks() {
     }
     end(store).await;
     {
-        let mut catalog = RocksCatalog::open(dir.path(), CREATE_OPTIONS, None).unwrap();
-        let mut changes = CatalogChanges::default();
-        for entry in catalog.metadata().unwrap().extents {
+        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+        let mut changes = DiskIndexChanges::default();
+        for entry in disk_index.metadata().unwrap().extents {
             changes.put_extent(ExtentEntry { failed: true, ..entry });
         }
-        catalog.commit(&changes).unwrap();
+        disk_index.commit(&changes).unwrap();
     }
     let (store, report) = open_plainly(&dir, true);
     assert_eq!((report.blocks, report.dropped, report.reused_extents), (0, 10, 1));
@@ -81,8 +81,8 @@ async fn reused_extents_contain_no_blocks() {
     put(&store, 100, AckLevel::Durable, soon()).await.unwrap();
     end(store).await;
     let mut names = Vec::new();
-    let catalog = RocksCatalog::open(dir.path(), CREATE_OPTIONS, None).unwrap();
-    catalog.blocks(&mut |entry: BlockEntry| names.push(entry.id)).unwrap();
+    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+    disk_index.blocks(&mut |entry: BlockEntry| names.push(entry.id)).unwrap();
     assert_eq!(names, [id(100)]);
 }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 use crate::error::OpenError;
-use crate::nvme::catalog::{Catalog, CatalogChanges, CatalogMetadata};
 use crate::nvme::device::{Device, FileSystemSpace, Request};
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::BlockEntry;
 use crate::sync::lock;
 
@@ -29,8 +29,8 @@ pub(super) struct FaultyDevice {
 }
 
 /// The index on disk, which refuses commits on demand.
-pub(super) struct FaultyCatalog {
-    catalog: Box<dyn Catalog>,
+pub(super) struct FaultyDiskIndex {
+    disk_index: Box<dyn DiskIndex>,
     commits_to_fail: Arc<AtomicU32>,
 }
 
@@ -40,9 +40,9 @@ type HeldTransfer = Box<dyn FnOnce(&dyn Device) + Send>;
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 impl FaultyDevice {
-    pub(super) fn new(device: Arc<dyn Device>, catalog: Box<dyn Catalog>) -> (Self, FaultyCatalog) {
+    pub(super) fn new(device: Arc<dyn Device>, disk_index: Box<dyn DiskIndex>) -> (Self, FaultyDiskIndex) {
         let commits_to_fail = Arc::<AtomicU32>::default();
-        let catalog = FaultyCatalog { catalog, commits_to_fail: Arc::clone(&commits_to_fail) };
+        let disk_index = FaultyDiskIndex { disk_index, commits_to_fail: Arc::clone(&commits_to_fail) };
         let device = Self {
             device,
             reads_to_fail: AtomicU32::new(0),
@@ -54,7 +54,7 @@ impl FaultyDevice {
             held: Mutex::new(None),
             arrived: Notify::new(),
         };
-        (device, catalog)
+        (device, disk_index)
     }
 
     /// Makes the index on disk refuse its next changes, as a full disk would.
@@ -140,19 +140,19 @@ fn eio() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
-impl Catalog for FaultyCatalog {
-    fn metadata(&self) -> Result<CatalogMetadata, OpenError> {
-        self.catalog.metadata()
+impl DiskIndex for FaultyDiskIndex {
+    fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
+        self.disk_index.metadata()
     }
 
     fn blocks(&self, visit: &mut dyn FnMut(BlockEntry)) -> Result<u64, OpenError> {
-        self.catalog.blocks(visit)
+        self.disk_index.blocks(visit)
     }
 
-    fn commit(&mut self, changes: &CatalogChanges) -> io::Result<()> {
+    fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         match take_failure(&self.commits_to_fail) {
             true => Err(io::ErrorKind::StorageFull.into()),
-            false => self.catalog.commit(changes),
+            false => self.disk_index.commit(changes),
         }
     }
 }

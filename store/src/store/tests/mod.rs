@@ -20,8 +20,8 @@ use hearth_proto::{AckLevel, BlockId, BlockKey, Generation, NamespaceId, Retenti
 use tempfile::{TempDir, tempdir};
 
 use super::recovery::{StoreParts, open};
-use crate::nvme::catalog::{Catalog, CatalogChanges, CreateOptions, RocksCatalog};
 use crate::nvme::device::Device;
+use crate::nvme::disk_index::{CreateOptions, DiskIndex, DiskIndexChanges, RocksDiskIndex};
 use crate::nvme::format::{BlockEntry, StoreId};
 use crate::nvme::growth::{GROWTH_RETRY_MS, reserve_bytes};
 use crate::sync::{Clock, SimulatedTime};
@@ -81,11 +81,11 @@ fn open_changed(
     let faulty = std::sync::OnceLock::new();
     let wrap_parts = |parts: StoreParts| {
         let mut slabs = parts.slabs;
-        let (wrapped, catalog) = FaultyDevice::new(Arc::clone(&slabs[0].device), parts.catalog);
+        let (wrapped, disk_index) = FaultyDevice::new(Arc::clone(&slabs[0].device), parts.disk_index);
         let wrapped = Arc::new(wrapped);
         slabs[0].device = Arc::clone(&wrapped) as Arc<dyn Device>;
         assert!(faulty.set(wrapped).is_ok(), "a store is opened once");
-        change(StoreParts { slabs, catalog: Box::new(catalog), ..parts })
+        change(StoreParts { slabs, disk_index: Box::new(disk_index), ..parts })
     };
     let (core, threads, _) = open::open(config, Some(&wrap_parts)).unwrap();
     (Store::new(core, threads), faulty.into_inner().unwrap())
@@ -214,11 +214,11 @@ async fn conflicting_entries_resolve_to_the_later_put() {
     store.close().await;
     drop(store);
     {
-        let mut catalog = RocksCatalog::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
         let mut entries = Vec::new();
-        catalog.blocks(&mut |entry| entries.push(entry)).unwrap();
+        disk_index.blocks(&mut |entry| entries.push(entry)).unwrap();
         let second = *entries.iter().find(|entry| entry.generation == right.generation).unwrap();
-        let mut changes = CatalogChanges::default();
+        let mut changes = DiskIndexChanges::default();
         let older = Generation(second.generation.0 - 1);
         // In the slot of the second block; in the middle of it; beyond the file; with a future generation; too long.
         changes.put_block(BlockEntry { id: id(3), generation: older, ..second });
@@ -226,7 +226,7 @@ async fn conflicting_entries_resolve_to_the_later_put() {
         changes.put_block(BlockEntry { id: id(5), sector: 1_000_000, ..second });
         changes.put_block(BlockEntry { id: id(6), sector: 128, generation: Generation(u64::MAX), ..second });
         changes.put_block(BlockEntry { id: id(7), sector: 0, payload_len: u32::MAX, ..second });
-        catalog.commit(&changes).unwrap();
+        disk_index.commit(&changes).unwrap();
     }
     let config = config(&dir, 1, 4);
     for (dropped, opening) in [(5, "first"), (0, "second")] {

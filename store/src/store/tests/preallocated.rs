@@ -68,9 +68,9 @@ async fn close_releases_all_preallocated_slots() {
     let blocks = store.stats().nvme_blocks;
     assert_eq!(store.stats().nvme_used_bytes, blocks * 16_384, "INV-LEAK");
     drop(store);
-    let catalog = RocksCatalog::open(dir.path(), CREATE_OPTIONS, None).unwrap();
-    assert_eq!(catalog.metadata().unwrap().preallocated, []);
-    drop(catalog);
+    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+    assert_eq!(disk_index.metadata().unwrap().preallocated, []);
+    drop(disk_index);
     let (store, report) = Store::open(config(&dir)).unwrap();
     assert_eq!((report.blocks, report.unindexed, report.dropped), (blocks, 0, 0));
     assert!(matches!(get(&store, 1).await, GetOutcome::Hit(lease) if *lease == *bytes(1)));

@@ -60,7 +60,7 @@ impl WriteJob {
     }
 
     /// The index entry of the block at `sector`; `None` if the index no longer expects the write.
-    pub(crate) fn catalog_entry(&self, core: &Core, sector: u32) -> Option<BlockEntry> {
+    pub(crate) fn disk_index_entry(&self, core: &Core, sector: u32) -> Option<BlockEntry> {
         let mut shard = core.index.shard(&self.id);
         let entry =
             shard.entry_of_version(&self.version()).filter(|entry| entry.nvme() == NvmeReplica::Pending)?;

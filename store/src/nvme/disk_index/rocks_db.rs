@@ -10,7 +10,7 @@ use rocksdb::{
     IteratorMode, Options, WriteBatch, WriteOptions,
 };
 
-use super::{Catalog, CatalogChange, CatalogChanges, CatalogMetadata};
+use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
 use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
 
@@ -37,7 +37,7 @@ const BLOCK_CACHE_BYTES: usize = 4 << 20;
 const WAL_BYTES_MAX: u64 = 64 << 20;
 
 /// The index of one store, in RocksDB.
-pub(crate) struct RocksCatalog {
+pub(crate) struct RocksDiskIndex {
     /// `None` only while it cannot be opened again after a failed write.
     db: Option<DB>,
     /// RocksDB accepts no writes after a failed one until it is opened again.
@@ -59,7 +59,7 @@ pub(crate) struct CreateOptions {
     pub(crate) generation: u64,
 }
 
-impl RocksCatalog {
+impl RocksDiskIndex {
     /// Opens the index in `dir`, or creates it. With a data key the entries of blocks are encrypted.
     pub(crate) fn open(
         dir: &Path,
@@ -70,17 +70,17 @@ impl RocksCatalog {
         if path.exists() {
             return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
         }
-        let mut catalog = Self {
+        let mut disk_index = Self {
             db: Some(Self::open_database(dir)?),
             must_reopen: false,
             dir: dir.to_path_buf(),
             preallocated: BTreeMap::new(),
             cipher: data_key.map(|key| key.value_cipher("hearth index of blocks")),
         };
-        catalog.check_format(&create_options, data_key.map(DataKey::id))?;
-        catalog.preallocated =
-            catalog.read_preallocated()?.into_iter().map(|slot| (slot.sector, slot)).collect();
-        Ok(catalog)
+        disk_index.check_format(&create_options, data_key.map(DataKey::id))?;
+        disk_index.preallocated =
+            disk_index.read_preallocated()?.into_iter().map(|slot| (slot.sector, slot)).collect();
+        Ok(disk_index)
     }
 
     fn open_database(dir: &Path) -> Result<DB, OpenError> {
@@ -187,14 +187,14 @@ impl RocksCatalog {
     }
 
     /// Changes the preallocated slots in memory, and returns their previous state.
-    fn update_preallocated(&mut self, changes: &CatalogChanges) -> Vec<(u32, Option<PreallocatedSlot>)> {
+    fn update_preallocated(&mut self, changes: &DiskIndexChanges) -> Vec<(u32, Option<PreallocatedSlot>)> {
         let mut before = Vec::new();
         for change in &changes.list {
             match change {
-                CatalogChange::PutPreallocated(slot) => {
+                DiskIndexChange::PutPreallocated(slot) => {
                     before.push((slot.sector, self.preallocated.insert(slot.sector, *slot)));
                 }
-                CatalogChange::DeletePreallocated(sector) => {
+                DiskIndexChange::DeletePreallocated(sector) => {
                     before.push((*sector, self.preallocated.remove(sector)));
                 }
                 _ => {}
@@ -229,12 +229,12 @@ impl RocksCatalog {
     }
 }
 
-impl Catalog for RocksCatalog {
-    fn metadata(&self) -> Result<CatalogMetadata, OpenError> {
+impl DiskIndex for RocksDiskIndex {
+    fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
         let uuid = self.db().get(STORE_KEY).map_err(|error| open_error(&self.dir, &error))?;
         let uuid = uuid.and_then(|bytes| bytes.try_into().ok());
         let generation = self.read_u64(GENERATION_KEY)?;
-        Ok(CatalogMetadata {
+        Ok(DiskIndexMetadata {
             store: StoreId(uuid.ok_or_else(|| self.damaged("it has no store id"))?),
             generation: generation.ok_or_else(|| self.damaged("it has no generation"))?,
             extents: self.extents()?,
@@ -258,7 +258,7 @@ impl Catalog for RocksCatalog {
         Ok(unreadable)
     }
 
-    fn commit(&mut self, changes: &CatalogChanges) -> io::Result<()> {
+    fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         if changes.list.is_empty() {
             return Ok(());
         }
@@ -270,20 +270,20 @@ impl Catalog for RocksCatalog {
         let mut batch = WriteBatch::default();
         for change in &changes.list {
             match change {
-                CatalogChange::PutBlock(entry) => match &self.cipher {
+                DiskIndexChange::PutBlock(entry) => match &self.cipher {
                     None => batch.put_cf(blocks, BlockEntry::key_of(&entry.id), entry.value()),
                     Some(cipher) => {
                         let (key, value) = encrypt_entry(cipher, entry);
                         batch.put_cf(blocks, key, value);
                     }
                 },
-                CatalogChange::DeleteBlock(id) => match &self.cipher {
+                DiskIndexChange::DeleteBlock(id) => match &self.cipher {
                     None => batch.delete_cf(blocks, BlockEntry::key_of(id)),
                     Some(cipher) => batch.delete_cf(blocks, cipher.pseudonym(&BlockEntry::key_of(id))),
                 },
-                CatalogChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
-                CatalogChange::PutPreallocated(_) | CatalogChange::DeletePreallocated(_) => {}
-                CatalogChange::ReserveGenerations(reserved_until) => {
+                DiskIndexChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
+                DiskIndexChange::PutPreallocated(_) | DiskIndexChange::DeletePreallocated(_) => {}
+                DiskIndexChange::ReserveGenerations(reserved_until) => {
                     batch.put(GENERATION_KEY, reserved_until.to_le_bytes());
                 }
             }
@@ -346,8 +346,8 @@ mod tests {
     const CREATE_OPTIONS: CreateOptions =
         CreateOptions { store: StoreId([7; 16]), extent_bytes: 1 << 20, generation: 5 };
 
-    fn open(dir: &Path) -> Result<RocksCatalog, OpenError> {
-        RocksCatalog::open(dir, CREATE_OPTIONS, None)
+    fn open(dir: &Path) -> Result<RocksDiskIndex, OpenError> {
+        RocksDiskIndex::open(dir, CREATE_OPTIONS, None)
     }
 
     #[test]
@@ -355,7 +355,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let later = CreateOptions { store: StoreId([8; 16]), generation: 9, ..CREATE_OPTIONS };
-        let found = RocksCatalog::open(dir.path(), later, None).unwrap().metadata().unwrap();
+        let found = RocksDiskIndex::open(dir.path(), later, None).unwrap().metadata().unwrap();
         assert_eq!((found.store, found.generation), (CREATE_OPTIONS.store, CREATE_OPTIONS.generation));
     }
 
@@ -363,7 +363,7 @@ mod tests {
     fn entries_are_readable_only_with_their_key() {
         let dir = tempfile::tempdir().unwrap();
         let keys = [1, 2].map(|key| DataKey::from_bytes([key; 32]));
-        let open = |key: Option<&DataKey>| RocksCatalog::open(dir.path(), CREATE_OPTIONS, key);
+        let open = |key: Option<&DataKey>| RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, key);
         let entry = |number: u8| BlockEntry {
             id: BlockId { namespace: NamespaceId(1), key: BlockKey([number; 32]) },
             sector: number.into(),
@@ -375,16 +375,16 @@ mod tests {
             priority: Priority::DEFAULT,
             expires_at_ms: None,
         };
-        let mut catalog = open(Some(&keys[0])).unwrap();
-        let mut changes = CatalogChanges::default();
+        let mut disk_index = open(Some(&keys[0])).unwrap();
+        let mut changes = DiskIndexChanges::default();
         [1, 2, 3].map(entry).into_iter().for_each(|entry| changes.put_block(entry));
         changes.delete_block(&entry(2).id);
-        catalog.commit(&changes).unwrap();
-        for item in catalog.db().iterator_cf(catalog.family(BLOCKS), IteratorMode::Start) {
+        disk_index.commit(&changes).unwrap();
+        for item in disk_index.db().iterator_cf(disk_index.family(BLOCKS), IteratorMode::Start) {
             let (key, value) = item.unwrap();
             assert!(![key, value].iter().any(|bytes| bytes.windows(8).any(|part| part == [1; 8])));
         }
-        drop(catalog);
+        drop(disk_index);
         for key in [None, Some(&keys[1])] {
             let error = open(key).err().unwrap();
             assert!(matches!(error, OpenError::OtherDataKey { .. }), "{error}");
@@ -398,29 +398,29 @@ mod tests {
     #[test]
     fn refused_changes_restore_preallocated_slots() {
         let dir = tempfile::tempdir().unwrap();
-        let mut catalog = open(dir.path()).unwrap();
+        let mut disk_index = open(dir.path()).unwrap();
         let slot = |sector, from| PreallocatedSlot { sector, from: Generation(from), sectors: 1 };
-        let mut changes = CatalogChanges::default();
+        let mut changes = DiskIndexChanges::default();
         [slot(1, 1), slot(2, 2)].into_iter().for_each(|slot| changes.put_preallocated(slot));
-        catalog.commit(&changes).unwrap();
-        let known = catalog.preallocated.clone();
-        let mut refused = CatalogChanges::default();
+        disk_index.commit(&changes).unwrap();
+        let known = disk_index.preallocated.clone();
+        let mut refused = DiskIndexChanges::default();
         refused.delete_preallocated(1);
         [slot(1, 8), slot(3, 3)].into_iter().for_each(|slot| refused.put_preallocated(slot));
         refused.delete_preallocated(3);
         refused.delete_preallocated(2);
-        let before = catalog.update_preallocated(&refused);
-        assert_ne!(catalog.preallocated, known);
-        catalog.restore_preallocated(before);
-        assert_eq!(catalog.preallocated, known);
+        let before = disk_index.update_preallocated(&refused);
+        assert_ne!(disk_index.preallocated, known);
+        disk_index.restore_preallocated(before);
+        assert_eq!(disk_index.preallocated, known);
     }
 
     #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
-        let catalog = open(dir.path()).unwrap();
-        catalog.db().put(FORMAT_KEY, 9_u64.to_le_bytes()).unwrap();
-        drop(catalog);
+        let disk_index = open(dir.path()).unwrap();
+        disk_index.db().put(FORMAT_KEY, 9_u64.to_le_bytes()).unwrap();
+        drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
         assert!(error.to_string().contains("format 9") && error.to_string().contains("format 1"), "{error}");
@@ -429,10 +429,10 @@ mod tests {
     #[test]
     fn unknown_column_families_do_not_hide_the_format() {
         let dir = tempfile::tempdir().unwrap();
-        let mut catalog = open(dir.path()).unwrap();
-        catalog.db.as_mut().unwrap().create_cf("of_the_future", &Options::default()).unwrap();
-        catalog.db().put(FORMAT_KEY, 5_u64.to_le_bytes()).unwrap();
-        drop(catalog);
+        let mut disk_index = open(dir.path()).unwrap();
+        disk_index.db.as_mut().unwrap().create_cf("of_the_future", &Options::default()).unwrap();
+        disk_index.db().put(FORMAT_KEY, 5_u64.to_le_bytes()).unwrap();
+        drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 5, .. }), "{error}");
     }
@@ -450,7 +450,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let changed = CreateOptions { extent_bytes: 2 << 20, ..CREATE_OPTIONS };
-        let error = RocksCatalog::open(dir.path(), changed, None).err().unwrap();
+        let error = RocksDiskIndex::open(dir.path(), changed, None).err().unwrap();
         assert!(
             matches!(error, OpenError::ExtentBytesChanged { found: 0x10_0000, configured: 0x20_0000, .. }),
             "{error}"

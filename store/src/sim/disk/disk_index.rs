@@ -11,8 +11,8 @@ use hearth_proto::limits::SECTOR_BYTES;
 use super::SimulatedDisk;
 use super::faults::Faults;
 use crate::error::OpenError;
-use crate::nvme::catalog::{Catalog, CatalogChange, CatalogChanges, CatalogMetadata};
 use crate::nvme::device::CompletionCallback;
+use crate::nvme::disk_index::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::{self, Codec};
 use crate::nvme::format::{
     BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, PreallocatedSlot, RecordTag, StoreId,
@@ -22,7 +22,7 @@ use crate::sync::lock;
 use crate::writer::CommitQueue;
 
 /// The contents of the index and its planned faults. It survives a crash.
-pub(crate) struct CatalogState {
+pub(crate) struct DiskIndexState {
     extent_bytes: usize,
     pub(crate) blocks: BTreeMap<BlockId, BlockEntry>,
     pub(crate) extents: BTreeMap<u32, ExtentEntry>,
@@ -30,7 +30,7 @@ pub(crate) struct CatalogState {
     pub(crate) preallocated: BTreeMap<u32, PreallocatedSlot>,
     generation: u64,
     /// The commit in flight.
-    pending: Option<(CatalogChanges, CompletionCallback)>,
+    pending: Option<(DiskIndexChanges, CompletionCallback)>,
     rng: Rng,
     faults: Faults,
     /// Set by a crash during a commit: later changes are lost.
@@ -38,7 +38,7 @@ pub(crate) struct CatalogState {
     pub(crate) commits: u64,
     pub(crate) refusals: u64,
     /// Changes that were applied and not traced yet.
-    pub(crate) committed: Vec<CatalogChange>,
+    pub(crate) committed: Vec<DiskIndexChange>,
     /// True if a read returned bytes from a wrong place while the store opened: later differences are then
     /// excused.
     pub(crate) misread: bool,
@@ -57,7 +57,7 @@ pub(crate) struct PowerFailure {
     pub(crate) applied: bool,
 }
 
-impl CatalogState {
+impl DiskIndexState {
     pub(crate) fn new(extent_bytes: usize, rng: Rng) -> Arc<Mutex<Self>> {
         Arc::new(Mutex::new(Self {
             extent_bytes,
@@ -102,21 +102,21 @@ impl CatalogState {
         }
     }
 
-    fn apply(&mut self, changes: &CatalogChanges) {
+    fn apply(&mut self, changes: &DiskIndexChanges) {
         self.committed.extend_from_slice(&changes.list);
         for change in &changes.list {
             match change {
-                CatalogChange::PutBlock(entry) => drop(self.blocks.insert(entry.id, *entry)),
-                CatalogChange::DeleteBlock(id) => drop(self.blocks.remove(id)),
-                CatalogChange::PutExtent(entry) => drop(self.extents.insert(entry.extent, *entry)),
-                CatalogChange::PutPreallocated(slot) => drop(self.preallocated.insert(slot.sector, *slot)),
-                CatalogChange::DeletePreallocated(sector) => drop(self.preallocated.remove(sector)),
-                CatalogChange::ReserveGenerations(reserved_until) => self.generation = *reserved_until,
+                DiskIndexChange::PutBlock(entry) => drop(self.blocks.insert(entry.id, *entry)),
+                DiskIndexChange::DeleteBlock(id) => drop(self.blocks.remove(id)),
+                DiskIndexChange::PutExtent(entry) => drop(self.extents.insert(entry.extent, *entry)),
+                DiskIndexChange::PutPreallocated(slot) => drop(self.preallocated.insert(slot.sector, *slot)),
+                DiskIndexChange::DeletePreallocated(sector) => drop(self.preallocated.remove(sector)),
+                DiskIndexChange::ReserveGenerations(reserved_until) => self.generation = *reserved_until,
             }
         }
     }
 
-    fn commit(&mut self, changes: &CatalogChanges) -> io::Result<()> {
+    fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         if changes.list.is_empty() {
             return Ok(());
         }
@@ -151,12 +151,12 @@ pub(crate) struct FailedExtents {
 
 /// The handle of one store to the index.
 #[derive(Clone)]
-pub(crate) struct SimulatedCatalog {
-    pub(crate) state: Arc<Mutex<CatalogState>>,
+pub(crate) struct SimulatedDiskIndex {
+    pub(crate) state: Arc<Mutex<DiskIndexState>>,
     pub(crate) disks: Disks,
 }
 
-impl SimulatedCatalog {
+impl SimulatedDiskIndex {
     /// True if a commit is in flight.
     pub(crate) fn is_committing(&self) -> bool {
         lock(&self.state).pending.is_some()
@@ -182,20 +182,20 @@ impl SimulatedCatalog {
         }
     }
 
-    fn check_and_commit(&self, changes: &CatalogChanges) -> io::Result<()> {
+    fn check_and_commit(&self, changes: &DiskIndexChanges) -> io::Result<()> {
         self.check_durable(changes);
         lock(&self.state).commit(changes)
     }
 
     /// Checks that the records of new entries are durable when the commit is requested. Until the commit
     /// ends, they may be released again.
-    fn check_durable(&self, changes: &CatalogChanges) {
+    fn check_durable(&self, changes: &DiskIndexChanges) {
         let mut state = lock(&self.state);
         for change in &changes.list {
-            let CatalogChange::PutBlock(entry) = change else { continue };
+            let DiskIndexChange::PutBlock(entry) = change else { continue };
             // The same commit may change the class of the extent.
             let new_extent = changes.list.iter().rev().find_map(|change| match change {
-                CatalogChange::PutExtent(extent) if state.extent_of(entry) == extent.extent => Some(extent),
+                DiskIndexChange::PutExtent(extent) if state.extent_of(entry) == extent.extent => Some(extent),
                 _ => None,
             });
             // Records in a failed extent are not read.
@@ -240,7 +240,7 @@ impl RecordLocation {
     }
 }
 
-impl CatalogState {
+impl DiskIndexState {
     /// The place of an entry's record; `None` if the index has no entry for its extent.
     pub(crate) fn location_of(&self, entry: &BlockEntry) -> Option<RecordLocation> {
         self.location_in(entry, None)
@@ -318,10 +318,10 @@ fn payload_crc(footer: &Footer, record: &[u8]) -> Option<u32> {
     Some(crc32fast::hash(&payload))
 }
 
-impl Catalog for SimulatedCatalog {
-    fn metadata(&self) -> Result<CatalogMetadata, OpenError> {
+impl DiskIndex for SimulatedDiskIndex {
+    fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
         let state = lock(&self.state);
-        Ok(CatalogMetadata {
+        Ok(DiskIndexMetadata {
             store: STORE,
             generation: state.generation,
             extents: state.extents.values().copied().collect(),
@@ -334,19 +334,19 @@ impl Catalog for SimulatedCatalog {
         Ok(0)
     }
 
-    fn commit(&mut self, changes: &CatalogChanges) -> io::Result<()> {
+    fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()> {
         self.check_and_commit(changes)
     }
 }
 
-impl CommitQueue for SimulatedCatalog {
-    fn submit(&mut self, changes: CatalogChanges, done: CompletionCallback) {
+impl CommitQueue for SimulatedDiskIndex {
+    fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback) {
         self.check_durable(&changes);
         let before = lock(&self.state).pending.replace((changes, done));
         assert!(before.is_none(), "one commit at a time");
     }
 
-    fn commit_now(&mut self, changes: CatalogChanges) -> io::Result<()> {
+    fn commit_now(&mut self, changes: DiskIndexChanges) -> io::Result<()> {
         self.check_and_commit(&changes)
     }
 }

@@ -6,26 +6,26 @@ mod rocks_db;
 use std::io;
 
 use hearth_proto::BlockId;
-pub(crate) use rocks_db::{CreateOptions, RocksCatalog};
+pub(crate) use rocks_db::{CreateOptions, RocksDiskIndex};
 
 use super::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
 use crate::error::OpenError;
 
 /// The index of one store's slabs. After the store has opened, only one thread uses it.
-pub(crate) trait Catalog: Send {
+pub(crate) trait DiskIndex: Send {
     /// The contents of the index besides blocks.
-    fn metadata(&self) -> Result<CatalogMetadata, OpenError>;
+    fn metadata(&self) -> Result<DiskIndexMetadata, OpenError>;
 
     /// Calls `visit` for every block in the index, in any order. Returns the number of unreadable entries.
     fn blocks(&self, visit: &mut dyn FnMut(BlockEntry)) -> Result<u64, OpenError>;
 
     /// Makes the changes durable, all or none. After an error, they may be durable or not.
-    fn commit(&mut self, changes: &CatalogChanges) -> io::Result<()>;
+    fn commit(&mut self, changes: &DiskIndexChanges) -> io::Result<()>;
 }
 
 /// The contents of an index besides blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct CatalogMetadata {
+pub(crate) struct DiskIndexMetadata {
     /// Identifies the store; the superblock of each slab repeats it.
     pub(crate) store: StoreId,
     /// Generations from here on were never used.
@@ -37,13 +37,13 @@ pub(crate) struct CatalogMetadata {
 
 /// Changes that are committed together, in this order.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct CatalogChanges {
-    pub(crate) list: Vec<CatalogChange>,
+pub(crate) struct DiskIndexChanges {
+    pub(crate) list: Vec<DiskIndexChange>,
 }
 
 /// One change of the index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum CatalogChange {
+pub(crate) enum DiskIndexChange {
     PutBlock(BlockEntry),
     DeleteBlock(BlockId),
     PutExtent(ExtentEntry),
@@ -55,28 +55,28 @@ pub(crate) enum CatalogChange {
     ReserveGenerations(u64),
 }
 
-impl CatalogChanges {
+impl DiskIndexChanges {
     pub(crate) fn put_block(&mut self, entry: BlockEntry) {
-        self.list.push(CatalogChange::PutBlock(entry));
+        self.list.push(DiskIndexChange::PutBlock(entry));
     }
 
     pub(crate) fn delete_block(&mut self, id: &BlockId) {
-        self.list.push(CatalogChange::DeleteBlock(*id));
+        self.list.push(DiskIndexChange::DeleteBlock(*id));
     }
 
     pub(crate) fn put_extent(&mut self, entry: ExtentEntry) {
-        self.list.push(CatalogChange::PutExtent(entry));
+        self.list.push(DiskIndexChange::PutExtent(entry));
     }
 
     pub(crate) fn put_preallocated(&mut self, slot: PreallocatedSlot) {
-        self.list.push(CatalogChange::PutPreallocated(slot));
+        self.list.push(DiskIndexChange::PutPreallocated(slot));
     }
 
     pub(crate) fn delete_preallocated(&mut self, sector: u32) {
-        self.list.push(CatalogChange::DeletePreallocated(sector));
+        self.list.push(DiskIndexChange::DeletePreallocated(sector));
     }
 
     pub(crate) fn reserve_generations(&mut self, reserved_until: u64) {
-        self.list.push(CatalogChange::ReserveGenerations(reserved_until));
+        self.list.push(DiskIndexChange::ReserveGenerations(reserved_until));
     }
 }
