@@ -15,7 +15,7 @@
 //! - `error`: one enum per operation
 //! - `discovery`: how nodes find each other through seeds, form a cluster, or join one
 //! - `node`: this node as a member: registration, proposals, consistent reads
-//! - `blocks`: lookups, placement, prefill claims, pins, retention and block reports
+//! - `blocks`: lookups, replica assignment, prefill claims, pins, retention and block reports
 //! - `leader`: what a Raft leader does: failure detection, choice of voters, expiry
 //! - `cluster`: [`Cluster`], the public handle
 //!
@@ -66,7 +66,7 @@ mod tests;
 pub use blocks::{
     BlockSource, ChainReplicas, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, LookupResult,
     NamespaceShare, OfflineReplica, PinResult, ReplicaLocation, ReplicationPolicy, RetentionTarget,
-    WatchResult, placement,
+    WatchResult, assignment,
 };
 pub use cluster::Cluster;
 #[cfg(feature = "sim")]

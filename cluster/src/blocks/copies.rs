@@ -7,7 +7,7 @@ use hearth_proto::{BlockId, BlockKey, Fingerprint, Incarnation, NamespaceId, Nod
 use rustc_hash::{FxHashMap, FxHashSet};
 use v1::NodeState;
 
-use super::placement::{NodeReplica, ReplicaPlacement, StorageNode};
+use super::assignment::{NodeReplica, ReplicaAssignment, StorageNode};
 use crate::node::LocalNode;
 use crate::state::{Replica, State, tier_bit};
 
@@ -44,10 +44,10 @@ impl LocalNode {
         ReplicationPolicy { cluster: control.policy(), namespaces }
     }
 
-    pub(crate) fn placement(&self) -> ReplicaPlacement {
+    pub(crate) fn assignment(&self) -> ReplicaAssignment {
         let (policy, records) = {
             let replicated = self.control.replicated();
-            let State::Control(control) = &replicated.state else { return ReplicaPlacement::default() };
+            let State::Control(control) = &replicated.state else { return ReplicaAssignment::default() };
             let serves = |node: &&v1::NodeRecord| control.serving_incarnation(NodeId(node.node_id)).is_some();
             (control.policy(), control.nodes().filter(serves).cloned().collect::<Vec<_>>())
         };
@@ -69,7 +69,7 @@ impl LocalNode {
             }
         };
         let nodes: Vec<StorageNode> = records.into_iter().map(storage_node).collect();
-        ReplicaPlacement::new(&nodes, policy.ramp_ms)
+        ReplicaAssignment::new(&nodes, policy.ramp_ms)
     }
 
     pub(crate) fn copies_of(&self, id: &BlockId) -> Vec<NodeReplica> {

@@ -1,11 +1,11 @@
-//! Operations on blocks: lookups, placement, claims on missing blocks, pins and retentions, and the reports of this
-//! node's blocks.
+//! Operations on blocks: lookups, replica assignment, claims on missing blocks, pins and retentions, and the reports of
+//! this node's blocks.
 
+pub mod assignment;
 mod claims;
 mod copies;
 mod lookup;
 mod offline;
-pub mod placement;
 mod reports;
 mod retention_sync;
 mod tenancy;

@@ -18,7 +18,7 @@ use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use crate::blocks::placement::{NodeReplica, ReplicaPlacement};
+use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
 use crate::blocks::{
     BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, ReplicationPolicy,
     RetentionTarget, WatchResult,
@@ -288,9 +288,9 @@ impl Cluster {
         self.0.is_durable_elsewhere(id)
     }
 
-    /// The nodes that serve blocks, prepared for decisions about placement.
-    pub fn placement(&self) -> ReplicaPlacement {
-        self.0.placement()
+    /// The nodes that serve blocks, prepared for the assignment of replicas.
+    pub fn assignment(&self) -> ReplicaAssignment {
+        self.0.assignment()
     }
 
     /// How many replicas each block should have, according to this node's copy of the control state.

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_cluster::Cluster;
-use hearth_cluster::placement::NodeReplica;
+use hearth_cluster::assignment::NodeReplica;
 use hearth_fabric::{BlockStatus, PutItem, Transport};
 use hearth_proto::limits::COPY_PAUSE_MS;
 use hearth_proto::{AckLevel, BlockId, Fingerprint, NodeId};
@@ -64,7 +64,7 @@ impl CopyJob {
         let own = self.cluster.node_id();
         let copies = self.known_copies(&task, own, &recent_nodes);
         let (name, replicas) = (Fingerprint::of(&task.id), self.plan.policy.replicas_of(task.id.namespace));
-        let Some(shortage) = self.plan.placement.find_shortage(&name, &copies, replicas) else {
+        let Some(shortage) = self.plan.assignment.find_shortage(&name, &copies, replicas) else {
             return outcome;
         };
         if shortage.responsible != own && !task.is_new {
@@ -74,7 +74,7 @@ impl CopyJob {
         let mut excluded = self.peers.paused(Instant::now());
         excluded.push(own);
         let wanted = settled + shortage.missing;
-        let chosen = self.plan.placement.choose(&name, &shortage.settled, wanted, &excluded);
+        let chosen = self.plan.assignment.choose(&name, &shortage.settled, wanted, &excluded);
         let targets = chosen.get(settled..).unwrap_or_default();
         outcome.should_retry = targets.len() < shortage.missing;
         if targets.is_empty() {
@@ -89,7 +89,7 @@ impl CopyJob {
             }
             Err(_) => return CopyOutcome { should_retry: true, failures: 1, ..outcome },
         };
-        let durable = shortage.durable && self.plan.placement.has_durable();
+        let durable = shortage.durable && self.plan.assignment.has_durable();
         for target in targets {
             match self.send_copy(*target, &task, &copy, durable, deadline).await {
                 SendResult::Stored => outcome.copied_to.push(*target),

@@ -1,7 +1,7 @@
 //! Replication: copies new blocks to other nodes, and restores replicas that were lost with a node or are
 //! on a draining one.
 //!
-//! For each block, one of its replica nodes is responsible, as determined by [`hearth_cluster::placement`].
+//! For each block, one of its replica nodes is responsible, as determined by [`hearth_cluster::assignment`].
 //! That node sends the missing replicas. All nodes compute the same result from the directory, so no
 //! coordination is needed.
 //!
@@ -227,7 +227,7 @@ impl Replicator {
         }
         let is_old = now.saturating_duration_since(self.plan_created_at) >= PLAN_AGE_MAX;
         if is_old || changed || has_policy_changed || drain_began {
-            self.plan = Arc::new(ReplicationPlan { placement: cluster.placement(), policy });
+            self.plan = Arc::new(ReplicationPlan { assignment: cluster.assignment(), policy });
             self.plan_created_at = now;
             self.rate_limiter.set_rate(self.rate_share(&nodes), now);
         }

@@ -4,7 +4,7 @@
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-use hearth_cluster::placement::ReplicaPlacement;
+use hearth_cluster::assignment::ReplicaAssignment;
 use hearth_cluster::{Cluster, ReplicationPolicy};
 use hearth_proto::{BlockId, Fingerprint, NodeId};
 use hearth_store::{EvictionRank, Store};
@@ -19,7 +19,7 @@ const BATCH_BLOCKS: usize = 1_024;
 /// The policy and the state of the nodes that determine which replicas are missing.
 #[derive(Debug, Default)]
 pub(super) struct ReplicationPlan {
-    pub(super) placement: ReplicaPlacement,
+    pub(super) assignment: ReplicaAssignment,
     pub(super) policy: ReplicationPolicy,
 }
 
@@ -143,7 +143,7 @@ fn find_missing(
         }
         let (id, payload_len) = held[at];
         let replicas = plan.policy.replicas_of(id.namespace);
-        let Some(shortage) = plan.placement.find_shortage(&Fingerprint::of(&id), copies, replicas) else {
+        let Some(shortage) = plan.assignment.find_shortage(&Fingerprint::of(&id), copies, replicas) else {
             return;
         };
         let is_meant = scope == SearchScope::All || shortage.settled.is_empty();

@@ -205,18 +205,18 @@ impl ProgressInner {
 
 /// Adds up the missing replicas of all blocks.
 fn compute_directory_totals(cluster: &Cluster) -> DirectoryTotals {
-    let (placement, policy) = (cluster.placement(), cluster.replication_policy());
+    let (assignment, policy) = (cluster.assignment(), cluster.replication_policy());
     let mut totals = DirectoryTotals::default();
     for position in 0..cluster.directory_groups().count() as usize {
         for range in 0..=u8::MAX {
             cluster.for_each_in_range(position, range, |name, payload_len, copies| {
                 let replicas = policy.replicas_of(name.namespace);
-                if let Some(shortage) = placement.find_shortage(name, copies, replicas) {
+                if let Some(shortage) = assignment.find_shortage(name, copies, replicas) {
                     totals.missing.add(payload_len, shortage.missing as u64);
                 }
                 // This also counts blocks for which no other node has space.
-                if placement.is_only_on_draining(copies) {
-                    for copy in copies.iter().filter(|copy| !placement.keeps_blocks(copy.node)) {
+                if assignment.is_only_on_draining(copies) {
+                    for copy in copies.iter().filter(|copy| !assignment.keeps_blocks(copy.node)) {
                         totals.only_on_draining.entry(copy.node).or_default().add(payload_len, 1);
                     }
                 }

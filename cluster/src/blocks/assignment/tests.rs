@@ -33,9 +33,9 @@ fn on(node: u64, host: bool, nvme: bool) -> NodeReplica {
 }
 
 /// How often each node is the first choice for many blocks, by node.
-fn shares(placement: &ReplicaPlacement) -> FxHashMap<NodeId, u32> {
+fn shares(assignment: &ReplicaAssignment) -> FxHashMap<NodeId, u32> {
     let mut shares = FxHashMap::default();
-    (0..40_000).for_each(|n| *shares.entry(placement.choose(&block(n), &[], 1, &[])[0]).or_default() += 1);
+    (0..40_000).for_each(|n| *shares.entry(assignment.choose(&block(n), &[], 1, &[])[0]).or_default() += 1);
     shares
 }
 
@@ -64,8 +64,8 @@ proptest! {
     fn chosen_nodes_are_distinct_and_accept_blocks(
         storage_nodes in any_storage_nodes(), number: u64, replicas in 1..6_usize, writer in 0..14_u64,
     ) {
-        let placement = ReplicaPlacement::new(&storage_nodes, 0);
-        let chosen = placement.choose(&block(number), &[NodeId(writer)], replicas, &[]);
+        let assignment = ReplicaAssignment::new(&storage_nodes, 0);
+        let chosen = assignment.choose(&block(number), &[NodeId(writer)], replicas, &[]);
         let accepts_blocks = |id: &NodeId| storage_nodes.iter().any(|node| node.node == *id && node.accepts_blocks);
         let mut distinct = chosen.to_vec();
         distinct.sort_unstable();
@@ -83,7 +83,7 @@ proptest! {
     fn replicas_are_spread_over_zones(
         storage_nodes in any_storage_nodes(), number: u64, replicas in 1..6_usize, writer in 0..14_u64,
     ) {
-        let chosen = ReplicaPlacement::new(&storage_nodes, 0).choose(&block(number), &[NodeId(writer)], replicas, &[]);
+        let chosen = ReplicaAssignment::new(&storage_nodes, 0).choose(&block(number), &[NodeId(writer)], replicas, &[]);
         let zone = |id: &NodeId| {
             storage_nodes.iter().find(|node| node.node == *id).map(|node| &node.zone)
         };
@@ -100,7 +100,7 @@ proptest! {
         let mut fewer = storage_nodes.clone();
         let gone = fewer.remove(gone.index(storage_nodes.len())).node;
         let choose = |nodes: &[StorageNode]| {
-            ReplicaPlacement::new(nodes, 0).choose(&block(number), &[], replicas, &[])
+            ReplicaAssignment::new(nodes, 0).choose(&block(number), &[], replicas, &[])
         };
         let (with, without) = (choose(&storage_nodes), choose(&fewer));
         let stayed: Vec<_> = with.iter().filter(|node| **node != gone).collect();
@@ -115,16 +115,16 @@ proptest! {
         storage_nodes in any_storage_nodes(), number: u64, replicas in 0..4_usize,
         held in proptest::collection::vec((1..14_u64, any::<bool>(), any::<bool>()), 0..5),
     ) {
-        let placement = ReplicaPlacement::new(&storage_nodes, 0);
+        let assignment = ReplicaAssignment::new(&storage_nodes, 0);
         let copies: Vec<_> = held.iter().map(|(node, host, nvme)| on(*node, *host, *nvme)).collect();
         let mut reversed = copies.clone();
         reversed.reverse();
-        let shortage = placement.find_shortage(&block(number), &copies, replicas);
-        prop_assert_eq!(&shortage, &placement.find_shortage(&block(number), &reversed, replicas));
+        let shortage = assignment.find_shortage(&block(number), &copies, replicas);
+        prop_assert_eq!(&shortage, &assignment.find_shortage(&block(number), &reversed, replicas));
         if let Some(shortage) = shortage {
             prop_assert!(copies.iter().any(|copy| copy.node == shortage.responsible));
             let all = shortage.settled.len() + shortage.missing;
-            let chosen = placement.choose(&block(number), &shortage.settled, all, &[]);
+            let chosen = assignment.choose(&block(number), &shortage.settled, all, &[]);
             prop_assert_eq!(chosen.len(), all, "there is a node for everything that is missing");
         }
     }
@@ -138,7 +138,7 @@ fn nodes_are_chosen_by_free_capacity() {
         StorageNode { used_bytes: 50 * GIB, ..storage_node(3, "") },
         StorageNode { used_bytes: 100 * GIB, ..storage_node(4, "") },
     ];
-    let shares = shares(&ReplicaPlacement::new(&storage_nodes, 0));
+    let shares = shares(&ReplicaAssignment::new(&storage_nodes, 0));
     let unit = 40_000.0 / (1.0 + 2.0 + 0.5 + FULL_STEP / FREE_STEPS as f64);
     for (node, expected) in [(1, 1.0), (2, 2.0), (3, 0.5), (4, FULL_STEP / FREE_STEPS as f64)] {
         let share = f64::from(shares.get(&NodeId(node)).copied().unwrap_or(0));
@@ -156,11 +156,11 @@ fn one_block_does_not_change_a_weight() {
 #[test]
 fn a_returned_node_is_ramped_in() {
     let share = |up_ms| {
-        let placement = ReplicaPlacement::new(
+        let assignment = ReplicaAssignment::new(
             &[storage_node(1, ""), storage_node(2, ""), StorageNode { up_ms, ..storage_node(3, "") }],
             1_000,
         );
-        shares(&placement).get(&NodeId(3)).copied().unwrap_or(0)
+        shares(&assignment).get(&NodeId(3)).copied().unwrap_or(0)
     };
     let (new, half, full) = (share(0), share(500), share(1_000));
     assert!(new > 0, "it is used from the start");
@@ -175,17 +175,17 @@ fn draining_nodes_are_sources_only() {
         storage_node(2, ""),
         storage_node(3, ""),
     ];
-    let placement = ReplicaPlacement::new(&storage_nodes, 0);
-    let only_there = placement
+    let assignment = ReplicaAssignment::new(&storage_nodes, 0);
+    let only_there = assignment
         .find_shortage(&block(1), &[on(1, true, true)], 1)
         .expect("its last replica is on a drained node");
     assert_eq!((only_there.responsible, only_there.missing, only_there.durable), (NodeId(1), 1, true));
-    assert_eq!(placement.find_shortage(&block(1), &[on(1, true, true), on(2, false, true)], 1), None);
-    let second = placement
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, true), on(2, false, true)], 1), None);
+    let second = assignment
         .find_shortage(&block(1), &[on(1, true, true), on(2, false, true)], 2)
         .expect("one is short");
     assert_eq!((second.responsible, second.missing), (NodeId(2), 1), "a node that is not drained acts");
-    assert_eq!(placement.choose(&block(1), &second.settled, 2, &[])[..], ids(&[2, 3])[..]);
+    assert_eq!(assignment.choose(&block(1), &second.settled, 2, &[])[..], ids(&[2, 3])[..]);
 }
 
 #[test]
@@ -195,23 +195,23 @@ fn blocks_without_a_durable_replica_are_moved_not_replicated() {
         storage_node(2, ""),
         storage_node(3, ""),
     ];
-    let placement = ReplicaPlacement::new(&storage_nodes, 0);
-    let saved = placement.find_shortage(&block(1), &[on(1, true, false)], 3).expect("no other node has it");
+    let assignment = ReplicaAssignment::new(&storage_nodes, 0);
+    let saved = assignment.find_shortage(&block(1), &[on(1, true, false)], 3).expect("no other node has it");
     assert_eq!((saved.missing, saved.durable), (1, false));
-    assert_eq!(placement.find_shortage(&block(1), &[on(1, true, false), on(2, true, false)], 3), None);
-    assert_eq!(placement.find_shortage(&block(1), &[on(2, true, false)], 3), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, false), on(2, true, false)], 3), None);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(2, true, false)], 3), None);
     // A replica in another node's memory does not replace one on NVMe.
-    assert!(placement.find_shortage(&block(1), &[on(1, false, true), on(2, true, false)], 1).is_some());
+    assert!(assignment.find_shortage(&block(1), &[on(1, false, true), on(2, true, false)], 1).is_some());
 }
 
 #[test]
 fn memory_counts_as_durable_without_nvme_nodes() {
     let memory = |node| StorageNode { durable: false, ..storage_node(node, "") };
-    let alone = ReplicaPlacement::new(&[memory(1), memory(2)], 0);
+    let alone = ReplicaAssignment::new(&[memory(1), memory(2)], 0);
     let short = alone.find_shortage(&block(1), &[on(1, true, false)], 2).expect("one is short");
     assert_eq!((short.missing, short.durable), (1, true));
     assert_eq!(alone.find_shortage(&block(1), &[on(1, true, false), on(2, true, false)], 2), None);
-    let mixed = ReplicaPlacement::new(&[memory(1), storage_node(2, ""), storage_node(3, "")], 0);
+    let mixed = ReplicaAssignment::new(&[memory(1), storage_node(2, ""), storage_node(3, "")], 0);
     assert!((0..100).all(|n| !mixed.choose(&block(n), &[], 2, &[]).contains(&NodeId(1))));
     assert_eq!(
         mixed.find_shortage(&block(1), &[on(1, true, false)], 2),
@@ -222,14 +222,14 @@ fn memory_counts_as_durable_without_nvme_nodes() {
 
 #[test]
 fn no_shortage_without_a_node_that_accepts_the_block() {
-    let placement = ReplicaPlacement::new(&[storage_node(1, "")], 0);
-    assert_eq!(placement.find_shortage(&block(1), &[on(1, true, true)], 3), None);
+    let assignment = ReplicaAssignment::new(&[storage_node(1, "")], 0);
+    assert_eq!(assignment.find_shortage(&block(1), &[on(1, true, true)], 3), None);
     assert_eq!(
-        placement.find_shortage(&block(1), &[], 3),
+        assignment.find_shortage(&block(1), &[], 3),
         None,
         "a block without a replica cannot be copied"
     );
-    let drained = ReplicaPlacement::new(
+    let drained = ReplicaAssignment::new(
         &[
             StorageNode { accepts_blocks: false, ..storage_node(1, "") },
             StorageNode { accepts_blocks: false, ..storage_node(2, "") },
@@ -240,14 +240,14 @@ fn no_shortage_without_a_node_that_accepts_the_block() {
     assert_eq!(drained.find_shortage(&block(1), &copies, 1), None, "no node accepts it");
     assert!(drained.is_only_on_draining(&copies), "it is lost with the drained nodes");
     assert!(
-        !placement.is_only_on_draining(&[on(1, true, true)])
-            && placement.is_only_on_draining(&[on(7, true, true)])
+        !assignment.is_only_on_draining(&[on(1, true, true)])
+            && assignment.is_only_on_draining(&[on(7, true, true)])
     );
     assert_eq!(
-        placement.find_shortage(&block(1), &[on(7, true, true)], 3),
+        assignment.find_shortage(&block(1), &[on(7, true, true)], 3),
         None,
         "replicas on a node that is down do not count"
     );
-    let avoided = ReplicaPlacement::new(&[storage_node(1, ""), storage_node(2, "")], 0);
+    let avoided = ReplicaAssignment::new(&[storage_node(1, ""), storage_node(2, "")], 0);
     assert_eq!(avoided.choose(&block(1), &ids(&[1]), 2, &ids(&[2]))[..], ids(&[1])[..]);
 }

@@ -1,7 +1,7 @@
-//! Placement of replicas. Pure: the state of the cluster is an argument.
+//! Assignment of replicas. Pure: the state of the cluster is an argument.
 //!
-//! The module answers two questions: which nodes should store a block ([`ReplicaPlacement::choose`]), and which
-//! replicas are missing, with the one node that creates them ([`ReplicaPlacement::find_shortage`]). It neither reads
+//! The module answers two questions: which nodes should store a block ([`ReplicaAssignment::choose`]), and which
+//! replicas are missing, with the one node that creates them ([`ReplicaAssignment::find_shortage`]). It neither reads
 //! the directory nor copies blocks nor stores its decisions. A new replica appears in the directory once it exists.
 
 #[cfg(test)]
@@ -21,7 +21,7 @@ const FREE_STEPS: u64 = 16;
 /// block by evicting others.
 const FULL_STEP: f64 = 0.25;
 
-/// A node that serves blocks, with the properties that placement uses.
+/// A node that serves blocks, with the properties that assignment uses.
 #[derive(Clone, Debug)]
 pub struct StorageNode {
     /// The node's id in the cluster.
@@ -69,7 +69,7 @@ pub struct ReplicaShortage {
 
 /// The nodes that serve blocks, with their weights.
 #[derive(Clone, Debug, Default)]
-pub struct ReplicaPlacement {
+pub struct ReplicaAssignment {
     nodes: Vec<WeightedNode>,
     by_id: FxHashMap<NodeId, usize>,
     /// Number of nodes that accept durable replicas, or any replicas if no node is durable.
@@ -94,7 +94,7 @@ impl WeightedNode {
     }
 }
 
-impl ReplicaPlacement {
+impl ReplicaAssignment {
     /// Computes the weight of each node that serves blocks. A new node starts with a small weight and reaches its full
     /// weight after `ramp_ms`; zero is the default.
     pub fn new(storage_nodes: &[StorageNode], ramp_ms: u64) -> Self {
