@@ -28,7 +28,7 @@
 //! |---|---|
 //! | `client.rs` | the public API |
 //! | `blocks/` | lookup, get, put, remove, and the transport probe |
-//! | `pool/` | known nodes and the connections to them |
+//! | `nodes/` | known nodes and the connections to them |
 //! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |
 //! | `routing/` | client of the KV-aware request routers |
@@ -40,7 +40,7 @@ mod client;
 mod config;
 mod error;
 mod health;
-mod pool;
+mod nodes;
 mod routing;
 mod rpc;
 mod store_breaker;

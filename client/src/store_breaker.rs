@@ -12,7 +12,7 @@ use hearth_proto::{BlockKey, Incarnation, Urgency};
 use crate::client::Client;
 use crate::error::DiscoveryError;
 use crate::health::{BreakerState, CallOutcome, LATENESS_VALID_MS, LateBlock, Outage, RESPONSE_MS_MIN};
-use crate::pool::{ControlPeer, DataPeer, TransferSpec};
+use crate::nodes::{ControlPeer, DataPeer, TransferSpec};
 use crate::rpc::ClientState;
 
 /// Time limit of a probe.

@@ -134,7 +134,7 @@ pub const RESERVATION_MS_DEFAULT: u64 = 600_000;
 pub const ROUTER_MEASURES_MAX: usize = 256;
 
 /// Longest name of a model, a tenant, an adapter or an instance.
-pub const POOL_NAME_BYTES_MAX: usize = 256;
+pub const PARTITION_NAME_BYTES_MAX: usize = 256;
 /// Maximum number of tokens in one block.
 pub const BLOCK_TOKENS_MAX: u32 = 65_536;
 

@@ -12,7 +12,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`events`] | decodes the KV cache events of engines, and puts them in order |
-//! | [`catalog`] | the workers of each pool, and the blocks that each worker holds |
+//! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |
 //! | `cost` | models for the duration of prefills, decoding steps and transfers, learned from reports |
 //! | [`placement`] | chooses a worker by its expected cost, and keeps reservations |

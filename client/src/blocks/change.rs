@@ -12,7 +12,7 @@ use hearth_proto::{BlockKey, NodeId};
 use super::lookup::{Freshness, LookupResult};
 use crate::chain::Chain;
 use crate::health::CallOutcome;
-use crate::pool::TransferSpec;
+use crate::nodes::TransferSpec;
 use crate::rpc::{ClientState, attempt_deadline};
 
 /// The result of a removal or a demotion for one block.

@@ -14,7 +14,7 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::chain::Chain;
 use crate::error::LookupError;
-use crate::pool::ControlPeer;
+use crate::nodes::ControlPeer;
 use crate::rpc::{CallFailure, ClientState, RetryPolicy, is_refusal};
 use crate::trace::{self, current_trace, with_trace};
 

@@ -12,7 +12,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::pool::{connection_options, parse_addresses};
+use crate::nodes::{connection_options, parse_addresses};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.

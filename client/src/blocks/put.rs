@@ -17,7 +17,7 @@ use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::RequestError;
 use crate::health::CallOutcome;
-use crate::pool::{DataPeer, TransferSpec, distribute};
+use crate::nodes::{DataPeer, TransferSpec, distribute};
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
 use crate::trace;
 

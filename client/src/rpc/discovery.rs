@@ -13,7 +13,7 @@ use tonic::{Request, Response, Status};
 
 use super::{CallFailure, ClientState, RetryPolicy, call_peer, is_refusal, root_cause};
 use crate::error::{DiscoveryError, StatusError};
-use crate::pool::ControlPeer;
+use crate::nodes::ControlPeer;
 
 impl ClientState {
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {

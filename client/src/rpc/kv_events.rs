@@ -9,7 +9,7 @@ use hearth_proto::v1;
 use hearth_proto::v1::events_client::EventsClient;
 
 use super::ClientState;
-use crate::pool::ControlPeer;
+use crate::nodes::ControlPeer;
 
 /// Maximum number of nodes to which an engine sends block names. The engine's own node comes first.
 const KV_EVENT_NODES_MAX: usize = 16;

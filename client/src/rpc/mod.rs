@@ -21,7 +21,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::RequestError;
-use crate::pool::ControlPeer;
+use crate::nodes::ControlPeer;
 use crate::trace::{self, current_trace, with_trace};
 pub use claims::{ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
 pub(crate) use state::ClientState;

@@ -12,7 +12,7 @@ use hearth_tls::Tls;
 use super::name_pauses::NamePauses;
 use crate::config::{ClientConfig, RdmaDevices};
 use crate::error::DiscoveryError;
-use crate::pool::{ControlPeer, Topology, TransferLog};
+use crate::nodes::{ControlPeer, Topology, TransferLog};
 
 /// Configuration, known nodes and measurements of a client.
 pub(crate) struct ClientState {

@@ -51,7 +51,8 @@ impl DeviceMemory {
     /// [`Gpu::import`](super::Gpu::import). Keep this value as long as the other process uses the memory.
     ///
     /// # Errors
-    /// `Call` if the driver cannot share the memory. It can share memory from `cudaMalloc`, but none from a pool.
+    /// `Call` if the driver cannot share the memory. It can share memory from `cudaMalloc`, but none from a CUDA memory
+    /// pool.
     pub fn share(&self) -> Result<GpuIpcHandle, GpuError> {
         let (handle, offset) = self.region.share(self.address())?;
         Ok(GpuIpcHandle { handle, offset, len: self.len as u64 })

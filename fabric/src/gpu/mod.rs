@@ -23,7 +23,7 @@ use std::sync::{Arc, OnceLock};
 use tokio::sync::oneshot;
 
 use crate::drivers::cuda::{Context, CopyJob, DeviceRegion, Direction, Stream, ordinal_of};
-use crate::shm::{StagingBuf, StagingPool};
+use crate::shm::{StagingAllocator, StagingBuf};
 use crate::topology::Locality;
 use copier::Copier;
 use stream_sync::StreamSync;
@@ -49,7 +49,7 @@ struct GpuInner {
     stream_sync: StreamSync,
     /// Pinned memory for blocks that are not in memory which the GPU can access. It is allocated when it is first
     /// needed; `None` inside if that failed.
-    staging: OnceLock<Option<Arc<StagingPool>>>,
+    staging: OnceLock<Option<Arc<StagingAllocator>>>,
 }
 
 /// Creates the job that copies some blocks.
@@ -135,7 +135,7 @@ impl Gpu {
 
     /// Allocates pinned host memory for one block; `None` if none is free.
     pub fn staging_buf(&self, len: usize) -> Option<StagingBuf> {
-        let make = || StagingPool::new().ok().map(|(memory, _memfd)| memory);
+        let make = || StagingAllocator::new().ok().map(|(memory, _memfd)| memory);
         self.inner.staging.get_or_init(make).as_ref()?.allocate(len)
     }
 

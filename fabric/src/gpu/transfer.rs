@@ -40,7 +40,7 @@ pub(super) unsafe trait HostBytesMut: HostBytes {
     fn bytes_mut(&mut self) -> &mut [u8];
 }
 
-// SAFETY: nothing else may access the bytes. The pool gives each range to one buffer.
+// SAFETY: nothing else may access the bytes. The allocator gives each range to one buffer.
 unsafe impl HostBytesMut for StagingBuf {
     fn bytes_mut(&mut self) -> &mut [u8] {
         self.as_mut()

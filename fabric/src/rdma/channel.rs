@@ -91,8 +91,11 @@ impl RdmaChannel {
         domain: Arc<ProtectionDomain>,
     ) -> Result<(QueuePair, Vec<Message>), VerbsError> {
         let pair = QueuePair::new(id, Arc::clone(&domain), DEPTHS)?;
-        let mut messages =
-            Message::pool(&domain, DEPTHS.receive + RDMA_MESSAGES, hearth_proto::limits::RDMA_MESSAGE_BYTES)?;
+        let mut messages = Message::allocate(
+            &domain,
+            DEPTHS.receive + RDMA_MESSAGES,
+            hearth_proto::limits::RDMA_MESSAGE_BYTES,
+        )?;
         for message in messages.split_off(RDMA_MESSAGES) {
             pair.receive(message)?;
         }

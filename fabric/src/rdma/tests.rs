@@ -250,9 +250,9 @@ async fn bounce_buffers_are_registered_once_and_reused() {
     many.iter_mut().for_each(|(buffer, _)| {
         exposed_memory.recycle(buffer.take_bounce_buffer().expect("a block passes through it"));
     });
-    assert!((LEN..=CLIENT_RECEIVE_BYTES_MAX).contains(&exposed_memory.pooled_bytes()));
+    assert!((LEN..=CLIENT_RECEIVE_BYTES_MAX).contains(&exposed_memory.spare_bytes()));
     exposed_memory.close();
-    assert_eq!(exposed_memory.pooled_bytes(), 0);
+    assert_eq!(exposed_memory.spare_bytes(), 0);
 }
 
 /// Has the node write without permission, and verifies that the connection fails and that nothing is written.

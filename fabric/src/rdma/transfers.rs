@@ -27,11 +27,11 @@ use crate::session::IncomingBlock;
 const RDMA_TRANSFER_BYTES_MIN: usize = 16 << 10;
 
 /// Bytes of bounce buffers that all connections of this process keep for reuse.
-static POOLED_BYTES: AtomicUsize = AtomicUsize::new(0);
+static SPARE_BYTES: AtomicUsize = AtomicUsize::new(0);
 
 /// Records that a bounce buffer is no longer kept for reuse.
-fn record_unpooled(bounce_buffer: &BounceBuffer) {
-    POOLED_BYTES.fetch_sub(bounce_buffer.memory.len(), Ordering::Relaxed);
+fn record_spare_removed(bounce_buffer: &BounceBuffer) {
+    SPARE_BYTES.fetch_sub(bounce_buffer.memory.len(), Ordering::Relaxed);
 }
 
 /// Memory of the client that the node's device may access.
@@ -77,7 +77,7 @@ impl ExposedMemory {
             fitting.min_by_key(|(_, bounce_buffer)| bounce_buffer.memory.len()).map(|(index, _)| index);
         if let Some(index) = smallest {
             let bounce_buffer = free.swap_remove(index);
-            record_unpooled(&bounce_buffer);
+            record_spare_removed(&bounce_buffer);
             return Some(bounce_buffer);
         }
         drop(free);
@@ -88,21 +88,21 @@ impl ExposedMemory {
     /// the buffer is dropped, which ends the node's permission.
     pub(super) fn recycle(&self, bounce_buffer: BounceBuffer) {
         let len = bounce_buffer.memory.len();
-        if POOLED_BYTES.fetch_add(len, Ordering::Relaxed) + len <= CLIENT_RECEIVE_BYTES_MAX {
+        if SPARE_BYTES.fetch_add(len, Ordering::Relaxed) + len <= CLIENT_RECEIVE_BYTES_MAX {
             self.free_buffers().push(bounce_buffer);
             return;
         }
-        POOLED_BYTES.fetch_sub(len, Ordering::Relaxed);
+        SPARE_BYTES.fetch_sub(len, Ordering::Relaxed);
         // The buffers that are kept may have a length that is not needed any more, so that one of them is dropped as
         // well.
         let mut free = self.free_buffers();
         let oldest = (!free.is_empty()).then(|| free.remove(0));
         drop(free);
-        oldest.iter().for_each(record_unpooled);
+        oldest.iter().for_each(record_spare_removed);
     }
 
     #[cfg(test)]
-    pub(super) fn pooled_bytes(&self) -> usize {
+    pub(super) fn spare_bytes(&self) -> usize {
         self.free_buffers().iter().map(|bounce_buffer| bounce_buffer.memory.len()).sum()
     }
 
@@ -151,7 +151,7 @@ impl ExposedMemory {
         let payloads = std::mem::take(&mut *self.payloads());
         drop(payloads);
         let free = std::mem::take(&mut *self.free_buffers());
-        free.iter().for_each(record_unpooled);
+        free.iter().for_each(record_spare_removed);
     }
 
     fn payloads(&self) -> MutexGuard<'_, HashMap<(u64, u32), ReadGrant>> {

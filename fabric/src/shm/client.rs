@@ -11,26 +11,26 @@ use hearth_proto::frame::{LeasedBlock, PutDone};
 
 use super::lease::{LeaseReturns, LeasedBytes};
 use super::mapping::Mapping;
-use super::staging::{StagingBuf, StagingPool};
+use super::staging::{StagingAllocator, StagingBuf};
 
 /// Memory that a client shares with a node.
 pub(crate) struct ShmClient {
     /// `None` after the connection has ended, because a mapping keeps the memory of a stopped node allocated.
     arena: RwLock<Option<Arc<Mapping>>>,
-    staging: Arc<StagingPool>,
+    staging: Arc<StagingAllocator>,
     /// Payloads that the node may still read, by request and index, until it has answered.
     staged: Mutex<HashMap<(u64, u32), Bytes>>,
 }
 
 /// A client's end before it has received the node's memory.
 pub(crate) struct ShmClientSetup {
-    staging: Arc<StagingPool>,
+    staging: Arc<StagingAllocator>,
     memfd: OwnedFd,
 }
 
 impl ShmClientSetup {
     pub(crate) fn new() -> io::Result<Self> {
-        let (staging, memfd) = StagingPool::new()?;
+        let (staging, memfd) = StagingAllocator::new()?;
         Ok(Self { staging, memfd })
     }
 

@@ -24,5 +24,5 @@ pub(crate) use mapping::check_sealed;
 pub use server::Arena;
 pub(crate) use server::{ByteQuota, ClientLeases, ClientStaging, ShmServer};
 pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, socket_path};
+pub(crate) use staging::StagingAllocator;
 pub use staging::StagingBuf;
-pub(crate) use staging::StagingPool;

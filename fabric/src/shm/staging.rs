@@ -13,7 +13,7 @@ use super::mapping::Mapping;
 use crate::drivers::cuda::Context;
 
 /// The staging memory, and which parts of it are free.
-pub(crate) struct StagingPool {
+pub(crate) struct StagingAllocator {
     memory: Mapping,
     /// Start and end of the free ranges. Adjacent ranges are merged.
     free: Mutex<BTreeMap<usize, usize>>,
@@ -21,12 +21,12 @@ pub(crate) struct StagingPool {
 
 /// Memory for a block that a node on this host or a GPU can access directly, without a copy before.
 pub struct StagingBuf {
-    pool: Arc<StagingPool>,
+    allocator: Arc<StagingAllocator>,
     range: Range<usize>,
     len: usize,
 }
 
-impl StagingPool {
+impl StagingAllocator {
     pub(crate) fn new() -> io::Result<(Arc<Self>, OwnedFd)> {
         let (memory, memfd) = Mapping::create("hearth-staging", STAGING_BYTES)?;
         let free = Mutex::new(BTreeMap::from([(0, memory.len())]));
@@ -44,7 +44,7 @@ impl StagingPool {
             free.insert(start + wanted, end);
         }
         drop(free);
-        Some(StagingBuf { pool: Arc::clone(self), range: start..start + wanted, len })
+        Some(StagingBuf { allocator: Arc::clone(self), range: start..start + wanted, len })
     }
 
     /// Returns the offset of `bytes` in the staging memory, if they lie in it.
@@ -73,13 +73,13 @@ impl StagingPool {
 impl StagingBuf {
     /// Pins the buffer, so that a GPU can access it directly; false if that is not possible.
     pub(crate) fn pin(&self, context: &Arc<Context>) -> bool {
-        self.pool.memory.pinned().pin(context, self.range.start, self.len)
+        self.allocator.memory.pinned().pin(context, self.range.start, self.len)
     }
 }
 
 impl AsRef<[u8]> for StagingBuf {
     fn as_ref(&self) -> &[u8] {
-        self.pool.memory.bytes(self.range.start, self.len).expect("the range lies in the staging memory")
+        self.allocator.memory.bytes(self.range.start, self.len).expect("the range lies in the staging memory")
     }
 }
 
@@ -87,14 +87,14 @@ impl AsMut<[u8]> for StagingBuf {
     fn as_mut(&mut self) -> &mut [u8] {
         // SAFETY: `bytes_mut` needs a writable mapping and a range without another reference. The staging memory is
         // mapped for writing, its free list gives each range to one `StagingBuf`, and that one is borrowed mutably.
-        let bytes = unsafe { self.pool.memory.bytes_mut(self.range.start, self.len) };
+        let bytes = unsafe { self.allocator.memory.bytes_mut(self.range.start, self.len) };
         bytes.expect("the range lies in the staging memory")
     }
 }
 
 impl Drop for StagingBuf {
     fn drop(&mut self) {
-        self.pool.release(self.range.clone());
+        self.allocator.release(self.range.clone());
     }
 }
 
@@ -112,12 +112,12 @@ mod tests {
 
     #[test]
     fn allocations_beyond_the_free_space_are_refused() {
-        let (pool, _memfd) = StagingPool::new().expect("there is memory");
-        assert!(pool.allocate(STAGING_BYTES + 1).is_none());
-        let all = pool.allocate(STAGING_BYTES).expect("it is empty");
-        assert!(pool.allocate(1).is_none());
+        let (allocator, _memfd) = StagingAllocator::new().expect("there is memory");
+        assert!(allocator.allocate(STAGING_BYTES + 1).is_none());
+        let all = allocator.allocate(STAGING_BYTES).expect("it is empty");
+        assert!(allocator.allocate(1).is_none());
         drop(all);
-        assert!(pool.allocate(STAGING_BYTES).is_some());
+        assert!(allocator.allocate(STAGING_BYTES).is_some());
     }
 
     proptest! {
@@ -125,19 +125,19 @@ mod tests {
         fn ranges_never_overlap_and_are_all_released(
             steps in proptest::collection::vec((1..STAGING_BYTES / 8, any::<prop::sample::Index>(), any::<bool>()), 1..200)
         ) {
-            let (pool, _memfd) = StagingPool::new().expect("there is memory");
+            let (allocator, _memfd) = StagingAllocator::new().expect("there is memory");
             let mut taken: Vec<StagingBuf> = Vec::new();
             for (len, at, releases) in steps {
                 if releases && !taken.is_empty() {
                     taken.swap_remove(at.index(taken.len()));
-                } else if let Some(buf) = pool.allocate(len) {
+                } else if let Some(buf) = allocator.allocate(len) {
                     prop_assert_eq!(buf.as_ref().len(), len);
                     prop_assert!(taken.iter().all(|t| t.range.end <= buf.range.start || buf.range.end <= t.range.start));
                     taken.push(buf);
                 }
             }
             taken.clear();
-            prop_assert_eq!(&*pool.free(), &BTreeMap::from([(0, STAGING_BYTES)]));
+            prop_assert_eq!(&*allocator.free(), &BTreeMap::from([(0, STAGING_BYTES)]));
         }
     }
 }

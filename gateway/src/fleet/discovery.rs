@@ -102,15 +102,15 @@ mod tests {
 
     #[tokio::test]
     async fn each_address_of_a_name_is_an_engine() {
-        let engines: Vec<NamedEngine> = ["a=http://10.0.0.7:8000/", "pool=dns+http://localhost:81"]
+        let engines: Vec<NamedEngine> = ["a=http://10.0.0.7:8000/", "vllm=dns+http://localhost:81"]
             .map(|text| text.parse().expect("valid"))
             .into();
         let found = Resolver::default().resolve(&engines).await;
         assert_eq!(found[0].url, "http://10.0.0.7:8000");
         assert!(
-            found.iter().any(|engine| engine.name == "pool-127.0.0.1" && engine.url == "http://127.0.0.1:81")
+            found.iter().any(|engine| engine.name == "vllm-127.0.0.1" && engine.url == "http://127.0.0.1:81")
         );
-        assert!(is_called("pool-127.0.0.1", "pool") && !is_called("pool-two", "pool"));
+        assert!(is_called("vllm-127.0.0.1", "vllm") && !is_called("vllm-two", "vllm"));
         assert!("a=ftp://10.0.0.7".parse::<NamedEngine>().is_err());
     }
 }

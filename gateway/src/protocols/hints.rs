@@ -101,7 +101,7 @@ pub struct Precedence {
     pub first_token_ms: Option<Reverse<u32>>,
 }
 
-/// The engines that a request asks for, by their names or those of their pools.
+/// The engines that a request asks for, by their names or those of their `dns+` services.
 #[derive(Debug, Clone, Default)]
 pub struct EngineChoice {
     /// The engine that serves the request, if that engine is available.

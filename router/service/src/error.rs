@@ -91,7 +91,7 @@ pub(crate) enum FollowError {
 impl ApiError {
     fn code(&self) -> Code {
         match self {
-            Self::UnknownWorker | Self::Select(SelectError::UnknownPool) => Code::NotFound,
+            Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => Code::NotFound,
             Self::TooManyExplanations => Code::ResourceExhausted,
             Self::Follow(FollowError::Stopping) => Code::Unavailable,
             Self::Follow(FollowError::AlreadyFollowed) => Code::AlreadyExists,

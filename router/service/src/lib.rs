@@ -32,8 +32,8 @@ mod ingest;
 mod json;
 mod metrics;
 mod openapi;
+mod partition_names;
 mod peers;
-mod pool_names;
 mod usage;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};

@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::router::Miss;
-use hearth_router::catalog::{EvictionCounts, PoolKey};
+use hearth_router::catalog::{EvictionCounts, PartitionKey};
 use hearth_router::placement::LoadPlan;
 use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
 use hearth_server_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use crate::Routing;
-use crate::pool_names::model_and_salt;
+use crate::partition_names::model_and_salt;
 
 /// Records lookups and placements.
 pub(crate) struct RouterMetrics {
@@ -38,8 +38,8 @@ impl RouterMetrics {
     }
 
     /// Counts the tokens of a placed request.
-    pub(crate) fn count_prompt(&self, pool: &PoolKey, plan: &LoadPlan) {
-        let model = self.model_label(pool);
+    pub(crate) fn count_prompt(&self, partition: &PartitionKey, plan: &LoadPlan) {
+        let model = self.model_label(partition);
         for (result, tokens) in [("cached", plan.cached_tokens), ("computed", plan.new_tokens)] {
             counter!("hearth_router_prompt_tokens_total", "model" => Arc::clone(&model), "result" => result)
                 .increment(u64::from(tokens));
@@ -47,15 +47,15 @@ impl RouterMetrics {
     }
 
     /// Counts the first missing block of a chain, if there is one.
-    pub(crate) fn count_miss(&self, pool: &PoolKey, miss: Option<&Miss>) {
+    pub(crate) fn count_miss(&self, partition: &PartitionKey, miss: Option<&Miss>) {
         if let Some(miss) = miss {
-            counter!("hearth_router_misses_total", "model" => self.model_label(pool), "reason" => reason_label(miss.reason()))
+            counter!("hearth_router_misses_total", "model" => self.model_label(partition), "reason" => reason_label(miss.reason()))
                 .increment(1);
         }
     }
 
-    fn model_label(&self, pool: &PoolKey) -> Arc<str> {
-        let (model, _) = model_and_salt(pool);
+    fn model_label(&self, partition: &PartitionKey) -> Arc<str> {
+        let (model, _) = model_and_salt(partition);
         self.models.value(model, || model.to_owned())
     }
 }
@@ -64,17 +64,17 @@ impl RouterMetrics {
 pub fn describe_metrics() {
     describe_gauge!(
         "hearth_router_workers",
-        "Workers in a pool. A pool is one model, tenant, adapter and block size"
+        "Workers in a partition. A partition is one model, tenant, adapter and block size"
     );
-    describe_gauge!("hearth_router_blocks", "Distinct blocks in the index of a pool");
+    describe_gauge!("hearth_router_blocks", "Distinct blocks in the index of a partition");
     describe_gauge!(
         "hearth_router_worker_blocks",
-        "Blocks held by the workers of a pool, counted once for each worker"
+        "Blocks held by the workers of a partition, counted once for each worker"
     );
-    describe_gauge!("hearth_router_index_bytes", "Memory used by the prefix index of a pool, in bytes");
+    describe_gauge!("hearth_router_index_bytes", "Memory used by the prefix index of a partition, in bytes");
     describe_gauge!(
         "hearth_router_memory_bytes",
-        "Memory used by a pool, index included, in bytes; --router-memory limits the sum of all pools"
+        "Memory used by a partition, index included, in bytes; --router-memory limits the sum of all partitions"
     );
     describe_gauge!("hearth_router_reserved_requests", "Placed requests that are not complete");
     describe_counter!(
@@ -131,8 +131,8 @@ pub fn describe_metrics() {
 impl Routing {
     /// Copies the current values of the catalog and the fleet into the exporter.
     pub fn refresh_metrics(&self) {
-        for pool in self.0.catalog.pools() {
-            let (key, stats) = (pool.key(), pool.stats());
+        for partition in self.0.catalog.partitions() {
+            let (key, stats) = (partition.key(), partition.stats());
             let labels = [
                 ("model", key.model().to_owned()),
                 ("tenant", key.tenant().to_owned()),

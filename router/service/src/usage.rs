@@ -11,14 +11,14 @@ use std::time::Instant;
 use hearth_proto::router::{
     Chain, ExplainMissRequest, ExplainMissResponse, Miss, MissReason, PlacePromptRequest, PlacePromptResponse,
 };
-use hearth_router::catalog::PoolKey;
+use hearth_router::catalog::PartitionKey;
 use hearth_router::catalog::hashes::{local_hashes, sequence_hashes};
 use hearth_router::workers::session_id;
 use prost::Message;
 use serde::Serialize;
 
 use crate::Routing;
-use crate::pool_names::model_and_salt;
+use crate::partition_names::model_and_salt;
 
 /// Maximum number of rows in a usage table. The limit is small because each request searches all rows.
 const ROWS_MAX: usize = 256;
@@ -97,20 +97,20 @@ impl Routing {
     pub(crate) fn record_placement_usage(
         &self,
         request: &PlacePromptRequest,
-        pool: &PoolKey,
+        partition: &PartitionKey,
         placed: &PlacePromptResponse,
     ) {
         if request.dry_run {
             return;
         }
-        self.record_chain_usage(request.chain.as_ref(), pool, placed.miss.as_ref());
+        self.record_chain_usage(request.chain.as_ref(), partition, placed.miss.as_ref());
         let Some(plan) = placed.plan.as_ref().filter(|_| !request.session.is_empty()) else { return };
         let new_session = || SessionUsage {
             name: request.session.chars().take(SESSION_CHARS_MAX).collect(),
-            model: model_and_salt(pool).0.to_owned(),
+            model: model_and_salt(partition).0.to_owned(),
             ..SessionUsage::default()
         };
-        let (id, now_ms) = (session_id(pool, &request.session), self.now_ms());
+        let (id, now_ms) = (session_id(partition, &request.session), self.now_ms());
         let mut tables = self.usage();
         let row = tables.sessions.count(id, 1, now_ms, new_session);
         // The least recently used session is replaced first.
@@ -121,21 +121,26 @@ impl Routing {
     }
 
     /// Records the prefix and the miss of an answered lookup or placement.
-    pub(crate) fn record_chain_usage(&self, chain: Option<&Chain>, pool: &PoolKey, miss: Option<&Miss>) {
+    pub(crate) fn record_chain_usage(
+        &self,
+        chain: Option<&Chain>,
+        partition: &PartitionKey,
+        miss: Option<&Miss>,
+    ) {
         let Some(chain) = chain else { return };
-        let (model, now_ms) = (model_and_salt(pool).0, self.now_ms());
+        let (model, now_ms) = (model_and_salt(partition).0, self.now_ms());
         // Long prompts are sampled, and then count for the requests that were left out.
         let weight = chain.token_ids.len().div_ceil(HASHED_TOKENS_MEAN_MAX).max(1) as u64;
         let blocks = miss.map_or(usize::MAX, |miss| miss.block as usize);
         let is_sampled = RandomState::new().hash_one(now_ms).is_multiple_of(weight);
-        let prefix = is_sampled.then(|| last_block(chain, pool, blocks)).flatten();
+        let prefix = is_sampled.then(|| last_block(chain, partition, blocks)).flatten();
         let mut tables = self.usage();
         if let Some((hash, blocks)) = prefix {
-            let tokens = blocks as u64 * u64::from(pool.block_size());
+            let tokens = blocks as u64 * u64::from(partition.block_size());
             let new_prefix =
                 || PrefixUsage { model: model.to_owned(), hash: format!("{hash:#018x}"), tokens };
             // Equal tokens have equal hashes in all models.
-            tables.prefixes.count(hash ^ session_id(pool, ""), weight, now_ms, new_prefix);
+            tables.prefixes.count(hash ^ session_id(partition, ""), weight, now_ms, new_prefix);
         }
         let Some(miss) = miss else { return };
         if tables.examples.get(&miss.reason()).is_none_or(|last| last.at_ms + EXAMPLE_INTERVAL_MS <= now_ms) {
@@ -149,7 +154,7 @@ impl Routing {
     pub async fn usage_report(&self) -> UsageReport {
         let (mut workers, mut disconnected_workers) = (BTreeMap::new(), Vec::new());
         for view in self.workers().await {
-            let model = model_and_salt(&view.pool).0.to_owned();
+            let model = model_and_salt(&view.partition).0.to_owned();
             *workers.entry(model).or_default() += 1;
             if let Some(endpoint) = view.endpoint
                 && !view.status.is_connected
@@ -197,7 +202,7 @@ impl Routing {
 }
 
 /// Returns the sequence hash and the length of the chain's prefix with at most `blocks_max` blocks, unless it is empty.
-fn last_block(chain: &Chain, pool: &PoolKey, blocks_max: usize) -> Option<(u64, usize)> {
+fn last_block(chain: &Chain, partition: &PartitionKey, blocks_max: usize) -> Option<(u64, usize)> {
     fn first<T>(values: &[T], count: usize) -> &[T] {
         &values[..values.len().min(count)]
     }
@@ -208,8 +213,13 @@ fn last_block(chain: &Chain, pool: &PoolKey, blocks_max: usize) -> Option<(u64, 
     if !chain.block_hashes.is_empty() {
         return last(&sequence_hashes(first(&chain.block_hashes, blocks_max)));
     }
-    let tokens = first(&chain.token_ids, blocks_max.saturating_mul(pool.block_size() as usize));
-    last(&sequence_hashes(&local_hashes(tokens, pool.block_size(), pool.lora(), Some(&chain.cache_salt))))
+    let tokens = first(&chain.token_ids, blocks_max.saturating_mul(partition.block_size() as usize));
+    last(&sequence_hashes(&local_hashes(
+        tokens,
+        partition.block_size(),
+        partition.lora(),
+        Some(&chain.cache_salt),
+    )))
 }
 
 /// A bounded table in which a new row replaces an expired one, or else the one with the lowest rank.
@@ -300,7 +310,7 @@ mod tests {
 
     #[test]
     fn prefix_has_one_hash_however_the_chain_is_named() {
-        let pool = PoolKey::new("m", "default", None, 4).expect("a key");
+        let partition = PartitionKey::new("m", "default", None, 4).expect("a key");
         let token_ids: Vec<u32> = (1..=14).collect();
         let block_hashes = local_hashes(&token_ids, 4, None, None);
         let seq_hashes = sequence_hashes(&block_hashes);
@@ -310,7 +320,7 @@ mod tests {
             Chain { block_hashes, ..Chain::default() },
             Chain { seq_hashes, ..Chain::default() },
         ] {
-            assert_eq!([0, 2, usize::MAX].map(|blocks| last_block(&chain, &pool, blocks)), expected);
+            assert_eq!([0, 2, usize::MAX].map(|blocks| last_block(&chain, &partition, blocks)), expected);
         }
     }
 }

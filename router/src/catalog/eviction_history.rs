@@ -1,6 +1,6 @@
 //! A bounded history of the blocks that workers removed.
 //!
-//! All pools share one table of fixed size. The hash of a block determines a small set of slots, in which a new
+//! All partitions share one table of fixed size. The hash of a block determines a small set of slots, in which a new
 //! record replaces the oldest. Each worker that removed the block has a slot of its own.
 //!
 //! The table is read and written without locks. The first word of a slot is the hash combined with the second word.
@@ -41,7 +41,7 @@ const _: () = assert!(SETS * WAYS == SLOTS && SETS.is_power_of_two());
 // A record has two bits for its tier.
 const _: () = assert!(TIME_BITS + WORKER_BITS + 2 < u64::BITS && Tier::ALL.len() <= 4);
 
-/// The eviction records of all pools.
+/// The eviction records of all partitions.
 #[derive(Debug, Default)]
 pub(super) struct EvictionHistory {
     /// Allocated for the first record.
@@ -65,7 +65,7 @@ pub(super) struct EvictionRecord {
     pub(super) at_ms: u64,
 }
 
-/// Identifies a worker of a pool. Numbers repeat after a million registrations.
+/// Identifies a worker of a partition. Numbers repeat after a million registrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct WorkerNumber(u32);
 

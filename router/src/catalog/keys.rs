@@ -1,33 +1,33 @@
-//! Names of pools and workers.
+//! Names of partitions and workers.
 
 use std::fmt;
 
-use hearth_proto::limits::{BLOCK_TOKENS_MAX, POOL_NAME_BYTES_MAX};
+use hearth_proto::limits::{BLOCK_TOKENS_MAX, PARTITION_NAME_BYTES_MAX};
 use hearth_proto::{Classified, ErrorKind};
 
-/// The key of a pool: a set of workers that can use each other's blocks.
+/// The key of a partition: a set of workers that can use each other's blocks.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PoolKey {
+pub struct PartitionKey {
     model: Box<str>,
     tenant: Box<str>,
     lora: Option<Box<str>>,
     block_size: u32,
 }
 
-/// A pool as selected by a query.
+/// A partition as selected by a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct PoolSelector<'a> {
+pub struct PartitionSelector<'a> {
     /// Name of the model whose blocks the query searches.
     pub model: &'a str,
     /// Name of the tenant whose blocks the query searches.
     pub tenant: &'a str,
     /// The adapter; an empty name means none.
     pub lora: Option<&'a str>,
-    /// Tokens of a block. Optional if all pools of the model have the same block size.
+    /// Tokens of a block. Optional if all partitions of the model have the same block size.
     pub block_size: Option<u32>,
 }
 
-/// A worker of a pool: one data-parallel rank of an instance.
+/// A worker of a partition: one data-parallel rank of an instance.
 ///
 /// Several publishers may report blocks of one worker. The blocks of each publisher are kept under a separate key,
 /// and queries merge them.
@@ -42,7 +42,9 @@ pub struct WorkerKey {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
     /// A name is too long.
-    #[error("the name of the {what} has {len} bytes, but the limit is {POOL_NAME_BYTES_MAX}: shorten it")]
+    #[error(
+        "the name of the {what} has {len} bytes, but the limit is {PARTITION_NAME_BYTES_MAX}: shorten it"
+    )]
     TooLong {
         /// The kind of object with this name.
         what: &'static str,
@@ -69,8 +71,8 @@ impl Classified for KeyError {
     }
 }
 
-impl PoolKey {
-    /// Creates the key of a pool. An empty adapter name means no adapter. The empty tenant name is a tenant like any
+impl PartitionKey {
+    /// Creates the key of a partition. An empty adapter name means no adapter. The empty tenant name is a tenant like any
     /// other.
     ///
     /// *Units*: `block_size` is in tokens.
@@ -93,12 +95,12 @@ impl PoolKey {
         })
     }
 
-    /// Returns the name of the model that the workers of this pool serve.
+    /// Returns the name of the model that the workers of this partition serve.
     pub fn model(&self) -> &str {
         &self.model
     }
 
-    /// Returns the name of the tenant that owns the blocks of this pool.
+    /// Returns the name of the tenant that owns the blocks of this partition.
     pub fn tenant(&self) -> &str {
         &self.tenant
     }
@@ -119,7 +121,7 @@ impl PoolKey {
     }
 }
 
-impl<'a> PoolSelector<'a> {
+impl<'a> PartitionSelector<'a> {
     pub(super) fn family(&self) -> (&'a str, &'a str, Option<&'a str>) {
         (self.model, self.tenant, self.lora.filter(|lora| !lora.is_empty()))
     }
@@ -160,7 +162,7 @@ impl WorkerKey {
     }
 }
 
-impl fmt::Display for PoolKey {
+impl fmt::Display for PartitionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { model, tenant, lora, block_size } = self;
         write!(f, "model {model:?}, tenant {tenant:?}, ")?;
@@ -179,7 +181,7 @@ impl fmt::Display for WorkerKey {
 
 fn check_name(what: &'static str, name: &str) -> Result<Box<str>, KeyError> {
     match name.len() {
-        ..=POOL_NAME_BYTES_MAX => Ok(name.into()),
+        ..=PARTITION_NAME_BYTES_MAX => Ok(name.into()),
         len => Err(KeyError::TooLong { what, len }),
     }
 }

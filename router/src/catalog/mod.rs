@@ -1,10 +1,10 @@
-//! The workers of each pool, and the blocks that each worker holds in each tier.
+//! The workers of each partition, and the blocks that each worker holds in each tier.
 //!
-//! A *pool* is a set of workers that can use each other's blocks: those of one model, tenant, adapter and block size.
-//! Pools share nothing but a memory budget. A *worker* is one data-parallel rank of an instance. A process that
-//! serves several models or adapters is a worker in several pools.
+//! A *partition* is a set of workers that can use each other's blocks: those of one model, tenant, adapter and block
+//! size. Partitions share nothing but a memory budget. A *worker* is one data-parallel rank of an instance. A process
+//! that serves several models or adapters is a worker in several partitions.
 //!
-//! Workers report to a [`Pool`] which blocks they store and remove. A query returns for each worker how many blocks
+//! Workers report to a [`Partition`] which blocks they store and remove. A query returns for each worker how many blocks
 //! of a chain it holds from the start without a gap, at three levels: in GPU memory; in GPU or host memory; in any
 //! tier. A block counts at a level as long as one tier of that level has it.
 //!
@@ -18,7 +18,7 @@
 mod eviction_history;
 pub mod hashes;
 mod keys;
-mod pool;
+mod partition;
 mod query;
 mod reports;
 #[cfg(test)]
@@ -31,9 +31,9 @@ use std::sync::Arc;
 use hearth_proto::{Classified, ErrorKind};
 
 use self::eviction_history::EvictionHistory;
-pub use self::keys::{KeyError, PoolKey, PoolSelector, WorkerKey};
-use self::pool::MemoryBudget;
-pub use self::pool::{EvictionCounts, Pool, PoolStats};
+pub use self::keys::{KeyError, PartitionKey, PartitionSelector, WorkerKey};
+use self::partition::MemoryBudget;
+pub use self::partition::{EvictionCounts, Partition, PartitionStats};
 pub use self::query::{
     InstanceMatch, MissCause, PrefixEnd, Query, QueryError, QueryResult, RankMatch, TierPrefix,
     WorkerEviction, WorkerMatch,
@@ -43,10 +43,10 @@ pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Maximum number of pools in one router.
-const POOLS_MAX: usize = 1_024;
-/// Maximum number of workers in one pool.
-const POOL_WORKERS_MAX: usize = 4_096;
+/// Maximum number of partitions in one router.
+const PARTITIONS_MAX: usize = 1_024;
+/// Maximum number of workers in one partition.
+const PARTITION_WORKERS_MAX: usize = 4_096;
 /// Maximum number of blocks that the router tracks for one worker. Beyond this limit, it forgets the least recently
 /// used blocks.
 const WORKER_BLOCKS_MAX: usize = 1 << 22;
@@ -55,23 +55,23 @@ const _: () = {
     // An event must not displace blocks that it added itself.
     assert!(EVENT_BLOCKS_MAX * 8 <= WORKER_BLOCKS_MAX);
     // A worker has up to three member numbers in an index, one for each level. They have 16 bits.
-    assert!(POOL_WORKERS_MAX * 3 <= u16::MAX as usize);
+    assert!(PARTITION_WORKERS_MAX * 3 <= u16::MAX as usize);
 };
 
-/// All pools of a router.
+/// All partitions of a router.
 #[derive(Debug)]
 pub struct Catalog {
     settings: CatalogSettings,
     eviction_history: Arc<EvictionHistory>,
     memory: Arc<MemoryBudget>,
     /// Ordered by key.
-    pools: RwLock<Vec<Arc<Pool>>>,
+    partitions: RwLock<Vec<Arc<Partition>>>,
 }
 
-/// Settings for all pools.
+/// Settings for all partitions.
 #[derive(Clone, Copy, Debug)]
 pub struct CatalogSettings {
-    /// Memory budget in bytes for all pools together. Beyond it the least recently used blocks are evicted.
+    /// Memory budget in bytes for all partitions together. Beyond it the least recently used blocks are evicted.
     pub bytes_max: usize,
     /// Maximum number of blocks of one worker. Beyond it the least recently used are forgotten.
     pub worker_blocks_max: usize,
@@ -82,25 +82,25 @@ pub struct CatalogSettings {
 /// A worker that cannot be registered, because a limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RegisterError {
-    /// The router has the maximum number of pools. The caller unregisters all workers of one.
-    #[error("the router has its maximum of {POOLS_MAX} pools: unregister all workers of one")]
-    TooManyPools,
-    /// The pool has the maximum number of workers. The caller unregisters one.
-    #[error("the pool has its maximum of {POOL_WORKERS_MAX} workers: unregister one")]
+    /// The router has the maximum number of partitions. The caller unregisters all workers of one.
+    #[error("the router has its maximum of {PARTITIONS_MAX} partitions: unregister all workers of one")]
+    TooManyPartitions,
+    /// The partition has the maximum number of workers. The caller unregisters one.
+    #[error("the partition has its maximum of {PARTITION_WORKERS_MAX} workers: unregister one")]
     TooManyWorkers,
 }
 
-/// A query that does not identify a pool.
+/// A query that does not identify a partition.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SelectError {
-    /// No worker is registered for the pool. The caller registers one or selects another pool.
+    /// No worker is registered for the partition. The caller registers one or selects another partition.
     #[error(
         "no worker is registered for this model, tenant, adapter and block size: list the workers with /workers, or \
          add one with /register"
     )]
-    UnknownPool,
-    /// There are pools with several block sizes. The caller states one.
-    #[error("there are pools with blocks of {block_sizes:?} tokens: state the block size")]
+    UnknownPartition,
+    /// There are partitions with several block sizes. The caller states one.
+    #[error("there are partitions with blocks of {block_sizes:?} tokens: state the block size")]
     Ambiguous {
         /// The sizes, in tokens.
         block_sizes: Vec<u32>,
@@ -127,13 +127,13 @@ impl CatalogSettings {
 }
 
 impl Catalog {
-    /// Creates a catalog without pools.
+    /// Creates a catalog without partitions.
     pub fn new(settings: CatalogSettings) -> Self {
         Self {
             settings,
             eviction_history: Arc::default(),
             memory: Arc::new(MemoryBudget::new(settings.bytes_max)),
-            pools: RwLock::new(Vec::new()),
+            partitions: RwLock::new(Vec::new()),
         }
     }
 
@@ -147,8 +147,8 @@ impl Catalog {
         self.memory.evicted()
     }
 
-    /// Adds a worker to a pool, and creates the pool for its first worker. If the worker is registered already, it
-    /// keeps its blocks, and only the time at which it was last seen is updated.
+    /// Adds a worker to a partition, and creates the partition for its first worker. If the worker is registered
+    /// already, it keeps its blocks, and only the time at which it was last seen is updated.
     ///
     /// *Units*: milliseconds of a monotonic clock.
     ///
@@ -156,100 +156,104 @@ impl Catalog {
     /// [`RegisterError`]; nothing is changed.
     pub fn register(
         &self,
-        key: &PoolKey,
+        key: &PartitionKey,
         worker: &WorkerKey,
         now_ms: u64,
-    ) -> Result<Arc<Pool>, RegisterError> {
-        let mut pools = self.write();
-        let at = match position(&pools, key) {
+    ) -> Result<Arc<Partition>, RegisterError> {
+        let mut partitions = self.write();
+        let at = match position(&partitions, key) {
             Ok(at) => at,
-            Err(_) if pools.len() >= POOLS_MAX => return Err(RegisterError::TooManyPools),
+            Err(_) if partitions.len() >= PARTITIONS_MAX => return Err(RegisterError::TooManyPartitions),
             Err(at) => {
-                let pool = Pool::new(key.clone(), self.settings, &self.eviction_history, &self.memory);
-                pools.insert(at, Arc::new(pool));
-                self.memory.add(&pools[at]);
+                let partition =
+                    Partition::new(key.clone(), self.settings, &self.eviction_history, &self.memory);
+                partitions.insert(at, Arc::new(partition));
+                self.memory.add(&partitions[at]);
                 at
             }
         };
-        let pool = Arc::clone(&pools[at]);
-        // The lock keeps the pool from being removed with its last worker in the meantime.
-        match pool.register(worker, now_ms) {
-            true => Ok(pool),
+        let partition = Arc::clone(&partitions[at]);
+        // The lock keeps the partition from being removed with its last worker in the meantime.
+        match partition.register(worker, now_ms) {
+            true => Ok(partition),
             false => Err(RegisterError::TooManyWorkers),
         }
     }
 
-    /// Removes a worker from a pool, and the pool with its last worker. Returns the number of blocks that the worker
-    /// held, or `None` if it was not registered.
-    pub fn unregister(&self, key: &PoolKey, worker: &WorkerKey) -> Option<usize> {
-        let (pool, worker) = {
-            let mut pools = self.write();
-            let at = position(&pools, key).ok()?;
-            let worker = pools[at].registry.remove(worker)?;
-            let pool = Arc::clone(&pools[at]);
-            if pool.registry.current().entries().is_empty() {
-                pools.remove(at);
+    /// Removes a worker from a partition, and the partition with its last worker. Returns the number of blocks that the
+    /// worker held, or `None` if it was not registered.
+    pub fn unregister(&self, key: &PartitionKey, worker: &WorkerKey) -> Option<usize> {
+        let (partition, worker) = {
+            let mut partitions = self.write();
+            let at = position(&partitions, key).ok()?;
+            let worker = partitions[at].registry.remove(worker)?;
+            let partition = Arc::clone(&partitions[at]);
+            if partition.registry.current().entries().is_empty() {
+                partitions.remove(at);
             }
-            (pool, worker)
+            (partition, worker)
         };
-        Some(pool.retire_worker(&worker))
+        Some(partition.retire_worker(&worker))
     }
 
-    /// Returns the pool with this key.
-    pub fn pool(&self, key: &PoolKey) -> Option<Arc<Pool>> {
-        let pools = self.read();
-        position(&pools, key).ok().map(|at| Arc::clone(&pools[at]))
+    /// Returns the partition with this key.
+    pub fn partition(&self, key: &PartitionKey) -> Option<Arc<Partition>> {
+        let partitions = self.read();
+        position(&partitions, key).ok().map(|at| Arc::clone(&partitions[at]))
     }
 
-    /// Returns the pool that a query selects.
+    /// Returns the partition that a query selects.
     ///
     /// # Errors
     /// [`SelectError`] if there is none, or if there are several block sizes and the query states none.
-    pub fn select(&self, selector: &PoolSelector<'_>) -> Result<Arc<Pool>, SelectError> {
-        let pools = self.read();
-        let first = pools.partition_point(|pool| pool.key().family() < selector.family());
-        let family_pools = pools[first..].iter().take_while(|pool| pool.key().family() == selector.family());
-        filter_by_block_size(family_pools, selector.block_size)?
+    pub fn select(&self, selector: &PartitionSelector<'_>) -> Result<Arc<Partition>, SelectError> {
+        let partitions = self.read();
+        let first = partitions.partition_point(|partition| partition.key().family() < selector.family());
+        let family_partitions =
+            partitions[first..].iter().take_while(|partition| partition.key().family() == selector.family());
+        filter_by_block_size(family_partitions, selector.block_size)?
             .next()
             .cloned()
-            .ok_or(SelectError::UnknownPool)
+            .ok_or(SelectError::UnknownPartition)
     }
 
-    /// Returns the pools for all adapters of the selected model, including the pool without an adapter. The adapter
-    /// in the selector is ignored.
+    /// Returns the partitions for all adapters of the selected model, including the partition without an adapter. The
+    /// adapter in the selector is ignored.
     ///
     /// # Errors
     /// As for [`select`](Self::select).
-    pub fn select_all(&self, selector: &PoolSelector<'_>) -> Result<Vec<Arc<Pool>>, SelectError> {
-        let of = |key: &PoolKey| (key.model(), key.tenant()).cmp(&(selector.model, selector.tenant));
-        let pools = self.read();
-        let first = pools.partition_point(|pool| of(pool.key()).is_lt());
-        let model_pools = pools[first..].iter().take_while(|pool| of(pool.key()).is_eq());
-        let selected: Vec<_> = filter_by_block_size(model_pools, selector.block_size)?.cloned().collect();
-        if selected.is_empty() { Err(SelectError::UnknownPool) } else { Ok(selected) }
+    pub fn select_all(&self, selector: &PartitionSelector<'_>) -> Result<Vec<Arc<Partition>>, SelectError> {
+        let of = |key: &PartitionKey| (key.model(), key.tenant()).cmp(&(selector.model, selector.tenant));
+        let partitions = self.read();
+        let first = partitions.partition_point(|partition| of(partition.key()).is_lt());
+        let model_partitions = partitions[first..].iter().take_while(|partition| of(partition.key()).is_eq());
+        let selected: Vec<_> =
+            filter_by_block_size(model_partitions, selector.block_size)?.cloned().collect();
+        if selected.is_empty() { Err(SelectError::UnknownPartition) } else { Ok(selected) }
     }
 
-    /// Returns all pools, ordered by key.
-    pub fn pools(&self) -> Vec<Arc<Pool>> {
+    /// Returns all partitions, ordered by key.
+    pub fn partitions(&self) -> Vec<Arc<Partition>> {
         self.read().clone()
     }
 
-    fn read(&self) -> RwLockReadGuard<'_, Vec<Arc<Pool>>> {
-        self.pools.read().unwrap_or_else(PoisonError::into_inner)
+    fn read(&self) -> RwLockReadGuard<'_, Vec<Arc<Partition>>> {
+        self.partitions.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn write(&self) -> RwLockWriteGuard<'_, Vec<Arc<Pool>>> {
-        self.pools.write().unwrap_or_else(PoisonError::into_inner)
+    fn write(&self) -> RwLockWriteGuard<'_, Vec<Arc<Partition>>> {
+        self.partitions.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the pools with the requested block size. Without a request, all pools must have the same size.
+/// Returns the partitions with the requested block size. Without a request, all partitions must have the same size.
 fn filter_by_block_size<'a>(
-    pools: impl Iterator<Item = &'a Arc<Pool>> + Clone,
+    partitions: impl Iterator<Item = &'a Arc<Partition>> + Clone,
     block_size: Option<u32>,
-) -> Result<impl Iterator<Item = &'a Arc<Pool>>, SelectError> {
-    let size = |pool: &Arc<Pool>| pool.key().block_size();
-    let selected = pools.filter(move |pool| block_size.is_none_or(|wanted| wanted == size(pool)));
+) -> Result<impl Iterator<Item = &'a Arc<Partition>>, SelectError> {
+    let size = |partition: &Arc<Partition>| partition.key().block_size();
+    let selected =
+        partitions.filter(move |partition| block_size.is_none_or(|wanted| wanted == size(partition)));
     let mut sizes = selected.clone().map(size);
     let first = sizes.next();
     if sizes.all(|size| Some(size) == first) {
@@ -259,6 +263,6 @@ fn filter_by_block_size<'a>(
     Err(SelectError::Ambiguous { block_sizes: sizes.into_iter().collect() })
 }
 
-fn position(pools: &[Arc<Pool>], key: &PoolKey) -> Result<usize, usize> {
-    pools.binary_search_by(|pool| pool.key().cmp(key))
+fn position(partitions: &[Arc<Partition>], key: &PartitionKey) -> Result<usize, usize> {
+    partitions.binary_search_by(|partition| partition.key().cmp(key))
 }

@@ -30,23 +30,25 @@ pub struct AppliedBlocks {
 /// The reason why a report was refused as a whole.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum ChangeError {
-    /// The worker is not registered with this pool. The caller registers it.
-    #[error("the worker is not registered with this pool: register it")]
+    /// The worker is not registered with this partition. The caller registers it.
+    #[error("the worker is not registered with this partition: register it")]
     UnknownWorker,
     /// The meaning of the parent's hash is unknown: the worker did not report the block or its tokens, or has removed
     /// it. The chain can only be added if the worker reports it again from its start.
     #[error("the parent block is unknown: report the chain from its start")]
     UnknownParent,
     /// The number of tokens does not match the number of blocks. The caller corrects the report, or selects another
-    /// pool.
-    #[error("the number of tokens does not match the number of hashes: use the pool with this block size")]
+    /// partition.
+    #[error(
+        "the number of tokens does not match the number of hashes: use the partition with this block size"
+    )]
     TokensMismatch,
     /// The report has too many blocks. The caller splits it.
     #[error("the report has more than {EVENT_BLOCKS_MAX} blocks: split it")]
     TooManyBlocks,
     /// The index has reached its limit of runs or members. Blocks before the failure are added. The caller reduces
     /// the memory budget.
-    #[error("the index of the pool has reached its limit: reduce the memory budget (--router-memory)")]
+    #[error("the index of the partition has reached its limit: reduce the memory budget (--router-memory)")]
     Full,
 }
 

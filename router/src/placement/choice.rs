@@ -108,9 +108,9 @@ pub enum PlaceError {
     /// There are no candidates at the moment.
     #[error("there is no worker for the request")]
     NoCandidates,
-    /// There are too many candidates. The caller selects those of one pool.
+    /// There are too many candidates. The caller selects those of one partition.
     #[error(
-        "the request has {0} candidates, and the limit is {PLACEMENT_CANDIDATES_MAX}: select the workers of one pool"
+        "the request has {0} candidates, and the limit is {PLACEMENT_CANDIDATES_MAX}: select the workers of one partition"
     )]
     TooManyCandidates(usize),
     /// All candidates are excluded.

@@ -2,7 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use crate::catalog::{PoolKey, WorkerKey};
+use crate::catalog::{PartitionKey, WorkerKey};
 use crate::placement::WorkerId;
 
 /// Identifies a family: the workers of one model and tenant, with any adapter. New workers start with the speeds that
@@ -20,10 +20,10 @@ pub struct WorkerRef {
 }
 
 impl FamilyId {
-    /// Returns the family of a pool's workers.
-    pub fn of(pool: &PoolKey) -> Self {
-        let tenant = xxh3_64_with_seed(pool.tenant().as_bytes(), 0);
-        Self(xxh3_64_with_seed(pool.model().as_bytes(), tenant))
+    /// Returns the family of a partition's workers.
+    pub fn of(partition: &PartitionKey) -> Self {
+        let tenant = xxh3_64_with_seed(partition.tenant().as_bytes(), 0);
+        Self(xxh3_64_with_seed(partition.model().as_bytes(), tenant))
     }
 
     /// Returns the ids of a worker of this family.
@@ -33,10 +33,10 @@ impl FamilyId {
     }
 }
 
-/// Hashes the name of a session to its id. The hash is seeded with the pool's family, so equal names in different
+/// Hashes the name of a session to its id. The hash is seeded with the partition's family, so equal names in different
 /// families get different ids.
-pub fn session_id(pool: &PoolKey, session: &str) -> u64 {
-    xxh3_64_with_seed(session.as_bytes(), FamilyId::of(pool).0)
+pub fn session_id(partition: &PartitionKey, session: &str) -> u64 {
+    xxh3_64_with_seed(session.as_bytes(), FamilyId::of(partition).0)
 }
 
 #[cfg(test)]
@@ -45,9 +45,9 @@ mod tests {
 
     #[test]
     fn worker_ids_are_stable_and_independent_of_adapters() {
-        let key = |model, tenant, lora| PoolKey::new(model, tenant, lora, 16).unwrap();
-        let worker = |pool: &PoolKey, instance, rank| {
-            FamilyId::of(pool).worker(&WorkerKey::new(instance, rank).unwrap()).id.0
+        let key = |model, tenant, lora| PartitionKey::new(model, tenant, lora, 16).unwrap();
+        let worker = |partition: &PartitionKey, instance, rank| {
+            FamilyId::of(partition).worker(&WorkerKey::new(instance, rank).unwrap()).id.0
         };
         let plain = key("llama", "default", None);
         assert_eq!(worker(&plain, "a", 0), worker(&key("llama", "default", Some("sql")), "a", 0));

@@ -3,15 +3,15 @@
 use hearth_proto::{ErrorKind, Tier};
 
 use super::*;
-use crate::catalog::{PoolKey, WorkerKey};
+use crate::catalog::{PartitionKey, WorkerKey};
 use crate::placement::{DecodeReport, PlaceError, PrefillReport, PrefillWork, TransferReport, WorkerLoad};
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const BLOCK_TOKENS: u32 = 64;
 
 fn worker(number: u32) -> WorkerRef {
-    let pool = PoolKey::new("m", "default", None, BLOCK_TOKENS).unwrap();
-    FamilyId::of(&pool).worker(&WorkerKey::new("engine", number).unwrap())
+    let partition = PartitionKey::new("m", "default", None, BLOCK_TOKENS).unwrap();
+    FamilyId::of(&partition).worker(&WorkerKey::new("engine", number).unwrap())
 }
 
 fn fleet() -> Fleet {
@@ -180,7 +180,7 @@ fn a_new_worker_starts_with_the_models_of_its_family() {
     };
     near(fleet.worker(worker(0), NOW_MS), &slow);
     near(fleet.worker(worker(1), NOW_MS), &slow);
-    let other = PoolKey::new("another", "default", None, BLOCK_TOKENS).unwrap();
+    let other = PartitionKey::new("another", "default", None, BLOCK_TOKENS).unwrap();
     let stranger = FamilyId::of(&other).worker(&WorkerKey::new("engine", 0).unwrap());
     near(fleet.worker(stranger, NOW_MS), &PrefillCurve::PRIOR);
     fleet.remove_worker(worker(0).id);

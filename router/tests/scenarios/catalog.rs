@@ -1,18 +1,18 @@
-//! Scenarios for the catalog: workers of a pool are added, removed and report blocks during queries.
+//! Scenarios for the catalog: workers of a partition are added, removed and report blocks during queries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hearth_proto::Tier;
 use hearth_router::catalog::{
-    Catalog, CatalogSettings, Pool, PoolKey, Query, QueryResult, StoredBlocks, WorkerKey,
+    Catalog, CatalogSettings, Partition, PartitionKey, Query, QueryResult, StoredBlocks, WorkerKey,
 };
 use shuttle::thread::scope;
 
 struct CatalogFixture {
     catalog: Catalog,
-    key: PoolKey,
-    pool: Arc<Pool>,
+    key: PartitionKey,
+    partition: Arc<Partition>,
 }
 
 fn worker(number: u32) -> WorkerKey {
@@ -30,11 +30,12 @@ impl CatalogFixture {
 
     fn with_memory(workers: u32, bytes_max: usize) -> Self {
         let catalog = Catalog::new(CatalogSettings::new(bytes_max, [0, 0]));
-        let key = PoolKey::new("model", "", None, 1).expect("the name is valid");
-        let pools: Vec<_> = (0..workers).map(|number| catalog.register(&key, &worker(number), 0)).collect();
-        let pool =
-            pools.into_iter().next_back().expect("there is a worker").expect("the catalog is not full");
-        Self { catalog, key, pool }
+        let key = PartitionKey::new("model", "", None, 1).expect("the name is valid");
+        let partitions: Vec<_> =
+            (0..workers).map(|number| catalog.register(&key, &worker(number), 0)).collect();
+        let partition =
+            partitions.into_iter().next_back().expect("there is a worker").expect("the catalog is not full");
+        Self { catalog, key, partition }
     }
 
     fn register(&self, number: u32) {
@@ -47,17 +48,19 @@ impl CatalogFixture {
 
     fn store(&self, number: u32, tier: Tier, hashes: &[u64]) {
         let stored = StoredBlocks { hashes, ..StoredBlocks::default() };
-        self.pool.add_blocks(&worker(number), tier, &stored, 0).expect("the worker is registered");
+        self.partition.add_blocks(&worker(number), tier, &stored, 0).expect("the worker is registered");
     }
 
     fn remove(&self, number: u32, tier: Tier, hashes: &[u64]) {
-        self.pool.remove_blocks(&worker(number), tier, hashes, 0).expect("the worker is registered");
+        self.partition.remove_blocks(&worker(number), tier, hashes, 0).expect("the worker is registered");
     }
 
     /// Returns the match of each worker at each level.
     fn query(&self, chain: &[u64]) -> BTreeMap<u32, [u32; 3]> {
         let mut result = QueryResult::new();
-        self.pool.query(Query::SequenceHashes(chain), &mut result).expect("the chain is within the limit");
+        self.partition
+            .query(Query::SequenceHashes(chain), &mut result)
+            .expect("the chain is within the limit");
         let prefix = |found: hearth_router::catalog::WorkerMatch<'_>| {
             let prefix = found.prefix;
             (found.worker.dp_rank(), [prefix.gpu_blocks, prefix.host_blocks, prefix.disk_blocks])
@@ -95,7 +98,7 @@ pub(super) fn member_numbers_are_reused() {
     assert_eq!(fixture.query(&chain), BTreeMap::from([(1, [4; 3]), (2, [0; 3]), (3, [0; 3])]));
     assert_eq!(fixture.query(&others), BTreeMap::from([(1, [0; 3]), (2, [3; 3]), (3, [3; 3])]));
     (1..4).for_each(|number| fixture.unregister(number));
-    let stats = fixture.pool.stats();
+    let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
 }
 
@@ -125,7 +128,7 @@ pub(super) fn tiers_are_added_and_removed() {
     fixture.store(1, Tier::Nvme, &chain[..1]);
     assert_eq!(fixture.query(&chain)[&1], [0, 0, 3]);
     (0..2).for_each(|number| fixture.unregister(number));
-    let stats = fixture.pool.stats();
+    let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
 }
 
@@ -153,9 +156,9 @@ pub(super) fn the_memory_limit_is_exceeded() {
             assert!(found.values().all(|prefix| prefix[0] <= 6 && prefix[0] == prefix[2]), "{found:?}");
         });
     });
-    assert!(fixture.pool.stats().index.evicted_runs > 0);
+    assert!(fixture.partition.stats().index.evicted_runs > 0);
     (0..2).for_each(|number| fixture.unregister(number));
-    let stats = fixture.pool.stats();
+    let stats = fixture.partition.stats();
     assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
-    assert_eq!(fixture.catalog.bytes(), stats.bytes, "the budget equals the size of the pools");
+    assert_eq!(fixture.catalog.bytes(), stats.bytes, "the budget equals the size of the partitions");
 }

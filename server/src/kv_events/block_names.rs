@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hearth_proto::limits::{BLOCK_TOKENS_MAX, CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, POOL_NAME_BYTES_MAX};
+use hearth_proto::limits::{
+    BLOCK_TOKENS_MAX, CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, PARTITION_NAME_BYTES_MAX,
+};
 use hearth_proto::{BlockId, NamespaceId, v1};
 use hearth_router::events::is_extra_keys_list;
 use hearth_server_common::grpc::request::key_of;
@@ -51,9 +53,9 @@ impl BlockNames {
         request: v1::NameBlocksRequest,
     ) -> Result<Self, Status> {
         let v1::NameBlocksRequest { model, lora_name, blocks } = request;
-        if model.len().max(lora_name.len()) > POOL_NAME_BYTES_MAX {
+        if model.len().max(lora_name.len()) > PARTITION_NAME_BYTES_MAX {
             return Err(malformed(format!(
-                "the name of a model or an adapter can have up to {POOL_NAME_BYTES_MAX} bytes"
+                "the name of a model or an adapter can have up to {PARTITION_NAME_BYTES_MAX} bytes"
             )));
         }
         if !(1..=CHAIN_BLOCKS_MAX).contains(&blocks.len()) {

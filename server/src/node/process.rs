@@ -22,7 +22,7 @@ use crate::telemetry::Telemetry;
 pub const OPEN_FILES_MIN: u64 = 10 * CONNECTIONS_MAX as u64;
 /// The signal for a write beyond the limit of the file size, on Linux.
 const SIGXFSZ: i32 = 25;
-/// Time after which the gauges of a removed object, such as a pool without workers, are no longer exported.
+/// Time after which the gauges of a removed object, such as a partition without workers, are no longer exported.
 const METRICS_IDLE: Duration = Duration::from_secs(600);
 /// The metrics that another part of this process records.
 static METRICS: OnceLock<PrometheusHandle> = OnceLock::new();

@@ -190,7 +190,7 @@ async fn explain_asks_other_nodes_and_names_those_that_are_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn explain_covers_evictions_by_engines_and_other_pools() {
+async fn explain_covers_evictions_by_engines_and_other_partitions() {
     let cluster = nodes(1).await;
     let mut engine = serve_model(&cluster).await;
     let (mut wide, mut theirs) = (Engine::start().await, Engine::start().await);

@@ -10,7 +10,7 @@ use hearth_proto::{Incarnation, NodeId};
 
 use super::{GetResult, MissReason, PORTIONS_IN_FLIGHT};
 use crate::blocks::lookup::Replica;
-use crate::pool::{DataPeer, TransferSpec, distribute};
+use crate::nodes::{DataPeer, TransferSpec, distribute};
 
 const PORTION_BYTES: usize = CLIENT_RECEIVE_BYTES_MAX / PORTIONS_IN_FLIGHT;
 

@@ -22,7 +22,7 @@ use crate::blocks::lookup::{LookupResult, Replica};
 use crate::chain::Chain;
 use crate::error::RequestError;
 use crate::health::{CallOutcome, LateBlock, had_time_to_answer};
-use crate::pool::DataPeer;
+use crate::nodes::DataPeer;
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
 use crate::trace;
 use batch::{Batch, PendingBlock};

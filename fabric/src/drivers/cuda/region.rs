@@ -101,7 +101,7 @@ impl DeviceRegion {
 
     /// Returns a handle for the allocation that contains `address`, and the offset of `address` in it.
     ///
-    /// *Errors*: memory from a pool, such as that of `cudaMallocAsync`, has no handle.
+    /// *Errors*: memory from a CUDA memory pool, such as that of `cudaMallocAsync`, has no handle.
     pub(crate) fn share(&self, address: u64) -> Result<(IpcHandle, u64), GpuError> {
         let _entered = self.context.enter()?;
         let Allocation { start, .. } = Allocation::of(address)?;

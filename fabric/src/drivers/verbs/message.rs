@@ -8,7 +8,7 @@ use super::VerbsError;
 use super::memory::{Access, MemoryRegion, ProtectionDomain};
 
 /// Memory for as many messages as a connection may have in flight.
-struct MessagePool {
+struct MessageMemory {
     region: MemoryRegion,
     start: NonNull<u8>,
     message_bytes: usize,
@@ -17,20 +17,20 @@ struct MessagePool {
 }
 
 // SAFETY: the memory belongs to no thread.
-unsafe impl Send for MessagePool {}
+unsafe impl Send for MessageMemory {}
 // SAFETY: the parts of the memory are accessed only through messages, each of which has one owner.
-unsafe impl Sync for MessagePool {}
+unsafe impl Sync for MessageMemory {}
 
 /// Memory for one message. Only its owner accesses it; while the device uses it, that is the queue pair.
 pub(crate) struct Message {
-    pool: Arc<MessagePool>,
+    shared: Arc<MessageMemory>,
     index: usize,
     len: usize,
 }
 
 impl Message {
     /// Allocates `count` messages of `message_bytes` each.
-    pub(crate) fn pool(
+    pub(crate) fn allocate(
         domain: &Arc<ProtectionDomain>,
         count: usize,
         message_bytes: usize,
@@ -40,8 +40,8 @@ impl Message {
         // SAFETY: `register` needs valid memory that nothing else accesses while the device writes. The vector is never
         // resized and outlives the region, and each part is accessed by its owner only.
         let region = unsafe { MemoryRegion::register(domain, whole, Access::Write) }?;
-        let pool = Arc::new(MessagePool { region, start: whole.cast(), message_bytes, _memory: memory });
-        Ok((0..count).map(|index| Self { pool: Arc::clone(&pool), index, len: 0 }).collect())
+        let shared = Arc::new(MessageMemory { region, start: whole.cast(), message_bytes, _memory: memory });
+        Ok((0..count).map(|index| Self { shared: Arc::clone(&shared), index, len: 0 }).collect())
     }
 
     /// Returns the bytes of the message.
@@ -70,7 +70,7 @@ impl Message {
     }
 
     pub(super) fn capacity(&self) -> usize {
-        self.pool.message_bytes
+        self.shared.message_bytes
     }
 
     /// Records how many bytes the device has written.
@@ -80,10 +80,10 @@ impl Message {
 
     pub(super) fn start(&self) -> NonNull<u8> {
         // SAFETY: `add` needs an offset within the allocation. The index is below the number of messages in it.
-        unsafe { self.pool.start.add(self.index * self.pool.message_bytes) }
+        unsafe { self.shared.start.add(self.index * self.shared.message_bytes) }
     }
 
     pub(super) fn local_key(&self) -> u32 {
-        self.pool.region.local_key()
+        self.shared.region.local_key()
     }
 }

@@ -6,10 +6,10 @@ use super::*;
 
 #[test]
 fn bytes_from_sealed_memory_are_checksummed_while_copied() {
-    let (pool, memory) = crate::shm::StagingPool::new().expect("there is memory");
-    let mut block = pool.allocate(100_000).expect("it is empty");
+    let (allocator, memory) = crate::shm::StagingAllocator::new().expect("there is memory");
+    let mut block = allocator.allocate(100_000).expect("it is empty");
     block.as_mut().iter_mut().enumerate().for_each(|(n, byte)| *byte = n as u8);
-    let offset = pool.offset_of(block.as_ref()).expect("the block is in the staging memory") as u64;
+    let offset = allocator.offset_of(block.as_ref()).expect("the block is in the staging memory") as u64;
     let mapping = Mapping::from_client(memory.as_fd()).expect("it is memory");
     let share = QuotaShare::take(&Arc::default(), 1, 1).expect("the quota is unused");
     let mapping = mapping.map(|mapping| (mapping, share));

@@ -1,4 +1,4 @@
-//! Parsing of the chain in a request: its pool, its hashes and the keys of its stored blocks.
+//! Parsing of the chain in a request: its partition, its hashes and the keys of its stored blocks.
 
 use std::borrow::Cow;
 
@@ -6,10 +6,10 @@ use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::router::{Chain, StoredChain};
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_router::catalog::hashes::local_hashes;
-use hearth_router::catalog::{PoolSelector, Query};
+use hearth_router::catalog::{PartitionSelector, Query};
 
 use crate::error::ApiError;
-use crate::pool_names::{model_with_salt, tenant_or_default};
+use crate::partition_names::{model_with_salt, tenant_or_default};
 
 /// A checked chain of a request.
 #[derive(Debug)]
@@ -36,10 +36,10 @@ impl<'a> ChainQuery<'a> {
         Ok(Self { chain, model: model_with_salt(&chain.model, &chain.additional_salt) })
     }
 
-    /// Returns the selector for the chain's pool.
-    pub(super) fn pool_selector(&self) -> PoolSelector<'_> {
+    /// Returns the selector for the chain's partition.
+    pub(super) fn partition_selector(&self) -> PartitionSelector<'_> {
         let Chain { tenant, lora, block_size, .. } = self.chain;
-        PoolSelector {
+        PartitionSelector {
             model: &self.model,
             tenant: tenant_or_default(tenant),
             lora: Some(lora),
@@ -47,8 +47,8 @@ impl<'a> ChainQuery<'a> {
         }
     }
 
-    /// Returns the query for the pool.
-    pub(super) fn pool_query(&self) -> Query<'a> {
+    /// Returns the query for the partition.
+    pub(super) fn partition_query(&self) -> Query<'a> {
         let Chain { token_ids, seq_hashes, block_hashes, cache_salt, .. } = self.chain;
         if !seq_hashes.is_empty() {
             Query::SequenceHashes(seq_hashes)
@@ -127,11 +127,11 @@ mod tests {
         let chain = Chain { additional_salt: "w8".into(), ..chain() };
         let chain_query = ChainQuery::parse(Some(&chain)).expect("a valid chain");
         assert_eq!(
-            (chain_query.pool_selector().model, chain_query.pool_selector().tenant),
+            (chain_query.partition_selector().model, chain_query.partition_selector().tenant),
             ("m\u{1f}w8", "default")
         );
         assert_eq!(
-            (chain_query.pool_query(), chain_query.first_block_hash(16)),
+            (chain_query.partition_query(), chain_query.first_block_hash(16)),
             (Query::SequenceHashes(&[1, 2]), 1)
         );
     }

@@ -1,9 +1,9 @@
 //! Explanation of missing blocks, from the eviction records of this node and of the others.
 //!
-//! Eviction records are not replicated; the store or pool that evicts a block keeps its record for a while.
+//! Eviction records are not replicated; the store or partition that evicts a block keeps its record for a while.
 //! Lookups and placements explain only the first block that no worker or node holds, from the records of
 //! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries all nodes that
-//! are up and searches the other pools of the model. Only `ExplainMiss` reveals that another tenant holds a
+//! are up and searches the other partitions of the model. Only `ExplainMiss` reveals that another tenant holds a
 //! chain (INV-TENANT).
 
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
 use hearth_proto::router_peers::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::v1::{self, NodeState};
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
-use hearth_router::catalog::{Pool, PrefixEnd, Query, QueryResult};
+use hearth_router::catalog::{Partition, PrefixEnd, Query, QueryResult};
 use hearth_server_common::peers::open_channel;
 use hearth_server_common::run_blocking;
 
@@ -25,8 +25,8 @@ use super::reasons;
 use crate::Routing;
 use crate::error::ApiError;
 
-/// Largest number of other pools that are searched for one chain.
-const EXPLAIN_POOLS_MAX: usize = 64;
+/// Largest number of other partitions that are searched for one chain.
+const EXPLAIN_PARTITIONS_MAX: usize = 64;
 /// Longest time for the other nodes to return their records.
 pub(super) const EXPLAIN_MS_MAX: u64 = 1_000;
 
@@ -40,7 +40,7 @@ struct ChainExplanation {
     /// Possible causes for the first missing block, with the most relevant first.
     on_down_nodes: Vec<Miss>,
     evicted: Vec<Miss>,
-    in_other_pools: Vec<Miss>,
+    in_other_partitions: Vec<Miss>,
     nodes: Vec<NodePrefixEnd>,
 }
 
@@ -68,20 +68,25 @@ impl Routing {
         if first >= found.result.blocks() {
             return None;
         }
-        let worker_eviction = self.worker_eviction(chain_query.pool_query(), found, first);
+        let worker_eviction = self.worker_eviction(chain_query.partition_query(), found, first);
         let store_eviction = found.keys.get(first).and_then(|key| self.eviction_records(&[*key]).pop());
         let store_eviction =
             store_eviction.and_then(|record| reasons::from_node(first, || self.node_name(), record));
         let cause = latest(worker_eviction.into_iter().chain(store_eviction));
         let state_loss = || {
-            let (loss, at_ms) = found.pool.state_loss(chain_query.pool_query(), found.result, first)?;
+            let (loss, at_ms) =
+                found.partition.state_loss(chain_query.partition_query(), found.result, first)?;
             Some(reasons::state_lost(first, String::new(), loss, self.clock().unix_ms_at(at_ms)))
         };
-        Some(cause.or_else(state_loss).unwrap_or_else(|| self.never_stored(found.pool, first, String::new())))
+        Some(
+            cause
+                .or_else(state_loss)
+                .unwrap_or_else(|| self.never_stored(found.partition, first, String::new())),
+        )
     }
 
-    fn never_stored(&self, pool: &Pool, block: usize, holder: String) -> Miss {
-        let forgotten_ms = pool.forgotten_until_ms().map(|at_ms| self.clock().unix_ms_at(at_ms));
+    fn never_stored(&self, partition: &Partition, block: usize, holder: String) -> Miss {
+        let forgotten_ms = partition.forgotten_until_ms().map(|at_ms| self.clock().unix_ms_at(at_ms));
         reasons::never_stored(block, holder, forgotten_ms)
     }
 
@@ -114,12 +119,12 @@ impl Routing {
     }
 
     fn explain_locally(&self, chain_query: &ChainQuery<'_>, found: &LookupResult<'_>) -> ChainExplanation {
-        let (query, first) = (chain_query.pool_query(), found.first_missing());
-        let ends = found.pool.prefix_ends(query, found.result);
+        let (query, first) = (chain_query.partition_query(), found.first_missing());
+        let ends = found.partition.prefix_ends(query, found.result);
         let miss_at_end = |end: &PrefixEnd| {
             let known = reasons::prefix_end(end, self.clock());
             known.unwrap_or_else(|| {
-                self.never_stored(found.pool, end.block, reasons::worker_name(&end.worker))
+                self.never_stored(found.partition, end.block, reasons::worker_name(&end.worker))
             })
         };
         let mut ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
@@ -136,9 +141,12 @@ impl Routing {
             );
         }
         let is_missing = first < found.result.blocks();
-        let in_other_pools =
-            if is_missing { self.find_in_other_pools(query, found.pool, first) } else { Vec::new() };
-        ends.extend(on_down_nodes.iter().chain(&in_other_pools).cloned());
+        let in_other_partitions = if is_missing {
+            self.find_in_other_partitions(query, found.partition, first)
+        } else {
+            Vec::new()
+        };
+        ends.extend(on_down_nodes.iter().chain(&in_other_partitions).cloned());
         ChainExplanation {
             found: self.lookup_response(chain_query, found),
             evicted: self.worker_eviction(query, found, first).into_iter().collect(),
@@ -146,7 +154,7 @@ impl Routing {
             first,
             first_key,
             on_down_nodes,
-            in_other_pools,
+            in_other_partitions,
             nodes,
         }
     }
@@ -159,7 +167,7 @@ impl Routing {
             first_key,
             on_down_nodes,
             mut evicted,
-            in_other_pools,
+            in_other_partitions,
             nodes,
         } = explanation;
         let mut unresponsive_nodes = Vec::new();
@@ -179,7 +187,7 @@ impl Routing {
         }
         if let Some(miss) = &mut found.miss {
             let cause = on_down_nodes.into_iter().next().or_else(|| latest(evicted));
-            let cause = cause.or_else(|| in_other_pools.into_iter().next());
+            let cause = cause.or_else(|| in_other_partitions.into_iter().next());
             *miss = cause.unwrap_or_else(|| std::mem::take(miss));
         }
         ExplainMissResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
@@ -215,28 +223,29 @@ impl Routing {
 
     /// Returns the latest eviction of a block by a worker.
     fn worker_eviction(&self, query: Query<'_>, found: &LookupResult<'_>, block: usize) -> Option<Miss> {
-        let eviction = found.pool.last_eviction(query, found.result, block)?;
+        let eviction = found.partition.last_eviction(query, found.result, block)?;
         Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
     }
 
-    /// Returns the other pools of the model that hold more of the chain. Pools of the same tenant, which
+    /// Returns the other partitions of the model that hold more of the chain. Partitions of the same tenant, which
     /// differ in block size or adapter, come before those of other tenants. Token ids can be compared with
-    /// all pools, hashes only with pools that compute them in the same way.
-    fn find_in_other_pools(&self, query: Query<'_>, pool: &Pool, first: usize) -> Vec<Miss> {
-        let own = pool.key();
+    /// all partitions, hashes only with partitions that compute them in the same way.
+    fn find_in_other_partitions(&self, query: Query<'_>, partition: &Partition, first: usize) -> Vec<Miss> {
+        let own = partition.key();
         let by_tokens = matches!(query, Query::Tokens { .. });
-        let pools = self.catalog().pools().into_iter().filter(|other| {
+        let partitions = self.catalog().partitions().into_iter().filter(|other| {
             let key = other.key();
             let names_alike = key.block_size() == own.block_size() && key.lora() == own.lora();
             key != own && key.model() == own.model() && (by_tokens || names_alike)
         });
-        let tokens = |blocks: usize, pool: &Pool| blocks as u64 * u64::from(pool.key().block_size());
+        let tokens =
+            |blocks: usize, partition: &Partition| blocks as u64 * u64::from(partition.key().block_size());
         let mut answer = QueryResult::new();
-        let held = pools.take(EXPLAIN_POOLS_MAX).filter_map(|other| {
+        let held = partitions.take(EXPLAIN_PARTITIONS_MAX).filter_map(|other| {
             other.query(query, &mut answer).ok()?;
             let best = answer.workers().max_by_key(|found| found.prefix.disk_blocks)?;
-            let is_more = tokens(best.prefix.disk_blocks as usize, &other) > tokens(first, pool);
-            is_more.then(|| reasons::in_other_pool(first, own, other.key(), best.worker))
+            let is_more = tokens(best.prefix.disk_blocks as usize, &other) > tokens(first, partition);
+            is_more.then(|| reasons::in_other_partition(first, own, other.key(), best.worker))
         });
         let mut held: Vec<Miss> = held.collect();
         held.sort_by_key(|miss| miss.reason == i32::from(MissReason::NamespaceDiffers));

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hearth_proto::BlockKey;
 use hearth_proto::router::{LookupPrefixRequest, LookupPrefixResponse, WorkerMatch};
-use hearth_router::catalog::{Pool, QueryResult};
+use hearth_router::catalog::{Partition, QueryResult};
 
 use super::chain::ChainQuery;
 use super::holdings::ClusterHoldings;
@@ -18,7 +18,7 @@ thread_local! {
 }
 
 pub(super) struct LookupResult<'a> {
-    pub(super) pool: &'a Arc<Pool>,
+    pub(super) partition: &'a Arc<Partition>,
     pub(super) result: &'a QueryResult,
     pub(super) holdings: Option<ClusterHoldings>,
     /// Keys of the stored blocks; empty if the request does not ask for nodes.
@@ -32,13 +32,13 @@ impl Routing {
         chain_query: &ChainQuery<'_>,
         then: impl FnOnce(LookupResult<'_>) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let pool = self.catalog().select(&chain_query.pool_selector())?;
+        let partition = self.catalog().select(&chain_query.partition_selector())?;
         RESULT.with_borrow_mut(|result| {
-            pool.query(chain_query.pool_query(), result)?;
+            partition.query(chain_query.partition_query(), result)?;
             let keys = chain_query.stored_keys(result.blocks())?;
             let keys_and_cluster = keys.as_ref().zip(self.cluster());
             let holdings = keys_and_cluster.map(|(keys, cluster)| ClusterHoldings::find(cluster, keys));
-            then(LookupResult { pool: &pool, result, holdings, keys: keys.unwrap_or_default() })
+            then(LookupResult { partition: &partition, result, holdings, keys: keys.unwrap_or_default() })
         })
     }
 
@@ -48,8 +48,8 @@ impl Routing {
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
         self.lookup_chain(&chain_query, |found| {
             let response = self.lookup_response(&chain_query, &found);
-            self.metrics().count_miss(found.pool.key(), response.miss.as_ref());
-            self.record_chain_usage(request.chain.as_ref(), found.pool.key(), response.miss.as_ref());
+            self.metrics().count_miss(found.partition.key(), response.miss.as_ref());
+            self.record_chain_usage(request.chain.as_ref(), found.partition.key(), response.miss.as_ref());
             Ok(response)
         })
     }

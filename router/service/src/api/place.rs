@@ -69,12 +69,12 @@ impl Routing {
             }
             let miss = self.explain_miss(&chain_query, &found);
             if !request.dry_run {
-                self.metrics().count_prompt(found.pool.key(), &outcome.placement.plan);
-                self.metrics().count_miss(found.pool.key(), miss.as_ref());
+                self.metrics().count_prompt(found.partition.key(), &outcome.placement.plan);
+                self.metrics().count_miss(found.partition.key(), miss.as_ref());
             }
             let response =
                 PlacePromptResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
-            self.record_placement_usage(request, found.pool.key(), &response);
+            self.record_placement_usage(request, found.partition.key(), &response);
             Ok(response)
         })
     }
@@ -130,7 +130,7 @@ fn build_request(
     let routing_request = RoutingRequest {
         block_bytes: Some(request.block_bytes).filter(|bytes| *bytes > 0),
         urgency: urgency.into(),
-        session: session.map(|session| session_id(found.pool.key(), session)),
+        session: session.map(|session| session_id(found.partition.key(), session)),
         first_block: chain_query.first_block_hash(block_size),
         refuse_when_full: request.refuse_when_full,
         is_dry_run: request.dry_run,
@@ -143,7 +143,7 @@ impl<'a> PlacementCandidates<'a> {
     /// Selects the workers of the named instances, or all workers if `instances` is empty.
     fn of(found: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
         let named: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
-        let family = FamilyId::of(found.pool.key());
+        let family = FamilyId::of(found.partition.key());
         let (mut workers, mut names) = (Vec::new(), Vec::new());
         for known in found.result.workers() {
             if named.is_empty() || named.contains(known.worker.instance()) {

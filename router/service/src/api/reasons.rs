@@ -3,7 +3,7 @@
 use hearth_cluster::OfflineReplica;
 use hearth_proto::router::{Miss, MissReason, Tier};
 use hearth_proto::router_peers::EvictionRecord;
-use hearth_router::catalog::{MissCause, PoolKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
+use hearth_router::catalog::{MissCause, PartitionKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
 
 use crate::Clock;
 
@@ -85,8 +85,13 @@ pub(super) fn prefix_end(end: &PrefixEnd, clock: Clock) -> Option<Miss> {
     })
 }
 
-/// Returns the reason for a chain of which another pool of the model holds more.
-pub(super) fn in_other_pool(block: usize, own: &PoolKey, other: &PoolKey, worker: &WorkerKey) -> Miss {
+/// Returns the reason for a chain of which another partition of the model holds more.
+pub(super) fn in_other_partition(
+    block: usize,
+    own: &PartitionKey,
+    other: &PartitionKey,
+    worker: &WorkerKey,
+) -> Miss {
     // The response must not identify the other tenant or its workers (INV-TENANT).
     if other.tenant() != own.tenant() {
         let (reason, detail) = (MissReason::NamespaceDiffers.into(), "held for another tenant".into());
@@ -141,11 +146,11 @@ mod tests {
     }
 
     #[test]
-    fn match_in_another_pool_names_the_difference() {
-        let key = |tenant, lora, block_size| PoolKey::new("m", tenant, lora, block_size).expect("a key");
+    fn match_in_another_partition_names_the_difference() {
+        let key = |tenant, lora, block_size| PartitionKey::new("m", tenant, lora, block_size).expect("a key");
         let own = key("t", None, 16);
         let worker = WorkerKey::new("e", 2).expect("a key");
-        let in_other_tenant = in_other_pool(1, &own, &key("u", Some("a"), 32), &worker);
+        let in_other_tenant = in_other_partition(1, &own, &key("u", Some("a"), 32), &worker);
         assert_eq!(
             (in_other_tenant.reason(), in_other_tenant.detail.as_str()),
             (MissReason::NamespaceDiffers, "held for another tenant")
@@ -155,7 +160,7 @@ mod tests {
             (key("t", Some("a"), 32), MissReason::LayoutDiffers, "held for adapter \"a\""),
             (key("t", None, 32), MissReason::LayoutDiffers, "held in blocks of 32 tokens"),
         ] {
-            let miss = in_other_pool(1, &own, &other, &worker);
+            let miss = in_other_partition(1, &own, &other, &worker);
             assert_eq!((miss.reason(), miss.detail.as_str()), (reason, detail));
             assert_eq!((miss.block, miss.holder.as_str()), (1, "e rank 2"));
         }

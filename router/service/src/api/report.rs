@@ -9,8 +9,8 @@ use hearth_router::workers::{FamilyId, ReportOutcome, ReportedLoad, SourceTier, 
 use metrics::counter;
 
 use crate::error::ApiError;
+use crate::partition_names::{model_with_salt, tenant_or_default};
 use crate::peers::PeerUpdate;
-use crate::pool_names::{model_with_salt, tenant_or_default};
 use crate::{Routing, unix_ms};
 
 impl Routing {
@@ -50,9 +50,9 @@ impl Routing {
     fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
         let now_ms = self.now_ms();
         let mut family = None;
-        for pool in self.catalog().pools() {
-            let key = pool.key();
-            if key.model() == model && key.tenant() == tenant && pool.mark_seen(worker, now_ms).is_ok() {
+        for partition in self.catalog().partitions() {
+            let key = partition.key();
+            if key.model() == model && key.tenant() == tenant && partition.mark_seen(worker, now_ms).is_ok() {
                 family = Some(FamilyId::of(key));
             }
         }

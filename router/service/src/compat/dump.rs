@@ -1,7 +1,7 @@
 //! The `/dump` route, which returns all blocks of all workers. It serves to compare the state of
 //! routers and engines.
 //!
-//! The response has one JSON line for each worker of a pool. Lines are created one at a time, so memory is
+//! The response has one JSON line for each worker of a partition. Lines are created one at a time, so memory is
 //! limited to the blocks of one worker. A client that reads too slowly is disconnected, because only a few
 //! dumps can run at a time.
 
@@ -17,7 +17,7 @@ use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use futures::stream::once;
 use hearth_proto::Tier;
-use hearth_router::catalog::{Pool, WorkerKey};
+use hearth_router::catalog::{Partition, WorkerKey};
 use serde::{Deserialize, Serialize};
 use tokio::sync::mpsc::error::SendTimeoutError;
 use tokio::sync::mpsc::{self, Sender};
@@ -26,7 +26,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use crate::Routing;
 use crate::json::ErrorResponse;
-use crate::pool_names::model_and_salt;
+use crate::partition_names::model_and_salt;
 
 /// Size of the pieces in which a dump is sent.
 const DUMP_CHUNK_BYTES: usize = 1 << 20;
@@ -44,7 +44,7 @@ pub(crate) struct DumpFilter {
     instance_id: Option<String>,
 }
 
-/// Blocks of one worker in a pool.
+/// Blocks of one worker in a partition.
 #[derive(Serialize, ToSchema)]
 pub(crate) struct WorkerBlocks {
     model_name: String,
@@ -68,8 +68,8 @@ struct TierHashes {
 }
 
 impl DumpFilter {
-    fn matches(&self, pool: &Pool, worker: &WorkerKey) -> bool {
-        let key = pool.key();
+    fn matches(&self, partition: &Partition, worker: &WorkerKey) -> bool {
+        let key = partition.key();
         let is = |wanted: &Option<String>, name: &str| wanted.as_deref().is_none_or(|wanted| wanted == name);
         is(&self.model_name, model_and_salt(key).0)
             && is(&self.tenant_id, key.tenant())
@@ -91,11 +91,11 @@ fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration)
         let error = "this router has reached its limit of concurrent dumps; retry later".to_owned();
         return (StatusCode::TOO_MANY_REQUESTS, Json(ErrorResponse { error })).into_response();
     };
-    let workers = routing.catalog().pools().into_iter().flat_map(|pool| {
-        let worker_keys = pool.workers().into_iter().map(move |worker| (Arc::clone(&pool), worker));
+    let workers = routing.catalog().partitions().into_iter().flat_map(|partition| {
+        let worker_keys = partition.workers().into_iter().map(move |worker| (Arc::clone(&partition), worker));
         worker_keys.collect::<Vec<_>>()
     });
-    let workers = workers.filter(|(pool, worker)| filter.matches(pool, worker)).collect();
+    let workers = workers.filter(|(partition, worker)| filter.matches(partition, worker)).collect();
     let (pieces, received) = mpsc::channel(1);
     // A separate task enforces the timeout: the server does not poll the body of a reader that has stopped.
     let writer = tokio::spawn(async move {
@@ -114,12 +114,12 @@ fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration)
 
 /// Sends a line for each worker. Ends early if the client disconnects.
 async fn write_lines(
-    workers: Vec<(Arc<Pool>, WorkerKey)>,
+    workers: Vec<(Arc<Partition>, WorkerKey)>,
     pieces: &Sender<Bytes>,
     piece_timeout: Duration,
 ) -> io::Result<()> {
-    for (pool, worker) in workers {
-        let line = tokio::task::spawn_blocking(move || encode_line(&pool, &worker)).await??;
+    for (partition, worker) in workers {
+        let line = tokio::task::spawn_blocking(move || encode_line(&partition, &worker)).await??;
         for piece in line.chunks(DUMP_CHUNK_BYTES) {
             // Copy the piece, so that a slow reader does not keep the whole line in memory.
             let piece = Bytes::copy_from_slice(piece);
@@ -135,15 +135,15 @@ async fn write_lines(
     Ok(())
 }
 
-fn encode_line(pool: &Pool, worker: &WorkerKey) -> io::Result<Vec<u8>> {
-    let (model, salt) = model_and_salt(pool.key());
-    let held = |tier| pool.held_blocks(worker, tier);
+fn encode_line(partition: &Partition, worker: &WorkerKey) -> io::Result<Vec<u8>> {
+    let (model, salt) = model_and_salt(partition.key());
+    let held = |tier| partition.held_blocks(worker, tier);
     let mut line = serde_json::to_vec(&WorkerBlocks {
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),
-        tenant_id: pool.key().tenant().to_owned(),
-        lora_name: pool.key().lora().map(str::to_owned),
-        block_size: pool.key().block_size(),
+        tenant_id: partition.key().tenant().to_owned(),
+        lora_name: partition.key().lora().map(str::to_owned),
+        block_size: partition.key().block_size(),
         instance_id: worker.instance().to_owned(),
         dp_rank: worker.dp_rank(),
         seq_hashes: TierHashes {
@@ -161,16 +161,16 @@ fn encode_line(pool: &Pool, worker: &WorkerKey) -> io::Result<Vec<u8>> {
 mod tests {
     use crate::DUMPS_MAX;
     use axum::body::to_bytes;
-    use hearth_router::catalog::PoolKey;
+    use hearth_router::catalog::PartitionKey;
 
     use super::*;
 
     #[tokio::test]
     async fn slow_dump_reader_is_disconnected() {
         let routing = Routing::standalone();
-        let pool = PoolKey::new("m", "t", None, 16).unwrap();
+        let partition = PartitionKey::new("m", "t", None, 16).unwrap();
         for rank in 0..9 {
-            routing.catalog().register(&pool, &WorkerKey::new("e", rank).unwrap(), 0).unwrap();
+            routing.catalog().register(&partition, &WorkerKey::new("e", rank).unwrap(), 0).unwrap();
         }
         let ask = |piece_timeout_ms| {
             dump_response(routing.clone(), &DumpFilter::default(), Duration::from_millis(piece_timeout_ms))

@@ -15,7 +15,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_cluster::CommandError;
 use hearth_proto::v1::RefusalReason;
-use hearth_router::catalog::{Pool, Query, QueryError, QueryResult, SelectError, hashes};
+use hearth_router::catalog::{Partition, Query, QueryError, QueryResult, SelectError, hashes};
 use hearth_server_common::run_blocking;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
@@ -27,7 +27,7 @@ use self::requests::{
 use self::responses::InstanceMatches;
 use crate::error::FollowError;
 use crate::json::{ErrorResponse, parse_json};
-use crate::pool_names::model_and_salt;
+use crate::partition_names::model_and_salt;
 use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing};
 
 /// Returns the compatible routes.
@@ -68,7 +68,7 @@ impl CompatError {
                 CommandError::Uncommitted(_) | CommandError::Refused { reason: RefusalReason::Version, .. },
             )) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
-            Self::UnknownWorker | Self::Select(SelectError::UnknownPool) => StatusCode::NOT_FOUND,
+            Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => StatusCode::NOT_FOUND,
             Self::Select(SelectError::Ambiguous { .. }) => StatusCode::BAD_REQUEST,
             Self::Query(_) => StatusCode::PAYLOAD_TOO_LARGE,
         }
@@ -96,7 +96,7 @@ async fn unregister(State(routing): State<Routing>, body: Bytes) -> Result<Respo
     let selector = parse_body::<UnregisterRequest>(&body)?.validate()?;
     let removed = {
         let selector = selector.clone();
-        routing.unregister(move |pool, worker| selector.matches(pool, worker)).await?
+        routing.unregister(move |partition, worker| selector.matches(partition, worker)).await?
     };
     if removed.is_empty() {
         return Err(CompatError::UnknownWorker);
@@ -118,8 +118,8 @@ async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<
     let tenant = filter.routing_group.or(filter.tenant_id);
     let mut workers = routing.workers().await;
     workers.retain(|view| {
-        filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.pool).0)
-            && tenant.as_deref().is_none_or(|tenant| tenant == view.pool.tenant())
+        filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.partition).0)
+            && tenant.as_deref().is_none_or(|tenant| tenant == view.partition.tenant())
     });
     Json(responses::instance_views(&workers)).into_response()
 }
@@ -154,37 +154,37 @@ async fn answer_query(
 
 fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
     let _timer = routing.metrics().time_lookup();
-    let pools = pools(routing, prefix_query)?;
+    let partitions = partitions(routing, prefix_query)?;
     let rolled;
-    let pool_query = match &prefix_query.chain {
+    let partition_query = match &prefix_query.chain {
         QueriedChain::Tokens(tokens) => Query::Tokens { tokens, salt: prefix_query.salt.as_deref() },
         QueriedChain::Sequence(hashes) => Query::SequenceHashes(hashes),
-        // Sequence hashes are the same in all pools, so compute them once.
-        QueriedChain::Local(locals) if pools.len() > 1 => {
+        // Sequence hashes are the same in all partitions, so compute them once.
+        QueriedChain::Local(locals) if partitions.len() > 1 => {
             rolled = hashes::sequence_hashes(locals);
             Query::SequenceHashes(&rolled)
         }
         QueriedChain::Local(locals) => Query::LocalHashes(locals),
     };
-    let ask = |pool: &Arc<Pool>| -> Result<QueryResult, QueryError> {
+    let ask = |partition: &Arc<Partition>| -> Result<QueryResult, QueryError> {
         let mut found = QueryResult::new();
-        pool.query(pool_query, &mut found)?;
+        partition.query(partition_query, &mut found)?;
         Ok(found)
     };
-    let found: Result<Vec<QueryResult>, QueryError> = pools.iter().map(ask).collect();
+    let found: Result<Vec<QueryResult>, QueryError> = partitions.iter().map(ask).collect();
     Ok(responses::matches(prefix_query, &found?))
 }
 
-/// Returns the pools that a query covers.
-fn pools(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Pool>>, SelectError> {
-    let (catalog, selector) = (&routing.0.catalog, prefix_query.pool_selector());
+/// Returns the partitions that a query covers.
+fn partitions(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Partition>>, SelectError> {
+    let (catalog, selector) = (&routing.0.catalog, prefix_query.partition_selector());
     if prefix_query.matches_any_adapter() {
         return catalog.select_all(&selector);
     }
     match catalog.select(&selector) {
-        Ok(pool) => Ok(vec![pool]),
-        // The adapter has no pool until an engine uses it. The result is empty, not an error.
-        Err(SelectError::UnknownPool) if selector.lora.is_some() => {
+        Ok(partition) => Ok(vec![partition]),
+        // The adapter has no partition until an engine uses it. The result is empty, not an error.
+        Err(SelectError::UnknownPartition) if selector.lora.is_some() => {
             catalog.select_all(&selector).map(|_| Vec::new())
         }
         Err(error) => Err(error),
@@ -194,7 +194,7 @@ fn pools(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Vec<Arc<Pool>>
 #[cfg(test)]
 mod tests {
     use hearth_proto::Tier;
-    use hearth_router::catalog::{PoolKey, StoredBlocks, WorkerKey};
+    use hearth_router::catalog::{PartitionKey, StoredBlocks, WorkerKey};
     use serde_json::{Value, json};
 
     use super::*;
@@ -207,14 +207,14 @@ mod tests {
     fn routing() -> Routing {
         let routing = Routing::standalone();
         let hold = |instance, lora, tier, blocks: usize| {
-            let key = PoolKey::new("m", "default", lora, 2).unwrap();
+            let key = PartitionKey::new("m", "default", lora, 2).unwrap();
             for rank in [0, 1] {
                 routing.0.catalog.register(&key, &WorkerKey::new(instance, rank).unwrap(), 0).unwrap();
             }
             let (hashes, tokens) = (&[10, 20][..blocks], &TOKENS[..2 * blocks]);
             let blocks = StoredBlocks { hashes, tokens, ..StoredBlocks::default() };
-            let pool = routing.0.catalog.pool(&key).unwrap();
-            pool.add_blocks(&WorkerKey::new(instance, 0).unwrap(), tier, &blocks, 0).unwrap();
+            let partition = routing.0.catalog.partition(&key).unwrap();
+            partition.add_blocks(&WorkerKey::new(instance, 0).unwrap(), tier, &blocks, 0).unwrap();
         };
         hold("1", None, Tier::Gpu, 2);
         hold("2", Some("sql"), Tier::Gpu, 1);

@@ -6,12 +6,12 @@
 use std::fmt;
 
 use hearth_proto::json::Hash64;
-use hearth_router::catalog::{KeyError, PoolKey, PoolSelector, WorkerKey};
+use hearth_router::catalog::{KeyError, PartitionKey, PartitionSelector, WorkerKey};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::ingest::{AddressError, PublisherAddress, Registration};
-use crate::pool_names::{DEFAULT_TENANT, model_with_salt};
+use crate::partition_names::{DEFAULT_TENANT, model_with_salt};
 
 /// Error in a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -177,7 +177,12 @@ impl RegisterRequest {
         let block_size = self.scope.block_size.ok_or(RequestError::Missing("`block_size`"))?;
         let lora = self.scope.lora()?;
         Ok(Registration {
-            pool: PoolKey::new(&self.scope.model()?, &self.scope.tenant(), lora.as_deref(), block_size)?,
+            partition: PartitionKey::new(
+                &self.scope.model()?,
+                &self.scope.tenant(),
+                lora.as_deref(),
+                block_size,
+            )?,
             worker: WorkerKey::new(&self.instance_id.to_string(), self.dp_rank.unwrap_or(0))?,
             has_numeric_name: self.instance_id.has_numeric_name(),
             uses_dynamo_format: self.scope.uses_dynamo_format(),
@@ -202,13 +207,13 @@ impl UnregisterRequest {
 }
 
 impl WorkerSelector {
-    pub(super) fn matches(&self, pool: &PoolKey, worker: &WorkerKey) -> bool {
-        pool.model() == self.model
+    pub(super) fn matches(&self, partition: &PartitionKey, worker: &WorkerKey) -> bool {
+        partition.model() == self.model
             && worker.instance() == self.instance
             && self.dp_rank.is_none_or(|rank| rank == worker.dp_rank())
-            && self.tenant.as_deref().is_none_or(|tenant| tenant == pool.tenant())
-            && self.lora.as_deref().is_none_or(|lora| pool.lora() == Some(lora))
-            && self.block_size.is_none_or(|size| size == pool.block_size())
+            && self.tenant.as_deref().is_none_or(|tenant| tenant == partition.tenant())
+            && self.lora.as_deref().is_none_or(|lora| partition.lora() == Some(lora))
+            && self.block_size.is_none_or(|size| size == partition.block_size())
     }
 }
 
@@ -248,14 +253,14 @@ impl QueryRequest {
 }
 
 impl PrefixQuery {
-    /// Whether the query covers the pools of all adapters. Dynamo's block hashes already depend on the
+    /// Whether the query covers the partitions of all adapters. Dynamo's block hashes already depend on the
     /// adapter, so its queries need not name one.
     pub(super) fn matches_any_adapter(&self) -> bool {
         self.lora.is_none() && matches!(self.chain, QueriedChain::Local(_))
     }
 
-    pub(super) fn pool_selector(&self) -> PoolSelector<'_> {
-        PoolSelector {
+    pub(super) fn partition_selector(&self) -> PartitionSelector<'_> {
+        PartitionSelector {
             model: &self.model,
             tenant: &self.tenant,
             lora: self.lora.as_deref(),
@@ -291,7 +296,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::pool_names::model_and_salt;
+    use crate::partition_names::model_and_salt;
 
     fn register(request: serde_json::Value) -> Result<Registration, RequestError> {
         serde_json::from_value::<RegisterRequest>(request)?.validate()
@@ -305,16 +310,19 @@ mod tests {
             "block_size": 128, "dp_rank": 1, "additionalsalt": "w8a8",
         });
         let registration = register(mooncake_request).expect("a valid registration");
-        assert_eq!(model_and_salt(&registration.pool), ("deepseek", Some("w8a8")));
-        assert_eq!((registration.pool.tenant(), registration.pool.lora()), ("a", Some("sql-adapter")));
+        assert_eq!(model_and_salt(&registration.partition), ("deepseek", Some("w8a8")));
+        assert_eq!(
+            (registration.partition.tenant(), registration.partition.lora()),
+            ("a", Some("sql-adapter"))
+        );
         assert_eq!((registration.worker.instance(), registration.worker.dp_rank()), ("node1", 1));
         assert!(!registration.has_numeric_name && !registration.uses_dynamo_format);
         let dynamo_request = json!({
             "instance_id": 7, "endpoint": "tcp://h:1", "model_name": "m", "routing_group": "b", "block_size": 16,
         });
         let registration = register(dynamo_request).expect("a valid registration");
-        assert_eq!(model_and_salt(&registration.pool), ("m", None));
-        assert_eq!((registration.pool.tenant(), registration.pool.block_size()), ("b", 16));
+        assert_eq!(model_and_salt(&registration.partition), ("m", None));
+        assert_eq!((registration.partition.tenant(), registration.partition.block_size()), ("b", 16));
         assert_eq!((registration.worker.instance(), registration.worker.dp_rank()), ("7", 0));
         assert!(registration.has_numeric_name && registration.uses_dynamo_format);
     }
@@ -325,7 +333,7 @@ mod tests {
             "instance_id": 7, "endpoint": "tcp://h:1", "model_name": "m", "block_size": 16,
             "tenant_id": "tenant", "routing_group": "group",
         });
-        assert_eq!(register(request.clone()).expect("a valid registration").pool.tenant(), "group");
+        assert_eq!(register(request.clone()).expect("a valid registration").partition.tenant(), "group");
         let selector = serde_json::from_value::<UnregisterRequest>(request).expect("JSON").validate();
         assert_eq!(selector.expect("a valid selection").tenant.as_deref(), Some("group"));
         let ask =

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use hearth_router::catalog::{InstanceMatch, PoolKey, QueryResult, RankMatch, WorkerKey};
+use hearth_router::catalog::{InstanceMatch, PartitionKey, QueryResult, RankMatch, WorkerKey};
 use hearth_router::events::StreamStats;
 use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
 use crate::ingest::{Registration, WorkerView};
+use crate::partition_names::model_and_salt;
 use crate::peers::PeerView;
-use crate::pool_names::model_and_salt;
 
 /// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
 /// the tokens in the accelerator memory of each rank.
@@ -75,7 +75,7 @@ pub(crate) struct MooncakeMatch {
 }
 
 impl InstanceSummary {
-    /// Adds the match in one pool, with those ranks that satisfy `is_wanted`.
+    /// Adds the match in one partition, with those ranks that satisfy `is_wanted`.
     fn add(&mut self, found: &InstanceMatch<'_>, is_wanted: impl Fn(&RankMatch) -> bool) {
         self.gpu = self.gpu.max(found.gpu_tokens);
         self.host = self.host.max(found.host_tokens);
@@ -106,7 +106,7 @@ impl From<InstanceSummary> for MooncakeMatch {
     }
 }
 
-/// Builds the response to a query from the results of all its pools.
+/// Builds the response to a query from the results of all its partitions.
 pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult]) -> InstanceMatches {
     let is_requested = |name: &str| query.instance.as_deref().is_none_or(|wanted| wanted == name);
     // Dynamo's format omits instances that hold nothing.
@@ -176,13 +176,13 @@ pub(crate) struct UnregisterResponse {
 
 pub(super) fn unregister_response(
     selector: &WorkerSelector,
-    removed: &[(PoolKey, WorkerKey)],
+    removed: &[(PartitionKey, WorkerKey)],
 ) -> UnregisterResponse {
     if selector.uses_dynamo_format {
         return UnregisterResponse { status: "ok", removed_instances: None };
     }
-    let name = |(pool, worker): &(PoolKey, WorkerKey)| {
-        format!("{}|{}|{}", worker.instance(), pool.tenant(), worker.dp_rank())
+    let name = |(partition, worker): &(PartitionKey, WorkerKey)| {
+        format!("{}|{}|{}", worker.instance(), partition.tenant(), worker.dp_rank())
     };
     let removed_instances = Some(removed.iter().map(name).collect());
     UnregisterResponse { status: "unregistered successfully", removed_instances }
@@ -230,10 +230,11 @@ struct BatchCounts {
     losses: u64,
 }
 
-/// Converts the registered workers to one entry for each instance of a pool.
+/// Converts the registered workers to one entry for each instance of a partition.
 pub(super) fn instance_views(workers: &[WorkerView]) -> Vec<InstanceView> {
-    let is_same_instance =
-        |a: &WorkerView, b: &WorkerView| a.pool == b.pool && a.worker.instance() == b.worker.instance();
+    let is_same_instance = |a: &WorkerView, b: &WorkerView| {
+        a.partition == b.partition && a.worker.instance() == b.worker.instance()
+    };
     // The workers are sorted by name, so the ranks of an instance are adjacent.
     workers.chunk_by(is_same_instance).map(instance_view).collect()
 }
@@ -241,7 +242,7 @@ pub(super) fn instance_views(workers: &[WorkerView]) -> Vec<InstanceView> {
 /// Converts the ranks of one instance. There must be at least one.
 fn instance_view(ranks: &[WorkerView]) -> InstanceView {
     let first = &ranks[0];
-    let (model, salt) = model_and_salt(&first.pool);
+    let (model, salt) = model_and_salt(&first.partition);
     let of = |view: &WorkerView| view.worker.dp_rank();
     InstanceView {
         instance_id: InstanceName::new(first.worker.instance(), first.has_numeric_name),
@@ -249,10 +250,10 @@ fn instance_view(ranks: &[WorkerView]) -> InstanceView {
         status: status_label(ranks.iter().all(|view| view.status.is_connected)),
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),
-        routing_group: first.pool.tenant().to_owned(),
-        tenant_id: first.pool.tenant().to_owned(),
-        lora_name: first.pool.lora().map(str::to_owned),
-        block_size: first.pool.block_size(),
+        routing_group: first.partition.tenant().to_owned(),
+        tenant_id: first.partition.tenant().to_owned(),
+        lora_name: first.partition.lora().map(str::to_owned),
+        block_size: first.partition.block_size(),
         endpoints: by_rank(ranks.iter().map(|view| (of(view), view.endpoint.clone()))),
         listeners: by_rank(ranks.iter().map(|view| (of(view), listener_view(view)))),
     }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use hearth_proto::NodeId;
 use hearth_proto::router::{EngineWorker, PublishEventsRequest, PublishEventsResponse};
-use hearth_router::catalog::{PoolKey, WorkerKey};
+use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::events::{ClearReason, StreamStats};
 use metrics::counter;
 use tokio::sync::mpsc;
@@ -23,7 +23,7 @@ use super::status::SourceStatus;
 use super::zmq_subscriber::state_loss;
 use crate::Routing;
 use crate::error::ApiError;
-use crate::pool_names::{model_with_salt, tenant_or_default};
+use crate::partition_names::{model_with_salt, tenant_or_default};
 
 /// Largest number of batches that wait to be applied.
 const EVENT_STREAM_BATCHES_MAX: usize = 16;
@@ -48,7 +48,7 @@ struct EventStreamReader {
 }
 
 impl Routing {
-    /// Answers `PublishEvents`, for a worker or for a router that relays one. The worker belongs to its pool until
+    /// Answers `PublishEvents`, for a worker or for a router that relays one. The worker belongs to its partition until
     /// the stream ends.
     pub(crate) async fn events(
         &self,
@@ -83,9 +83,9 @@ impl Routing {
 
 fn parse_engine_key(worker: &EngineWorker) -> Result<EngineKey, ApiError> {
     let model = model_with_salt(&worker.model, &worker.additional_salt);
-    let pool =
-        PoolKey::new(&model, tenant_or_default(&worker.tenant), Some(&worker.lora), worker.block_size)?;
-    Ok((pool, WorkerKey::new(&worker.instance, worker.dp_rank)?))
+    let partition =
+        PartitionKey::new(&model, tenant_or_default(&worker.tenant), Some(&worker.lora), worker.block_size)?;
+    Ok((partition, WorkerKey::new(&worker.instance, worker.dp_rank)?))
 }
 
 impl EventStreamReader {

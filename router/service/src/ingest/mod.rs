@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use hearth_proto::Tier;
 use hearth_router::catalog::{
-    Catalog, ChangeError, Pool, PoolKey, RegisterError, StateLoss, StoredBlocks, WorkerKey,
+    Catalog, ChangeError, Partition, PartitionKey, RegisterError, StateLoss, StoredBlocks, WorkerKey,
 };
 use hearth_router::events::{
     Batch, ClearReason, DecodeError, Event, RemovedEvent, SpecKind, StoredEvent, decode,
@@ -25,13 +25,13 @@ pub(super) use self::address::{AddressError, PublisherAddress};
 pub(super) use self::grpc_stream::EventResponses;
 pub(super) use self::registry::{Registration, Registry, WorkerView};
 
-/// Largest number of pool memberships of one publisher. For each data-parallel rank there is one for the
+/// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.
-const FEED_POOLS_MAX: usize = 64;
+const FEED_PARTITIONS_MAX: usize = 64;
 /// Largest number of layer groups of one publisher whose attention type is remembered.
 const FEED_LAYER_GROUPS_MAX: usize = 1_024;
 
-/// Applies the events of one publisher to the pools that its engine serves: one for the model, and one for
+/// Applies the events of one publisher to the partitions that its engine serves: one for the model, and one for
 /// each adapter. The publisher may report several data-parallel ranks, each of which is a worker.
 ///
 /// Only the worker for which the publisher was registered belongs to it exclusively. Its reports of other
@@ -42,7 +42,7 @@ struct EngineFeed {
     /// Unique id of the publisher; never 0.
     publisher_id: u64,
     /// The first membership is the one that was registered.
-    memberships: Vec<PoolMembership>,
+    memberships: Vec<PartitionMembership>,
     /// Whether each layer group of each rank uses full attention. Only the blocks of such a group represent a whole
     /// prefix.
     groups: BTreeMap<(u32, u32), bool>,
@@ -57,9 +57,9 @@ const BLOCKS_PER_TURN: usize = 8_192;
 /// Minimum cost of an event, as a number of blocks.
 const EVENT_COST_BLOCKS: usize = 512;
 
-/// Membership of a worker in a pool.
-struct PoolMembership {
-    pool: Arc<Pool>,
+/// Membership of a worker in a partition.
+struct PartitionMembership {
+    partition: Arc<Partition>,
     worker: WorkerKey,
 }
 
@@ -70,13 +70,13 @@ impl EngineFeed {
     /// [`RegisterError`]. The catalog is unchanged after an error.
     fn new(
         catalog: Arc<Catalog>,
-        key: &PoolKey,
+        key: &PartitionKey,
         worker: WorkerKey,
         publisher_id: u64,
         now_ms: u64,
     ) -> Result<Self, RegisterError> {
-        let pool = catalog.register(key, &worker, now_ms)?;
-        let memberships = vec![PoolMembership { pool, worker: worker.clone() }];
+        let partition = catalog.register(key, &worker, now_ms)?;
+        let memberships = vec![PartitionMembership { partition, worker: worker.clone() }];
         Ok(Self {
             catalog,
             worker,
@@ -101,9 +101,9 @@ impl EngineFeed {
 
     /// Records that the engine is alive although it sent no events.
     fn mark_seen(&self, now_ms: u64) {
-        for PoolMembership { pool, worker } in &self.memberships {
+        for PartitionMembership { partition, worker } in &self.memberships {
             // A worker may have been unregistered meanwhile; its task is about to stop.
-            let _ = pool.mark_seen(worker, now_ms);
+            let _ = partition.mark_seen(worker, now_ms);
         }
     }
 
@@ -115,24 +115,24 @@ impl EngineFeed {
     /// Returns the reported workers, each with its number of publishers.
     fn workers(&self) -> impl Iterator<Item = (WorkerRef, usize)> {
         let memberships = self.memberships.iter();
-        memberships.map(|PoolMembership { pool, worker }| {
-            (FamilyId::of(pool.key()).worker(worker), pool.publisher_count(worker))
+        memberships.map(|PartitionMembership { partition, worker }| {
+            (FamilyId::of(partition.key()).worker(worker), partition.publisher_count(worker))
         })
     }
 
     /// Removes the publisher from the catalog, and returns the workers that no other publisher reports.
     fn unregister(self) -> Vec<WorkerRef> {
-        for PoolMembership { pool, worker } in &self.memberships {
-            self.catalog.unregister(pool.key(), worker);
+        for PartitionMembership { partition, worker } in &self.memberships {
+            self.catalog.unregister(partition.key(), worker);
         }
-        let pools = self.catalog.pools();
-        let is_still_reported = |membership: &PoolMembership, family| {
-            pools.iter().any(|pool| {
-                FamilyId::of(pool.key()) == family && pool.publisher_count(&membership.worker) > 0
+        let partitions = self.catalog.partitions();
+        let is_still_reported = |membership: &PartitionMembership, family| {
+            partitions.iter().any(|partition| {
+                FamilyId::of(partition.key()) == family && partition.publisher_count(&membership.worker) > 0
             })
         };
         let removed_workers = self.memberships.iter().filter_map(|membership| {
-            let family = FamilyId::of(membership.pool.key());
+            let family = FamilyId::of(membership.partition.key());
             (!is_still_reported(membership, family)).then(|| family.worker(&membership.worker))
         });
         removed_workers.collect()
@@ -202,14 +202,14 @@ impl EngineFeed {
         if !is_full_attention {
             return Err("not_full_attention");
         }
-        let block_size = self.memberships[0].pool.key().block_size();
+        let block_size = self.memberships[0].partition.key().block_size();
         // Events for offloaded blocks have no size.
         if stored.block_tokens != 0 && stored.block_tokens != block_size {
             self.report_block_size(stored.block_tokens, block_size);
             return Err("block_size");
         }
-        let PoolMembership { pool, worker } =
-            self.find_or_join_pool(rank, stored.lora_name.as_deref(), now_ms)?;
+        let PartitionMembership { partition, worker } =
+            self.find_or_join_partition(rank, stored.lora_name.as_deref(), now_ms)?;
         // Tokens identify a block only if nothing else went into its hash. Otherwise, use the engine's hash.
         let tokens = if stored.tokens.is_bigram { &[][..] } else { &stored.tokens.ids };
         let identified = match stored.first_with_other_keys {
@@ -220,7 +220,7 @@ impl EngineFeed {
         let (with_tokens, others) = stored.hashes.split_at(identified);
         let salt = stored.salt.as_deref();
         let add = |blocks| {
-            pool.add_blocks(worker, stored.tier, &blocks, now_ms).map(drop).map_err(ChangeError::as_str)
+            partition.add_blocks(worker, stored.tier, &blocks, now_ms).map(drop).map_err(ChangeError::as_str)
         };
         if !with_tokens.is_empty() {
             let tokens = match others {
@@ -253,16 +253,18 @@ impl EngineFeed {
         if !self.is_full_attention(rank, removed.group) {
             return Err("not_full_attention");
         }
-        // The event does not name the adapter, so remove the hashes from the pools of all adapters.
-        for PoolMembership { pool, worker } in self.memberships_of_rank(rank) {
-            pool.remove_blocks(worker, removed.tier, &removed.hashes, now_ms).map_err(ChangeError::as_str)?;
+        // The event does not name the adapter, so remove the hashes from the partitions of all adapters.
+        for PartitionMembership { partition, worker } in self.memberships_of_rank(rank) {
+            partition
+                .remove_blocks(worker, removed.tier, &removed.hashes, now_ms)
+                .map_err(ChangeError::as_str)?;
         }
         Ok(())
     }
 
     fn clear_tier(&self, rank: u32, tier: Tier, now_ms: u64) -> Result<(), &'static str> {
         for membership in self.memberships_of_rank(rank) {
-            membership.pool.clear_tier(&membership.worker, tier, now_ms).map_err(ChangeError::as_str)?;
+            membership.partition.clear_tier(&membership.worker, tier, now_ms).map_err(ChangeError::as_str)?;
         }
         Ok(())
     }
@@ -274,45 +276,45 @@ impl EngineFeed {
         self.groups.get(&(rank, group)).copied().unwrap_or(group == 0)
     }
 
-    fn memberships_of_rank(&self, rank: u32) -> impl Iterator<Item = &PoolMembership> {
+    fn memberships_of_rank(&self, rank: u32) -> impl Iterator<Item = &PartitionMembership> {
         self.memberships.iter().filter(move |membership| membership.worker.dp_rank() == rank)
     }
 
-    /// Returns the membership of a rank in the pool of an adapter, and creates it if necessary. Without an
-    /// adapter, this is the pool of the registration.
-    fn find_or_join_pool(
+    /// Returns the membership of a rank in the partition of an adapter, and creates it if necessary. Without an
+    /// adapter, this is the partition of the registration.
+    fn find_or_join_partition(
         &mut self,
         rank: u32,
         lora: Option<&str>,
         now_ms: u64,
-    ) -> Result<&PoolMembership, &'static str> {
-        let first = self.memberships[0].pool.key();
+    ) -> Result<&PartitionMembership, &'static str> {
+        let first = self.memberships[0].partition.key();
         let lora = lora.or(first.lora());
-        let is_match = |membership: &PoolMembership| {
-            membership.worker.dp_rank() == rank && membership.pool.key().lora() == lora
+        let is_match = |membership: &PartitionMembership| {
+            membership.worker.dp_rank() == rank && membership.partition.key().lora() == lora
         };
         if let Some(at) = self.memberships.iter().position(is_match) {
             return Ok(&self.memberships[at]);
         }
-        if self.memberships.len() >= FEED_POOLS_MAX {
+        if self.memberships.len() >= FEED_PARTITIONS_MAX {
             return Err("too_many_adapters");
         }
-        let key = PoolKey::new(first.model(), first.tenant(), lora, first.block_size())
+        let key = PartitionKey::new(first.model(), first.tenant(), lora, first.block_size())
             .map_err(|_| "invalid_adapter")?;
         let worker = WorkerKey::new(self.worker.instance(), rank)
             .map_err(|_| "invalid_rank")?
             .with_publisher(self.publisher_id);
-        let pool = self.catalog.register(&key, &worker, now_ms).map_err(|_| "too_many_pools")?;
-        self.memberships.push(PoolMembership { pool, worker });
+        let partition = self.catalog.register(&key, &worker, now_ms).map_err(|_| "too_many_partitions")?;
+        self.memberships.push(PartitionMembership { partition, worker });
         Ok(&self.memberships[self.memberships.len() - 1])
     }
 }
 
-impl PoolMembership {
+impl PartitionMembership {
     fn clear(&self, loss: StateLoss, now_ms: u64) {
         // These calls fail if the worker is no longer registered. It then has no blocks.
-        let _ = self.pool.record_state_loss(&self.worker, loss, now_ms);
-        let _ = self.pool.clear_worker(&self.worker, now_ms);
+        let _ = self.partition.record_state_loss(&self.worker, loss, now_ms);
+        let _ = self.partition.clear_worker(&self.worker, now_ms);
     }
 }
 
@@ -333,7 +335,7 @@ mod tests {
     }
 
     fn feed_of(catalog: Arc<Catalog>, rank: u32) -> EngineFeed {
-        let key = PoolKey::new("m", "t", None, 2).unwrap();
+        let key = PartitionKey::new("m", "t", None, 2).unwrap();
         EngineFeed::new(catalog, &key, WorkerKey::new("e", rank).unwrap(), u64::from(rank) + 1, 0).unwrap()
     }
 
@@ -367,7 +369,7 @@ mod tests {
     fn held(feed: &EngineFeed) -> BTreeMap<u32, u32> {
         let mut answer = QueryResult::new();
         let query = Query::Tokens { tokens: &TOKENS, salt: None };
-        feed.memberships[0].pool.query(query, &mut answer).unwrap();
+        feed.memberships[0].partition.query(query, &mut answer).unwrap();
         answer.workers().map(|found| (found.worker.dp_rank(), found.prefix.gpu_blocks)).collect()
     }
 
@@ -388,7 +390,7 @@ mod tests {
         assert_eq!(held(&feed), BTreeMap::from([(0, 0), (1, 0), (3, 0)]));
         let catalog = Arc::clone(&feed.catalog);
         feed.unregister();
-        assert!(catalog.pools().is_empty());
+        assert!(catalog.partitions().is_empty());
     }
 
     #[test]
@@ -438,10 +440,10 @@ mod tests {
     #[test]
     fn number_of_memberships_and_groups_is_bounded() {
         let mut feed = feed(0);
-        for rank in 0..2 * FEED_POOLS_MAX as u32 {
+        for rank in 0..2 * FEED_PARTITIONS_MAX as u32 {
             apply(&mut feed, Some(rank), vec![stored(None, None)]);
         }
-        assert_eq!(held(&feed).len(), FEED_POOLS_MAX);
+        assert_eq!(held(&feed).len(), FEED_PARTITIONS_MAX);
         for group in 0..2 * FEED_LAYER_GROUPS_MAX as u32 {
             apply(&mut feed, None, vec![stored(Some(group), Some(SpecKind::Full))]);
         }

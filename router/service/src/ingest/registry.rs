@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
-use hearth_router::catalog::{PoolKey, WorkerKey};
+use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::workers::FamilyId;
 use tokio::sync::Mutex;
 use tokio::task::JoinHandle;
@@ -25,8 +25,8 @@ const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a router looks for changed registrations.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Identifies a worker of a pool.
-pub(crate) type EngineKey = (PoolKey, WorkerKey);
+/// Identifies a worker of a partition.
+pub(crate) type EngineKey = (PartitionKey, WorkerKey);
 
 /// The registered engines.
 #[derive(Default)]
@@ -78,7 +78,7 @@ pub(super) enum EventSource {
 /// Registration of a publisher.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Registration {
-    pub(crate) pool: PoolKey,
+    pub(crate) partition: PartitionKey,
     pub(crate) worker: WorkerKey,
     /// Whether the instance has a number as its name.
     pub(crate) has_numeric_name: bool,
@@ -90,7 +90,7 @@ pub(crate) struct Registration {
 
 /// A registered worker with its status, for display.
 pub(crate) struct WorkerView {
-    pub(crate) pool: PoolKey,
+    pub(crate) partition: PartitionKey,
     pub(crate) worker: WorkerKey,
     /// Whether the instance was registered with a number as its name.
     pub(crate) has_numeric_name: bool,
@@ -116,7 +116,7 @@ impl Routing {
     pub(crate) async fn register(&self, registration: Registration) -> Result<(), FollowError> {
         let routing = self.clone();
         run_to_completion(async move {
-            let key = (registration.pool.clone(), registration.worker.clone());
+            let key = (registration.partition.clone(), registration.worker.clone());
             let deadline = Instant::now() + REGISTER_TIMEOUT;
             let cluster = routing.cluster().ok_or(FollowError::Starting)?;
             cluster.put_engine(encode_engine(&registration), deadline).await?;
@@ -138,7 +138,7 @@ impl Routing {
     /// *Cancel safety*: the removal continues if the future is dropped.
     pub(crate) async fn unregister(
         &self,
-        is_match: impl Fn(&PoolKey, &WorkerKey) -> bool + Send + 'static,
+        is_match: impl Fn(&PartitionKey, &WorkerKey) -> bool + Send + 'static,
     ) -> Result<Vec<EngineKey>, FollowError> {
         let routing = self.clone();
         run_to_completion(async move { routing.unregister_now(is_match).await }).await
@@ -146,7 +146,7 @@ impl Routing {
 
     async fn unregister_now(
         &self,
-        is_match: impl Fn(&PoolKey, &WorkerKey) -> bool,
+        is_match: impl Fn(&PartitionKey, &WorkerKey) -> bool,
     ) -> Result<Vec<EngineKey>, FollowError> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         let cluster = self.cluster().ok_or(FollowError::Starting)?;
@@ -154,13 +154,18 @@ impl Routing {
         cluster.refresh_control(deadline).await;
         let mut entries = self.0.registry.entries.lock().await;
         self.apply_registrations(&mut entries).await;
-        let mut matching: BTreeSet<EngineKey> =
-            entries.registered.keys().filter(|(pool, worker)| is_match(pool, worker)).cloned().collect();
+        let mut matching: BTreeSet<EngineKey> = entries
+            .registered
+            .keys()
+            .filter(|(partition, worker)| is_match(partition, worker))
+            .cloned()
+            .collect();
         for key in &matching {
             cluster.remove_engine(engine_of(key), deadline).await?;
         }
         self.apply_registrations(&mut entries).await;
-        let streams = entries.followed.keys().filter(|(pool, worker)| is_match(pool, worker)).cloned();
+        let streams =
+            entries.followed.keys().filter(|(partition, worker)| is_match(partition, worker)).cloned();
         for key in streams.collect::<Vec<_>>() {
             self.stop_following(&mut entries, &key).await;
             matching.insert(key);
@@ -174,7 +179,7 @@ impl Routing {
             loop {
                 for (key, error) in self.apply_registrations(&mut *self.0.registry.entries.lock().await).await
                 {
-                    tracing::warn!(pool = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
+                    tracing::warn!(partition = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
                 }
                 tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
             }
@@ -195,7 +200,7 @@ impl Routing {
         let mut removed = std::mem::take(&mut entries.registered);
         let mut failures = Vec::new();
         for (registration, revision) in registrations {
-            let key = (registration.pool.clone(), registration.worker.clone());
+            let key = (registration.partition.clone(), registration.worker.clone());
             let known = removed.remove(&key).filter(|known| known.revision == revision);
             let mut is_followed = known.is_some_and(|known| known.is_followed);
             if !is_followed {
@@ -230,13 +235,13 @@ impl Routing {
     /// Returns all registered workers, sorted by name.
     pub(crate) async fn workers(&self) -> Vec<WorkerView> {
         let entries = self.0.registry.entries.lock().await;
-        let view = |((pool, worker), followed): (&EngineKey, &FollowedEngine)| {
+        let view = |((partition, worker), followed): (&EngineKey, &FollowedEngine)| {
             let (endpoint, replay) = match &followed.source {
                 EventSource::Publisher { endpoint, replay } => (Some(endpoint), replay.as_ref()),
                 EventSource::Stream | EventSource::Relayed(_) => (None, None),
             };
             WorkerView {
-                pool: pool.clone(),
+                partition: partition.clone(),
                 worker: worker.clone(),
                 has_numeric_name: followed.has_numeric_name,
                 endpoint: endpoint.map(ToString::to_string),
@@ -252,11 +257,11 @@ impl Routing {
         entries: &mut RegistryEntries,
         registration: Registration,
     ) -> Result<(), FollowError> {
-        let Registration { pool, worker, has_numeric_name, endpoint, replay, .. } = registration;
+        let Registration { partition, worker, has_numeric_name, endpoint, replay, .. } = registration;
         let source = EventSource::Publisher { endpoint: endpoint.clone(), replay: replay.clone() };
-        tracing::info!(%pool, %worker, %endpoint, "following a publisher of KV events");
+        tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
         let (clock, routing, threads) = (self.0.clock, self.clone(), self.threads());
-        self.start_following(entries, (pool, worker), source, has_numeric_name, |feed, status, stop| {
+        self.start_following(entries, (partition, worker), source, has_numeric_name, |feed, status, stop| {
             threads.spawn(ZmqSubscriber { endpoint, replay, feed, clock, status, routing }.run(stop))
         })
         .await
@@ -319,10 +324,10 @@ impl Routing {
             return Err(FollowError::TooMany);
         }
         entries.started_count += 1;
-        let (pool, worker) = key.clone();
+        let (partition, worker) = key.clone();
         let feed = EngineFeed::new(
             Arc::clone(&self.0.catalog),
-            &pool,
+            &partition,
             worker,
             entries.started_count,
             self.now_ms(),
@@ -348,9 +353,9 @@ impl Routing {
         removed.iter().for_each(|worker| fleet.remove_worker(worker.id));
     }
 
-    /// Removes the shared measurements of a pool's family if it has no workers left.
-    fn remove_unused_family(&self, entries: &RegistryEntries, pool: &PoolKey) {
-        let family = FamilyId::of(pool);
+    /// Removes the shared measurements of a partition's family if it has no workers left.
+    fn remove_unused_family(&self, entries: &RegistryEntries, partition: &PartitionKey) {
+        let family = FamilyId::of(partition);
         if entries.followed.keys().all(|(other, _)| FamilyId::of(other) != family) {
             self.fleet().remove_family(family);
         }
@@ -358,12 +363,12 @@ impl Routing {
 }
 
 /// Encodes the fields that identify a worker.
-fn engine_of((pool, worker): &EngineKey) -> v1::Engine {
+fn engine_of((partition, worker): &EngineKey) -> v1::Engine {
     v1::Engine {
-        model: pool.model().to_owned(),
-        tenant: pool.tenant().to_owned(),
-        lora: pool.lora().unwrap_or_default().to_owned(),
-        block_size: pool.block_size(),
+        model: partition.model().to_owned(),
+        tenant: partition.tenant().to_owned(),
+        lora: partition.lora().unwrap_or_default().to_owned(),
+        block_size: partition.block_size(),
         instance: worker.instance().to_owned(),
         dp_rank: worker.dp_rank(),
         ..Default::default()
@@ -375,14 +380,15 @@ fn encode_engine(registration: &Registration) -> v1::Engine {
         endpoint: registration.endpoint.to_string(),
         replay_endpoint: registration.replay.as_ref().map(ToString::to_string).unwrap_or_default(),
         has_numeric_name: registration.has_numeric_name,
-        ..engine_of(&(registration.pool.clone(), registration.worker.clone()))
+        ..engine_of(&(registration.partition.clone(), registration.worker.clone()))
     }
 }
 
 fn decode_engine(engine: &v1::Engine) -> Option<Registration> {
     let replay = Some(engine.replay_endpoint.as_str()).filter(|replay| !replay.is_empty());
     Some(Registration {
-        pool: PoolKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size).ok()?,
+        partition: PartitionKey::new(&engine.model, &engine.tenant, Some(&engine.lora), engine.block_size)
+            .ok()?,
         worker: WorkerKey::new(&engine.instance, engine.dp_rank).ok()?,
         has_numeric_name: engine.has_numeric_name,
         uses_dynamo_format: false,
@@ -413,7 +419,7 @@ mod tests {
         let endpoint = PublisherAddress::parse("tcp://h:1").expect("an address");
         for (lora, replay) in [(None, None), (Some("l"), Some(endpoint.clone()))] {
             let registration = Registration {
-                pool: PoolKey::new("m", "t", lora, 16).expect("a key"),
+                partition: PartitionKey::new("m", "t", lora, 16).expect("a key"),
                 worker: WorkerKey::new("e", 3).expect("a key"),
                 has_numeric_name: true,
                 uses_dynamo_format: false,

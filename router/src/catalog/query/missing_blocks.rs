@@ -1,15 +1,15 @@
 //! Explanations of missing blocks, from the history of each worker.
 //!
-//! The pool remembers each block that a worker removed. If a worker loses all of its blocks at once, the pool
+//! The partition remembers each block that a worker removed. If a worker loses all of its blocks at once, the partition
 //! remembers only this event, not the blocks.
 
 use hearth_proto::Tier;
 
 use super::{QUERY_BLOCKS_MAX, Query, QueryResult};
 use crate::catalog::eviction_history::{EvictionRecord, WorkerNumber};
-use crate::catalog::pool::removed_workers::RemovedWorker;
-use crate::catalog::pool::{Pool, WorkerEntry, by_worker};
-use crate::catalog::worker::{PoolWorkerState, StateLoss, Tiers};
+use crate::catalog::partition::removed_workers::RemovedWorker;
+use crate::catalog::partition::{Partition, WorkerEntry, by_worker};
+use crate::catalog::worker::{PartitionWorkerState, StateLoss, Tiers};
 use crate::catalog::{ChangeError, WorkerKey};
 
 /// Maximum number of blocks after gaps that are looked up to explain one chain, for all workers together.
@@ -59,13 +59,13 @@ pub enum MissCause {
         /// Time in milliseconds, by the clock of the reports.
         at_ms: u64,
     },
-    /// The worker never reported the block, or its removal is no longer [remembered](Pool::forgotten_until_ms).
+    /// The worker never reported the block, or its removal is no longer [remembered](Partition::forgotten_until_ms).
     NeverStored,
     /// The worker holds the block, but not all blocks before it.
     ParentMissing,
 }
 
-impl Pool {
+impl Partition {
     /// Records that the state of a worker was lost. The caller also clears the worker.
     ///
     /// *Units*: milliseconds of a monotonic clock.
@@ -91,7 +91,7 @@ impl Pool {
     /// Records that the state of a worker was lost, completely or in part.
     pub(in crate::catalog) fn note_state_loss(
         &self,
-        state: &mut PoolWorkerState,
+        state: &mut PartitionWorkerState,
         loss: StateLoss,
         now_ms: u64,
     ) {

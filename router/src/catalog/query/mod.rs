@@ -1,4 +1,4 @@
-//! Queries of a pool: how many blocks of a chain each worker holds.
+//! Queries of a partition: how many blocks of a chain each worker holds.
 
 mod missing_blocks;
 mod result;
@@ -11,7 +11,7 @@ use hearth_proto::{Classified, ErrorKind};
 pub use self::missing_blocks::{MissCause, PrefixEnd, WorkerEviction};
 pub use self::result::{InstanceMatch, QueryResult, RankMatch, TierPrefix, WorkerMatch};
 use super::hashes;
-use super::pool::{Pool, WorkerList};
+use super::partition::{Partition, WorkerList};
 use crate::index::PrefixMatches;
 use crate::planted_bugs::PlantedBug;
 
@@ -59,7 +59,7 @@ impl Classified for QueryError {
     }
 }
 
-impl Pool {
+impl Partition {
     /// Finds how many blocks of a chain each worker holds, and replaces the content of `result`.
     ///
     /// The call does not wait for reports. It waits for workers that are added or removed only after several failed

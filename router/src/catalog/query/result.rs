@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use crate::catalog::WorkerKey;
-use crate::catalog::pool::{WorkerEntry, WorkerList, by_worker};
+use crate::catalog::partition::{WorkerEntry, WorkerList, by_worker};
 use crate::catalog::worker::ResultSlot;
 use crate::index::PrefixMatches;
 
-/// The number of blocks of a chain that each worker of a pool holds.
+/// The number of blocks of a chain that each worker of a partition holds.
 ///
 /// Callers reuse one result for many queries. A query then allocates no memory, unless the workers have changed or
 /// the chain is longer than all before.
@@ -92,7 +92,7 @@ impl QueryResult {
         self.block_size
     }
 
-    /// Returns all workers of the pool, ordered by key, including those without any of the blocks.
+    /// Returns all workers of the partition, ordered by key, including those without any of the blocks.
     #[inline]
     pub fn workers(&self) -> impl Iterator<Item = WorkerMatch<'_>> {
         // Most workers have one entry. Slices from `by_worker` would take twice as long.
@@ -107,7 +107,7 @@ impl QueryResult {
         })
     }
 
-    /// Returns all instances of the pool, ordered by name.
+    /// Returns all instances of the partition, ordered by name.
     pub fn instances(&self) -> impl Iterator<Item = InstanceMatch<'_>> {
         let of_one =
             |a: &WorkerEntry, b: &WorkerEntry| a.worker.key().instance() == b.worker.key().instance();

@@ -6,83 +6,83 @@ use proptest::prelude::*;
 use super::*;
 
 fn store(
-    pool: &Pool,
+    partition: &Partition,
     number: u32,
     parent: Option<u64>,
     hashes: &[u64],
     tokens: &[u32],
 ) -> Result<AppliedBlocks, ChangeError> {
     let stored = StoredBlocks { parent, hashes, tokens, salt: None };
-    pool.add_blocks(&worker(number), Tier::Gpu, &stored, 0)
+    partition.add_blocks(&worker(number), Tier::Gpu, &stored, 0)
 }
 
 #[test]
 fn each_worker_has_its_own_meaning_of_a_hash() {
-    let (_catalog, pool) = pool(2);
+    let (_catalog, partition) = partition(2);
     let (one, other) = (tokens(&[1, 2, 3]), tokens(&[4, 5, 6]));
     let hashes = [10, 20, 30];
-    store(&pool, 0, None, &hashes, &one).unwrap();
-    store(&pool, 1, None, &hashes, &other).unwrap();
-    let prefix_of = |number, tokens: &[u32]| token_prefixes(&pool, tokens)[&worker(number)][0];
+    store(&partition, 0, None, &hashes, &one).unwrap();
+    store(&partition, 1, None, &hashes, &other).unwrap();
+    let prefix_of = |number, tokens: &[u32]| token_prefixes(&partition, tokens)[&worker(number)][0];
     assert_eq!(
         [prefix_of(0, &one), prefix_of(0, &other), prefix_of(1, &one), prefix_of(1, &other)],
         [3, 0, 0, 3]
     );
     // Each worker appends to its own chain, and removes its own block.
     let (one_on, other_on) = (tokens(&[1, 2, 3, 7]), tokens(&[4, 5, 6, 7]));
-    store(&pool, 0, Some(30), &[40], &tokens(&[7])).unwrap();
-    store(&pool, 1, Some(30), &[40], &tokens(&[7])).unwrap();
+    store(&partition, 0, Some(30), &[40], &tokens(&[7])).unwrap();
+    store(&partition, 1, Some(30), &[40], &tokens(&[7])).unwrap();
     assert_eq!(
         [prefix_of(0, &one_on), prefix_of(0, &other_on), prefix_of(1, &one_on), prefix_of(1, &other_on)],
         [4, 0, 0, 4]
     );
-    pool.remove_blocks(&worker(1), Tier::Gpu, &[20], 0).unwrap();
+    partition.remove_blocks(&worker(1), Tier::Gpu, &[20], 0).unwrap();
     assert_eq!([prefix_of(0, &one_on), prefix_of(1, &other_on)], [4, 1]);
 }
 
 #[test]
 fn the_last_report_of_a_hash_replaces_earlier_ones() {
-    let (_catalog, pool) = pool(1);
+    let (_catalog, partition) = partition(1);
     let (one, other) = (tokens(&[1]), tokens(&[2]));
-    store(&pool, 0, None, &[10], &one).unwrap();
-    store(&pool, 0, None, &[10], &other).unwrap();
-    let prefix_of = |tokens: &[u32]| token_prefixes(&pool, tokens)[&worker(0)][0];
+    store(&partition, 0, None, &[10], &one).unwrap();
+    store(&partition, 0, None, &[10], &other).unwrap();
+    let prefix_of = |tokens: &[u32]| token_prefixes(&partition, tokens)[&worker(0)][0];
     assert_eq!([prefix_of(&one), prefix_of(&other)], [0, 1]);
     // The same holds within one report.
-    store(&pool, 0, None, &[10, 10], &tokens(&[3, 4])).unwrap();
+    store(&partition, 0, None, &[10, 10], &tokens(&[3, 4])).unwrap();
     assert_eq!([prefix_of(&other), prefix_of(&tokens(&[3]))], [0, 0]);
-    pool.remove_blocks(&worker(0), Tier::Gpu, &[10], 0).unwrap();
-    let stats = pool.stats();
+    partition.remove_blocks(&worker(0), Tier::Gpu, &[10], 0).unwrap();
+    let stats = partition.stats();
     assert_eq!((stats.copies, stats.index.blocks), (0, 0));
 }
 
 #[test]
 fn blocks_with_unknown_parents_are_refused() {
-    let (_catalog, pool) = pool(1);
+    let (_catalog, partition) = partition(1);
     let chain = tokens(&[1, 2, 3]);
-    store(&pool, 0, None, &[10, 20, 30], &chain).unwrap();
-    assert_eq!(store(&pool, 0, Some(99), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
-    assert_eq!(store(&pool, 0, None, &[40], &tokens(&[4, 5])), Err(ChangeError::TokensMismatch));
+    store(&partition, 0, None, &[10, 20, 30], &chain).unwrap();
+    assert_eq!(store(&partition, 0, Some(99), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
+    assert_eq!(store(&partition, 0, None, &[40], &tokens(&[4, 5])), Err(ChangeError::TokensMismatch));
     // The sequence hash of a block without tokens is unknown, so its successors use the engine's hashes too.
-    store(&pool, 0, Some(30), &[50], &[]).unwrap();
-    store(&pool, 0, Some(50), &[60], &tokens(&[6])).unwrap();
+    store(&partition, 0, Some(30), &[50], &[]).unwrap();
+    store(&partition, 0, Some(50), &[60], &tokens(&[6])).unwrap();
     let named = [&sequence(&chain)[..], &[50, 60]].concat();
-    assert_eq!(prefixes(&pool, Query::SequenceHashes(&named))[&worker(0)], [5; 3]);
+    assert_eq!(prefixes(&partition, Query::SequenceHashes(&named))[&worker(0)], [5; 3]);
     // A removed block cannot be a parent either.
-    let removed = pool.remove_blocks(&worker(0), Tier::Gpu, &[30, 31], 0).unwrap();
+    let removed = partition.remove_blocks(&worker(0), Tier::Gpu, &[30, 31], 0).unwrap();
     assert_eq!((removed.changed, removed.unchanged), (1, 1));
-    assert_eq!(store(&pool, 0, Some(30), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
+    assert_eq!(store(&partition, 0, Some(30), &[40], &tokens(&[4])), Err(ChangeError::UnknownParent));
     let unknown = WorkerKey::new("engine-0", 9).unwrap();
     let stored = StoredBlocks { hashes: &[1], ..StoredBlocks::default() };
-    assert_eq!(pool.add_blocks(&unknown, Tier::Gpu, &stored, 0), Err(ChangeError::UnknownWorker));
-    assert_eq!(pool.remove_blocks(&unknown, Tier::Gpu, &[1], 0), Err(ChangeError::UnknownWorker));
-    assert_eq!(pool.mark_seen(&unknown, 0), Err(ChangeError::UnknownWorker));
+    assert_eq!(partition.add_blocks(&unknown, Tier::Gpu, &stored, 0), Err(ChangeError::UnknownWorker));
+    assert_eq!(partition.remove_blocks(&unknown, Tier::Gpu, &[1], 0), Err(ChangeError::UnknownWorker));
+    assert_eq!(partition.mark_seen(&unknown, 0), Err(ChangeError::UnknownWorker));
 }
 
 #[test]
 fn salts_and_adapters_separate_chains() {
     let catalog = catalog();
-    let key = |lora| PoolKey::new("model", "tenant", lora, BLOCK_SIZE).unwrap();
+    let key = |lora| PartitionKey::new("model", "tenant", lora, BLOCK_SIZE).unwrap();
     let plain = catalog.register(&key(None), &worker(0), 0).unwrap();
     let adapted = catalog.register(&key(Some("adapter")), &worker(0), 0).unwrap();
     let tokens = tokens(&[1, 2]);
@@ -99,39 +99,40 @@ fn salts_and_adapters_separate_chains() {
 
 #[test]
 fn blocks_inherit_the_salt_of_their_parent() {
-    let (_catalog, pool) = pool(1);
+    let (_catalog, partition) = partition(1);
     let (chain, on) = (tokens(&[1, 2, 3]), tokens(&[1, 2, 3, 4]));
     let salted = StoredBlocks { hashes: &[10, 20], tokens: &chain[..8], salt: Some("a"), parent: None };
-    pool.add_blocks(&worker(0), Tier::Gpu, &salted, 0).unwrap();
-    store(&pool, 0, Some(20), &[30], &tokens(&[3])).unwrap();
-    let prefix_of = |tokens: &[u32], salt| prefixes(&pool, Query::Tokens { tokens, salt })[&worker(0)][0];
+    partition.add_blocks(&worker(0), Tier::Gpu, &salted, 0).unwrap();
+    store(&partition, 0, Some(20), &[30], &tokens(&[3])).unwrap();
+    let prefix_of =
+        |tokens: &[u32], salt| prefixes(&partition, Query::Tokens { tokens, salt })[&worker(0)][0];
     assert_eq!(
         [prefix_of(&chain, Some("a")), prefix_of(&chain, Some("b")), prefix_of(&chain, None)],
         [3, 0, 0]
     );
     // The salt is also inherited in another tier, and replaced when a hash is reported again.
-    pool.remove_blocks(&worker(0), Tier::Gpu, &[30], 0).unwrap();
+    partition.remove_blocks(&worker(0), Tier::Gpu, &[30], 0).unwrap();
     let offloaded = StoredBlocks { parent: Some(20), hashes: &[30], tokens: &tokens(&[3]), salt: None };
-    pool.add_blocks(&worker(0), Tier::Host, &offloaded, 0).unwrap();
-    store(&pool, 0, Some(30), &[40], &tokens(&[4])).unwrap();
-    assert_eq!(prefixes(&pool, Query::Tokens { tokens: &on, salt: Some("a") })[&worker(0)], [2, 4, 4]);
-    store(&pool, 0, None, &[10, 20, 30], &chain).unwrap();
-    store(&pool, 0, Some(30), &[40], &tokens(&[4])).unwrap();
+    partition.add_blocks(&worker(0), Tier::Host, &offloaded, 0).unwrap();
+    store(&partition, 0, Some(30), &[40], &tokens(&[4])).unwrap();
+    assert_eq!(prefixes(&partition, Query::Tokens { tokens: &on, salt: Some("a") })[&worker(0)], [2, 4, 4]);
+    store(&partition, 0, None, &[10, 20, 30], &chain).unwrap();
+    store(&partition, 0, Some(30), &[40], &tokens(&[4])).unwrap();
     assert_eq!([prefix_of(&on, None), prefix_of(&on, Some("a"))], [4, 0]);
 }
 
 #[test]
 fn a_name_keeps_its_tiers_when_its_tokens_are_reported() {
-    let (_catalog, pool) = pool(1);
+    let (_catalog, partition) = partition(1);
     let chain = tokens(&[1, 2]);
     let by_name = StoredBlocks { hashes: &[10, 20], ..StoredBlocks::default() };
-    pool.add_blocks(&worker(0), Tier::Host, &by_name, 0).unwrap();
-    assert_eq!(prefixes(&pool, Query::SequenceHashes(&[10, 20]))[&worker(0)], [0, 2, 2]);
-    store(&pool, 0, None, &[10, 20], &chain).unwrap();
-    pool.remove_blocks(&worker(0), Tier::Gpu, &[10, 20], 0).unwrap();
-    assert_eq!(token_prefixes(&pool, &chain)[&worker(0)], [0, 2, 2]);
-    assert_eq!(prefixes(&pool, Query::SequenceHashes(&[10, 20]))[&worker(0)], [0, 0, 0]);
-    assert_eq!(pool.stats().index.blocks, 2);
+    partition.add_blocks(&worker(0), Tier::Host, &by_name, 0).unwrap();
+    assert_eq!(prefixes(&partition, Query::SequenceHashes(&[10, 20]))[&worker(0)], [0, 2, 2]);
+    store(&partition, 0, None, &[10, 20], &chain).unwrap();
+    partition.remove_blocks(&worker(0), Tier::Gpu, &[10, 20], 0).unwrap();
+    assert_eq!(token_prefixes(&partition, &chain)[&worker(0)], [0, 2, 2]);
+    assert_eq!(prefixes(&partition, Query::SequenceHashes(&[10, 20]))[&worker(0)], [0, 0, 0]);
+    assert_eq!(partition.stats().index.blocks, 2);
 }
 
 #[derive(Clone, Debug)]
@@ -162,7 +163,7 @@ proptest! {
     ) {
         // The honest worker uses the numbers from 0 on as hashes. The other worker uses the same numbers for
         // arbitrary blocks, and sometimes reports the honest worker's sequence hashes as its own hashes.
-        let (_catalog, pool) = pool(2);
+        let (_catalog, partition) = partition(2);
         let honest = tokens(&[0, 1, 2, 3, 0, 1, 2, 3, 0, 1, 2, 3]);
         let (hashes, blocks): (Vec<u64>, _) = ((0..12).collect(), sequence(&honest));
         let apply = |report: &FalseReport| match report {
@@ -173,20 +174,20 @@ proptest! {
                     hashes.iter().map(|at| blocks.get(*at as usize).copied().unwrap_or(*at)).collect();
                 let hashes = if false_blocks.is_some() { hashes } else { &truths };
                 let stored = StoredBlocks { parent: *parent, hashes, tokens: &tokens, salt: None };
-                let _ = pool.add_blocks(&worker(0), *tier, &stored, 0);
+                let _ = partition.add_blocks(&worker(0), *tier, &stored, 0);
             }
             FalseReport::Removed { tier, hashes } => {
-                pool.remove_blocks(&worker(0), *tier, hashes, 0).unwrap();
+                partition.remove_blocks(&worker(0), *tier, hashes, 0).unwrap();
             }
         };
         reports.iter().filter(|(_, is_first)| *is_first).for_each(|(report, _)| apply(report));
-        store(&pool, 1, None, &hashes[..len], &honest[..len * BLOCK_SIZE as usize]).unwrap();
+        store(&partition, 1, None, &hashes[..len], &honest[..len * BLOCK_SIZE as usize]).unwrap();
         reports.iter().filter(|(_, is_first)| !is_first).for_each(|(report, _)| apply(report));
-        prop_assert_eq!(token_prefixes(&pool, &honest)[&worker(1)], [len as u32; 3]);
-        pool.remove_blocks(&worker(1), Tier::Gpu, &[dropped], 0).unwrap();
-        prop_assert_eq!(token_prefixes(&pool, &honest)[&worker(1)], [len.min(dropped as usize) as u32; 3]);
-        pool.clear_worker(&worker(0), 0).unwrap();
-        pool.clear_worker(&worker(1), 0).unwrap();
-        prop_assert_eq!(pool.stats().index.blocks, 0);
+        prop_assert_eq!(token_prefixes(&partition, &honest)[&worker(1)], [len as u32; 3]);
+        partition.remove_blocks(&worker(1), Tier::Gpu, &[dropped], 0).unwrap();
+        prop_assert_eq!(token_prefixes(&partition, &honest)[&worker(1)], [len.min(dropped as usize) as u32; 3]);
+        partition.clear_worker(&worker(0), 0).unwrap();
+        partition.clear_worker(&worker(1), 0).unwrap();
+        prop_assert_eq!(partition.stats().index.blocks, 0);
     }
 }

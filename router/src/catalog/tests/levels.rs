@@ -149,7 +149,7 @@ fn part(len: usize, from: usize, wanted: usize) -> std::ops::Range<usize> {
 
 fn apply_step(
     catalog: &Catalog,
-    pool: &Pool,
+    partition: &Partition,
     oracle: &mut Oracle,
     chains: &[Vec<u32>],
     step: Step,
@@ -166,7 +166,7 @@ fn apply_step(
                 salt: None,
             };
             let known = oracle.store(number, tier, &stored, &blocks[range]);
-            let applied = pool.add_blocks(&worker(number), tier, &stored, 0);
+            let applied = partition.add_blocks(&worker(number), tier, &stored, 0);
             match known || stored.hashes.is_empty() {
                 true => prop_assert!(applied.is_ok()),
                 false => prop_assert_eq!(applied, Err(ChangeError::UnknownParent)),
@@ -180,26 +180,26 @@ fn apply_step(
                 hashes.reverse();
             }
             let changed = oracle.remove(number, tier, &hashes);
-            let applied = pool.remove_blocks(&worker(number), tier, &hashes, 0);
+            let applied = partition.remove_blocks(&worker(number), tier, &hashes, 0);
             prop_assert_eq!(applied, Ok(AppliedBlocks { changed, unchanged: hashes.len() - changed }));
         }
         Step::Clear { worker: number } => {
             let held = std::mem::take(oracle.of(number)).len();
             prop_assert_eq!(
-                pool.clear_worker(&worker(number), 0),
+                partition.clear_worker(&worker(number), 0),
                 Ok(AppliedBlocks { changed: held, unchanged: 0 })
             );
         }
         Step::ClearTier { worker: number, tier } => {
             let hashes: Vec<u64> = oracle.of(number).keys().copied().collect();
             let changed = oracle.remove(number, tier, &hashes);
-            let applied = pool.clear_tier(&worker(number), tier, 0);
+            let applied = partition.clear_tier(&worker(number), tier, 0);
             prop_assert_eq!(applied, Ok(AppliedBlocks { changed, unchanged: 0 }));
         }
         Step::Restart { worker: number } => {
             let held = std::mem::take(oracle.of(number)).len();
-            prop_assert_eq!(catalog.unregister(pool.key(), &worker(number)), Some(held));
-            prop_assert!(catalog.register(pool.key(), &worker(number), 0).is_ok());
+            prop_assert_eq!(catalog.unregister(partition.key(), &worker(number)), Some(held));
+            prop_assert!(catalog.register(partition.key(), &worker(number), 0).is_ok());
         }
     }
     Ok(())
@@ -213,10 +213,10 @@ proptest! {
         chains in chains(),
         steps in prop::collection::vec(step(), 0..if cfg!(miri) { 20 } else { 120 }),
     ) {
-        let (catalog, pool) = pool(WORKERS);
+        let (catalog, partition) = partition(WORKERS);
         let mut oracle = Oracle::default();
         for step in steps {
-            apply_step(&catalog, &pool, &mut oracle, &chains, step)?;
+            apply_step(&catalog, &partition, &mut oracle, &chains, step)?;
         }
         let mut result = QueryResult::new();
         for chain in &chains {
@@ -224,37 +224,37 @@ proptest! {
             let locals = hashes::local_hashes(&tokens, BLOCK_SIZE, None, None);
             let expected: BTreeMap<_, _> =
                 (0..WORKERS).map(|number| (worker(number), oracle.prefix(number, &blocks))).collect();
-            prop_assert_eq!(&token_prefixes(&pool, &tokens), &expected);
-            prop_assert_eq!(&prefixes(&pool, Query::SequenceHashes(&blocks)), &expected);
-            prop_assert_eq!(&prefixes(&pool, Query::LocalHashes(&locals)), &expected);
+            prop_assert_eq!(&token_prefixes(&partition, &tokens), &expected);
+            prop_assert_eq!(&prefixes(&partition, Query::SequenceHashes(&blocks)), &expected);
+            prop_assert_eq!(&prefixes(&partition, Query::LocalHashes(&locals)), &expected);
             // Blocks without reported tokens are found by the engine's hashes.
             for number in 0..WORKERS {
                 let (hashes, ..) = named(number, chain);
-                pool.query(Query::SequenceHashes(&hashes), &mut result).unwrap();
+                partition.query(Query::SequenceHashes(&hashes), &mut result).unwrap();
                 let found = result.workers().find(|found| *found.worker == worker(number)).unwrap();
                 let [gpu_blocks, host_blocks, disk_blocks] = oracle.prefix(number, &hashes);
                 prop_assert_eq!(found.prefix, TierPrefix { gpu_blocks, host_blocks, disk_blocks });
             }
         }
         let held: usize = oracle.0.values().map(BTreeMap::len).sum();
-        prop_assert_eq!(pool.stats().copies, held);
+        prop_assert_eq!(partition.stats().copies, held);
         // After all blocks are removed, the index is empty.
         for number in 0..WORKERS {
             let held = std::mem::take(oracle.of(number));
             for (hash, held) in held {
                 for tier in held.tiers {
-                    pool.remove_blocks(&worker(number), tier, &[hash], 0).unwrap();
+                    partition.remove_blocks(&worker(number), tier, &[hash], 0).unwrap();
                 }
             }
         }
-        let stats = pool.stats();
+        let stats = partition.stats();
         prop_assert_eq!((stats.copies, stats.index.blocks, stats.index.runs), (0, 0, 0));
     }
 }
 
 #[test]
 fn a_worker_with_one_tier_is_one_member() {
-    let (_catalog, pool) = pool(1);
+    let (_catalog, partition) = partition(1);
     let tokens = tokens(&[1, 2, 3, 4]);
     let hashes = engine_hashes(5, &tokens);
     let store = |tier, from: usize| {
@@ -265,26 +265,30 @@ fn a_worker_with_one_tier_is_one_member() {
             tokens: &tokens[from * BLOCK_SIZE as usize..],
             salt: None,
         };
-        pool.add_blocks(&worker(0), tier, &stored, 0).unwrap();
-        pool.registry.current().members_end()
+        partition.add_blocks(&worker(0), tier, &stored, 0).unwrap();
+        partition.registry.current().members_end()
     };
     assert_eq!(store(Tier::Host, 0), 1);
-    assert_eq!(token_prefixes(&pool, &tokens)[&worker(0)], [0, 4, 4]);
+    assert_eq!(token_prefixes(&partition, &tokens)[&worker(0)], [0, 4, 4]);
     assert_eq!(store(Tier::Host, 2), 1);
     assert_eq!(store(Tier::Nvme, 1), 2);
     assert_eq!(store(Tier::Gpu, 3), 3);
     assert_eq!(store(Tier::Remote, 0), 3);
-    pool.remove_blocks(&worker(0), Tier::Host, &hashes[1..2], 0).unwrap();
-    assert_eq!(token_prefixes(&pool, &tokens)[&worker(0)], [0, 1, 4]);
-    pool.remove_blocks(&worker(0), Tier::Nvme, &hashes[1..2], 0).unwrap();
-    assert_eq!(token_prefixes(&pool, &tokens)[&worker(0)], [0, 1, 4], "the remote tier still has the block");
-    pool.remove_blocks(&worker(0), Tier::Remote, &hashes[1..2], 0).unwrap();
-    assert_eq!(token_prefixes(&pool, &tokens)[&worker(0)], [0, 1, 1]);
+    partition.remove_blocks(&worker(0), Tier::Host, &hashes[1..2], 0).unwrap();
+    assert_eq!(token_prefixes(&partition, &tokens)[&worker(0)], [0, 1, 4]);
+    partition.remove_blocks(&worker(0), Tier::Nvme, &hashes[1..2], 0).unwrap();
+    assert_eq!(
+        token_prefixes(&partition, &tokens)[&worker(0)],
+        [0, 1, 4],
+        "the remote tier still has the block"
+    );
+    partition.remove_blocks(&worker(0), Tier::Remote, &hashes[1..2], 0).unwrap();
+    assert_eq!(token_prefixes(&partition, &tokens)[&worker(0)], [0, 1, 1]);
 }
 
 #[test]
 fn an_instance_reports_its_best_rank() {
-    let (_catalog, pool) = pool(3);
+    let (_catalog, partition) = partition(3);
     let tokens = tokens(&[1, 2, 3, 4, 5]);
     let hashes = engine_hashes(5, &tokens);
     let store = |number, tier, blocks: usize| {
@@ -293,14 +297,14 @@ fn an_instance_reports_its_best_rank() {
             tokens: &tokens[..blocks * BLOCK_SIZE as usize],
             ..StoredBlocks::default()
         };
-        pool.add_blocks(&worker(number), tier, &stored, 0).unwrap();
+        partition.add_blocks(&worker(number), tier, &stored, 0).unwrap();
     };
     store(0, Tier::Gpu, 2);
     store(0, Tier::Host, 3);
     store(0, Tier::Nvme, 5);
     store(1, Tier::Gpu, 1);
     let mut result = QueryResult::new();
-    pool.query(Query::Tokens { tokens: &tokens, salt: None }, &mut result).unwrap();
+    partition.query(Query::Tokens { tokens: &tokens, salt: None }, &mut result).unwrap();
     assert_eq!((result.blocks(), result.block_size()), (5, BLOCK_SIZE));
     let all: Vec<_> = result
         .instances()
@@ -319,22 +323,22 @@ fn an_instance_reports_its_best_rank() {
 
 #[test]
 fn the_blocks_of_a_tier_can_be_listed() {
-    let (_catalog, pool) = pool(2);
+    let (_catalog, partition) = partition(2);
     let ids = tokens(&[1, 2, 3]);
     let blocks = StoredBlocks { hashes: &[11, 12, 13], tokens: &ids, ..StoredBlocks::default() };
-    pool.add_blocks(&worker(0), Tier::Gpu, &blocks, 0).unwrap();
+    partition.add_blocks(&worker(0), Tier::Gpu, &blocks, 0).unwrap();
     // The same block under another hash.
     let again =
         StoredBlocks { hashes: &[21], tokens: &ids[..BLOCK_SIZE as usize], ..StoredBlocks::default() };
-    pool.add_blocks(&worker(0), Tier::Gpu, &again, 0).unwrap();
-    pool.remove_blocks(&worker(0), Tier::Gpu, &[12], 0).unwrap();
+    partition.add_blocks(&worker(0), Tier::Gpu, &again, 0).unwrap();
+    partition.remove_blocks(&worker(0), Tier::Gpu, &[12], 0).unwrap();
     let chain = sequence(&ids);
     let mut held = vec![chain[0], chain[2]];
     held.sort_unstable();
-    assert_eq!(pool.held_blocks(&worker(0), Tier::Gpu), held);
+    assert_eq!(partition.held_blocks(&worker(0), Tier::Gpu), held);
     assert_eq!(
-        (pool.held_blocks(&worker(0), Tier::Host), pool.held_blocks(&worker(1), Tier::Gpu)),
+        (partition.held_blocks(&worker(0), Tier::Host), partition.held_blocks(&worker(1), Tier::Gpu)),
         (vec![], vec![])
     );
-    assert!(pool.held_blocks(&worker(7), Tier::Gpu).is_empty());
+    assert!(partition.held_blocks(&worker(7), Tier::Gpu).is_empty());
 }

@@ -18,22 +18,22 @@ fn catalog() -> Catalog {
     Catalog::new(CatalogSettings::new(usize::MAX, SEED))
 }
 
-fn pool_key() -> PoolKey {
-    PoolKey::new("model", "tenant", None, BLOCK_SIZE).unwrap()
+fn partition_key() -> PartitionKey {
+    PartitionKey::new("model", "tenant", None, BLOCK_SIZE).unwrap()
 }
 
 fn worker(number: u32) -> WorkerKey {
     WorkerKey::new(&format!("engine-{}", number / 2), number % 2).unwrap()
 }
 
-/// Creates a pool with `workers` workers.
-fn pool(workers: u32) -> (Catalog, Arc<Pool>) {
+/// Creates a partition with `workers` workers.
+fn partition(workers: u32) -> (Catalog, Arc<Partition>) {
     let catalog = catalog();
     (0..workers).for_each(|number| {
-        catalog.register(&pool_key(), &worker(number), 0).unwrap();
+        catalog.register(&partition_key(), &worker(number), 0).unwrap();
     });
-    let pool = catalog.pool(&pool_key()).unwrap();
-    (catalog, pool)
+    let partition = catalog.partition(&partition_key()).unwrap();
+    (catalog, partition)
 }
 
 /// Returns the tokens of a chain. Each number stands for a different block.
@@ -51,9 +51,9 @@ fn engine_hashes(seed: u64, tokens: &[u32]) -> Vec<u64> {
     sequence(tokens).into_iter().map(name).collect()
 }
 
-fn prefixes(pool: &Pool, query: Query<'_>) -> BTreeMap<WorkerKey, [u32; 3]> {
+fn prefixes(partition: &Partition, query: Query<'_>) -> BTreeMap<WorkerKey, [u32; 3]> {
     let mut result = QueryResult::new();
-    pool.query(query, &mut result).unwrap();
+    partition.query(query, &mut result).unwrap();
     let prefix = |found: WorkerMatch<'_>| {
         let TierPrefix { gpu_blocks, host_blocks, disk_blocks } = found.prefix;
         (found.worker.clone(), [gpu_blocks, host_blocks, disk_blocks])
@@ -61,6 +61,6 @@ fn prefixes(pool: &Pool, query: Query<'_>) -> BTreeMap<WorkerKey, [u32; 3]> {
     result.workers().map(prefix).collect()
 }
 
-fn token_prefixes(pool: &Pool, tokens: &[u32]) -> BTreeMap<WorkerKey, [u32; 3]> {
-    prefixes(pool, Query::Tokens { tokens, salt: None })
+fn token_prefixes(partition: &Partition, tokens: &[u32]) -> BTreeMap<WorkerKey, [u32; 3]> {
+    prefixes(partition, Query::Tokens { tokens, salt: None })
 }

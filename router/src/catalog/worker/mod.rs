@@ -1,4 +1,4 @@
-//! The state of one worker in a pool.
+//! The state of one worker in a partition.
 
 mod block_names;
 mod hash_table;
@@ -15,13 +15,13 @@ use super::eviction_history::WorkerNumber;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A worker of a pool, as reported by one publisher.
+/// A worker of a partition, as reported by one publisher.
 #[derive(Debug)]
-pub(in crate::catalog) struct PoolWorker {
+pub(in crate::catalog) struct PartitionWorker {
     key: WorkerKey,
     number: WorkerNumber,
     last_seen_ms: AtomicU64,
-    state: Mutex<PoolWorkerState>,
+    state: Mutex<PartitionWorkerState>,
 }
 
 /// The part of a worker's state that reports use. Queries do not need it.
@@ -29,7 +29,7 @@ pub(in crate::catalog) struct PoolWorker {
 /// *Invariants*: each block that the index has for one of the worker's members also has a name, with a tier of the
 /// member's level.
 #[derive(Debug)]
-pub(in crate::catalog) struct PoolWorkerState {
+pub(in crate::catalog) struct PartitionWorkerState {
     pub(in crate::catalog) levels: LevelMembers,
     pub(in crate::catalog) names: BlockNames,
     /// True after the worker was unregistered.
@@ -42,14 +42,14 @@ pub(in crate::catalog) struct PoolWorkerState {
     pub(in crate::catalog) scratch_bytes: Vec<u8>,
 }
 
-impl PoolWorker {
+impl PartitionWorker {
     pub(in crate::catalog) fn new(
         key: WorkerKey,
         number: WorkerNumber,
         names: BlockNames,
         now_ms: u64,
     ) -> Self {
-        let state = PoolWorkerState {
+        let state = PartitionWorkerState {
             levels: LevelMembers::default(),
             names,
             is_removed: false,
@@ -79,7 +79,7 @@ impl PoolWorker {
     }
 
     /// Locks the state for a report.
-    pub(in crate::catalog) fn lock(&self) -> MutexGuard<'_, PoolWorkerState> {
+    pub(in crate::catalog) fn lock(&self) -> MutexGuard<'_, PartitionWorkerState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,6 +1,6 @@
-//! Reasons why a pool no longer knows the blocks of a worker.
+//! Reasons why a partition no longer knows the blocks of a worker.
 
-/// The reason why the pool lost its state of a worker.
+/// The reason why the partition lost its state of a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StateLoss {
     /// The worker removed all blocks from one tier or from all.

@@ -5,10 +5,10 @@
 
 mod encryption;
 mod file;
-mod pool;
 pub(crate) mod request;
 mod ring;
 mod sync_group;
+mod thread_pool;
 pub(crate) mod transfer;
 mod transfer_queue;
 pub(crate) mod transfer_table;
@@ -116,7 +116,7 @@ pub(crate) fn start(
     } else {
         tracing::info!("the slab is read and written by threads, as configured");
     }
-    pool::start(&slab, arena, cipher)
+    thread_pool::start(&slab, arena, cipher)
 }
 
 /// The error of a device that was stopped.

@@ -49,12 +49,12 @@ def _query_by_hash(**fields: Any) -> dict[str, Any]:
 UNPROCESSABLE = (400, 422)
 STATUS = "Hearth uses one status for all malformed requests, with the reason as JSON; clients see a 4xx"
 AGAIN = "a repeated registration means that the engine has restarted, in Mooncake's RFC and in Hearth"
-SIZES = "in Mooncake's RFC and in Hearth the block size identifies a pool, and a model may have several"
+SIZES = "in Mooncake's RFC and in Hearth the block size identifies a partition, and a model may have several"
 EXTRAS = "Hearth accepts the additional values of Mooncake's RFC"
 TCP = "Hearth follows engines only over TCP, at a reachable address"
 MODELS = "an instance may serve several models"
 RANK = "without a group, Dynamo ignores the rank and unregisters the whole instance"
-TENANT = "Dynamo ignores `tenant_id`; in Mooncake's RFC and in Hearth it separates pools"
+TENANT = "Dynamo ignores `tenant_id`; in Mooncake's RFC and in Hearth it separates partitions"
 
 CASES = [
     Case("the model is unknown", "/query", _query()),

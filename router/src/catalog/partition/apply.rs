@@ -1,4 +1,4 @@
-//! Application of reports to a pool.
+//! Application of reports to a partition.
 //!
 //! The names of a worker are the truth about its blocks, and the index follows them: a block is in a level as long as
 //! one of the level's tiers has it. The index may have fewer blocks than the names, because of evictions or because
@@ -6,8 +6,8 @@
 
 use hearth_proto::Tier;
 
-use super::Pool;
-use crate::catalog::worker::{NameUpdate, PoolWorker, PoolWorkerState, Tiers, level_of};
+use super::Partition;
+use crate::catalog::worker::{NameUpdate, PartitionWorker, PartitionWorkerState, Tiers, level_of};
 use crate::catalog::{AppliedBlocks, ChangeError, StateLoss, StoredBlocks, WorkerKey, hashes};
 use crate::events::EVENT_BLOCKS_MAX;
 use crate::index::Member;
@@ -21,7 +21,7 @@ struct ResolvedBlock {
     tiers: Tiers,
 }
 
-impl Pool {
+impl Partition {
     /// Adds blocks to a tier of a worker.
     ///
     /// *Units*: milliseconds of a monotonic clock.
@@ -88,7 +88,7 @@ impl Pool {
         &self,
         worker: &WorkerKey,
         now_ms: u64,
-        change: impl FnOnce(&PoolWorker, &mut PoolWorkerState) -> Result<AppliedBlocks, ChangeError>,
+        change: impl FnOnce(&PartitionWorker, &mut PartitionWorkerState) -> Result<AppliedBlocks, ChangeError>,
     ) -> Result<AppliedBlocks, ChangeError> {
         self.memory.set_now_ms(now_ms);
         self.index.set_now(self.memory.now_s());
@@ -107,8 +107,8 @@ impl Pool {
 
     fn apply_stored(
         &self,
-        worker: &PoolWorker,
-        state: &mut PoolWorkerState,
+        worker: &PartitionWorker,
+        state: &mut PartitionWorkerState,
         tier: Tier,
         stored: &StoredBlocks<'_>,
         now_ms: u64,
@@ -152,7 +152,7 @@ impl Pool {
     }
 
     /// Returns the seed for the local hashes of a chain with a salt: the chain's own salt, or that of the parent.
-    fn chain_seed(&self, state: &PoolWorkerState, stored: &StoredBlocks<'_>) -> Option<u64> {
+    fn chain_seed(&self, state: &PartitionWorkerState, stored: &StoredBlocks<'_>) -> Option<u64> {
         match stored.salt {
             Some(salt) => Some(self.block_seed(Some(salt))),
             None => stored.parent.and_then(|parent| state.names.seed(parent)),
@@ -162,13 +162,13 @@ impl Pool {
     /// Determines the identity of each reported block, and returns the identity of their parent block.
     fn resolve_blocks(
         &self,
-        state: &mut PoolWorkerState,
+        state: &mut PartitionWorkerState,
         stored: &StoredBlocks<'_>,
         seed: Option<u64>,
         blocks: &mut Vec<u64>,
     ) -> Result<Option<u64>, ChangeError> {
         blocks.clear();
-        let PoolWorkerState { names, scratch_bytes: bytes, .. } = state;
+        let PartitionWorkerState { names, scratch_bytes: bytes, .. } = state;
         if stored.tokens.is_empty() {
             let block = |hash: u64| names.get(hash).map_or(hash, |name| name.block);
             blocks.extend(stored.hashes.iter().map(|hash| block(*hash)));
@@ -194,8 +194,8 @@ impl Pool {
     /// Creates the index member for the level of a tier, if the worker needs another one.
     fn open_level(
         &self,
-        worker: &PoolWorker,
-        state: &mut PoolWorkerState,
+        worker: &PartitionWorker,
+        state: &mut PartitionWorkerState,
         tier: Tier,
     ) -> Result<(), ChangeError> {
         let level = level_of(tier);
@@ -215,7 +215,7 @@ impl Pool {
     /// Updates the worker's names with a report, and then the index.
     fn update_index(
         &self,
-        state: &mut PoolWorkerState,
+        state: &mut PartitionWorkerState,
         tier: Tier,
         stored: &StoredBlocks<'_>,
         parent: Option<u64>,
@@ -277,7 +277,7 @@ impl Pool {
     /// report may not be.
     fn add_named(
         &self,
-        state: &PoolWorkerState,
+        state: &PartitionWorkerState,
         member: Member,
         parent: Option<u64>,
         blocks: &[u64],
@@ -304,8 +304,8 @@ impl Pool {
 
     fn apply_removed(
         &self,
-        worker: &PoolWorker,
-        state: &mut PoolWorkerState,
+        worker: &PartitionWorker,
+        state: &mut PartitionWorkerState,
         tier: Tier,
         hashes: &[u64],
         now_ms: u64,
@@ -326,7 +326,7 @@ impl Pool {
         Ok(AppliedBlocks { changed: dropped.len(), unchanged: unknown })
     }
 
-    fn apply_tier_cleared(&self, state: &mut PoolWorkerState, tier: Tier) -> AppliedBlocks {
+    fn apply_tier_cleared(&self, state: &mut PartitionWorkerState, tier: Tier) -> AppliedBlocks {
         let mut dropped = state.names.clear_tier(tier);
         // Sorting lets neighbours be removed together.
         self.index.sort_by_location(&mut dropped, |(block, _)| *block);
@@ -336,7 +336,7 @@ impl Pool {
 
     /// Removes blocks from the levels of a tier, unless another tier of the level still has them. Each block comes
     /// with its remaining tiers.
-    fn remove_from_levels(&self, state: &mut PoolWorkerState, tier: Tier, dropped: &[(u64, Tiers)]) {
+    fn remove_from_levels(&self, state: &mut PartitionWorkerState, tier: Tier, dropped: &[(u64, Tiers)]) {
         let levels = state.levels.members().filter(|(level, _)| *level >= level_of(tier));
         for (level, member) in levels {
             let left = dropped.iter().filter(|(_, tiers)| !tiers.has_level(level));

@@ -1,8 +1,8 @@
-//! Conversion between the tenant and model in requests and the names of pools.
+//! Conversion between the tenant and model in requests and the names of partitions.
 
 use std::borrow::Cow;
 
-use hearth_router::catalog::PoolKey;
+use hearth_router::catalog::PartitionKey;
 
 /// Tenant of requests that name none.
 pub(crate) const DEFAULT_TENANT: &str = "default";
@@ -15,15 +15,15 @@ pub(crate) fn tenant_or_default(tenant: &str) -> &str {
     if tenant.is_empty() { DEFAULT_TENANT } else { tenant }
 }
 
-/// Returns the model name for a pool, with the salt if there is one.
+/// Returns the model name for a partition, with the salt if there is one.
 pub(crate) fn model_with_salt<'a>(model: &'a str, salt: &str) -> Cow<'a, str> {
     if salt.is_empty() { model.into() } else { format!("{model}{SALT}{salt}").into() }
 }
 
-/// Returns the model and the salt from the name of a pool.
-pub(crate) fn model_and_salt(pool: &PoolKey) -> (&str, Option<&str>) {
-    match pool.model().split_once(SALT) {
+/// Returns the model and the salt from the name of a partition.
+pub(crate) fn model_and_salt(partition: &PartitionKey) -> (&str, Option<&str>) {
+    match partition.model().split_once(SALT) {
         Some((model, salt)) => (model, Some(salt)),
-        None => (pool.model(), None),
+        None => (partition.model(), None),
     }
 }

@@ -1,4 +1,4 @@
-//! A pool: an index, and the workers that report their blocks to it.
+//! A partition: an index, and the workers that report their blocks to it.
 
 mod apply;
 mod memory;
@@ -11,13 +11,15 @@ use hearth_proto::Tier;
 
 pub use self::memory::EvictionCounts;
 pub(in crate::catalog) use self::memory::MemoryBudget;
-use self::memory::PoolMemory;
+use self::memory::PartitionMemory;
 use self::removed_workers::RemovedWorkers;
 use self::worker_registry::WorkerRegistry;
 pub(in crate::catalog) use self::worker_registry::{WorkerEntry, WorkerList, by_worker};
 use super::eviction_history::{EvictionHistory, WorkerNumber};
-use super::worker::{BlockNames, LevelMembers, PoolWorker, PoolWorkerState, Tiers};
-use super::{CatalogSettings, ChangeError, POOL_WORKERS_MAX, PoolKey, StateLoss, WorkerKey, hashes};
+use super::worker::{BlockNames, LevelMembers, PartitionWorker, PartitionWorkerState, Tiers};
+use super::{
+    CatalogSettings, ChangeError, PARTITION_WORKERS_MAX, PartitionKey, StateLoss, WorkerKey, hashes,
+};
 use crate::index::{IndexStats, Member, PrefixIndex};
 use crate::keyed_hash::keyed_hash;
 use crate::planted_bugs::PlantedBug;
@@ -31,36 +33,36 @@ const TRIM_DIVISOR: usize = 8;
 /// Approximate number of runs that can be visited in the time of one lookup by hash.
 const RUNS_PER_LOOKUP: usize = 8;
 
-/// Pools created so far: gives each its own `history_seed`. No other data depends on it, so `Relaxed` is enough.
-static POOLS_CREATED: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+/// Partitions created so far: gives each its own `history_seed`. No other data depends on it, so `Relaxed` is enough.
+static PARTITIONS_CREATED: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
-/// The workers of a pool and their blocks.
+/// The workers of a partition and their blocks.
 ///
 /// Reports of one worker are applied one after the other. Reports of different workers, and queries, do not wait for
 /// each other.
 #[derive(Debug)]
-pub struct Pool {
-    key: PoolKey,
+pub struct Partition {
+    key: PartitionKey,
     settings: CatalogSettings,
     /// Seed for local hashes of chains without a salt.
     block_seed: u64,
     pub(in crate::catalog) index: PrefixIndex,
     pub(in crate::catalog) registry: WorkerRegistry,
     pub(in crate::catalog) memory: Arc<MemoryBudget>,
-    pub(in crate::catalog) usage: PoolMemory,
+    pub(in crate::catalog) usage: PartitionMemory,
     pub(in crate::catalog) eviction_history: Arc<EvictionHistory>,
-    /// Separates the eviction records of this pool from those of other pools.
+    /// Separates the eviction records of this partition from those of other partitions.
     history_seed: u64,
     removed_workers: Mutex<RemovedWorkers>,
-    /// The last time that the pool lost its state of some worker.
+    /// The last time that the partition lost its state of some worker.
     last_state_loss: Mutex<Option<(StateLoss, u64)>>,
     /// Number of registrations so far.
     registered: AtomicU64,
 }
 
-/// Size of a pool, and the results of its reports.
+/// Size of a partition, and the results of its reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct PoolStats {
+pub struct PartitionStats {
     /// Registered workers.
     pub workers: usize,
     /// Blocks held by workers, counted once for each worker.
@@ -71,18 +73,18 @@ pub struct PoolStats {
     pub bytes: usize,
 }
 
-impl Pool {
+impl Partition {
     pub(in crate::catalog) fn new(
-        key: PoolKey,
+        key: PartitionKey,
         settings: CatalogSettings,
         eviction_history: &Arc<EvictionHistory>,
         memory: &Arc<MemoryBudget>,
     ) -> Self {
         Self {
             memory: Arc::clone(memory),
-            usage: PoolMemory::default(),
+            usage: PartitionMemory::default(),
             eviction_history: Arc::clone(eviction_history),
-            history_seed: keyed_hash(POOLS_CREATED.fetch_add(1, Ordering::Relaxed), settings.seed),
+            history_seed: keyed_hash(PARTITIONS_CREATED.fetch_add(1, Ordering::Relaxed), settings.seed),
             removed_workers: Mutex::new(RemovedWorkers::default()),
             last_state_loss: Mutex::new(None),
             registered: AtomicU64::new(0),
@@ -94,8 +96,8 @@ impl Pool {
         }
     }
 
-    /// Returns the key of the pool.
-    pub fn key(&self) -> &PoolKey {
+    /// Returns the key of the partition.
+    pub fn key(&self) -> &PartitionKey {
         &self.key
     }
 
@@ -138,10 +140,10 @@ impl Pool {
         held
     }
 
-    /// Returns the size of the pool. The call visits all workers.
-    pub fn stats(&self) -> PoolStats {
+    /// Returns the size of the partition. The call visits all workers.
+    pub fn stats(&self) -> PartitionStats {
         let workers = Arc::clone(&self.registry.current());
-        PoolStats {
+        PartitionStats {
             workers: by_worker(workers.entries()).count(),
             copies: workers.entries().iter().map(|entry| entry.worker.lock().names.len()).sum(),
             index: self.index.stats(),
@@ -149,12 +151,14 @@ impl Pool {
         }
     }
 
-    /// Adds a worker, or records a sign of life if it is registered. Returns false if the pool has the maximum number
-    /// of workers.
+    /// Adds a worker, or records a sign of life if it is registered. Returns false if the partition has the maximum
+    /// number of workers.
     pub(in crate::catalog) fn register(&self, key: &WorkerKey, now_ms: u64) -> bool {
         let names = BlockNames::new(self.settings.seed);
         let number = WorkerNumber::new(self.registered.fetch_add(1, Ordering::Relaxed));
-        let worker = self.registry.add(PoolWorker::new(key.clone(), number, names, now_ms), POOL_WORKERS_MAX);
+        let worker = self
+            .registry
+            .add(PartitionWorker::new(key.clone(), number, names, now_ms), PARTITION_WORKERS_MAX);
         worker.is_some_and(|worker| {
             worker.mark_seen(now_ms);
             true
@@ -163,13 +167,13 @@ impl Pool {
 
     /// Removes the blocks of a worker that is no longer in the worker list, and then frees its member numbers.
     /// Returns the number of blocks.
-    pub(in crate::catalog) fn retire_worker(&self, worker: &PoolWorker) -> usize {
+    pub(in crate::catalog) fn retire_worker(&self, worker: &PartitionWorker) -> usize {
         let mut state = worker.lock();
         state.is_removed = true;
         let last_seen_ms = worker.last_seen_ms();
         self.removed_workers().add(worker.key().clone(), worker.number(), last_seen_ms);
         *self.last_state_loss() = Some((StateLoss::Unregistered, last_seen_ms));
-        let free_members = |state: &PoolWorkerState| {
+        let free_members = |state: &PartitionWorkerState| {
             state.levels.members().for_each(|(_, member)| self.registry.free_member(member));
         };
         if PlantedBug::MemberReusedEarly.is_on() {
@@ -183,7 +187,7 @@ impl Pool {
         held
     }
 
-    pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Result<Arc<PoolWorker>, ChangeError> {
+    pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Result<Arc<PartitionWorker>, ChangeError> {
         self.registry.current().worker(key).cloned().ok_or(ChangeError::UnknownWorker)
     }
 
@@ -211,7 +215,7 @@ impl Pool {
 
     /// Removes all blocks of a worker, and returns their number. Few blocks are removed one by one, which is faster
     /// than visiting all runs.
-    pub(in crate::catalog) fn clear_blocks(&self, state: &mut PoolWorkerState) -> usize {
+    pub(in crate::catalog) fn clear_blocks(&self, state: &mut PartitionWorkerState) -> usize {
         let held = state.names.len();
         if held * RUNS_PER_LOOKUP >= self.index.run_count() {
             return self.clear_all_runs(state);
@@ -224,7 +228,7 @@ impl Pool {
     }
 
     /// Removes all blocks of a worker by visiting all runs. Returns the number of blocks.
-    pub(in crate::catalog) fn clear_all_runs(&self, state: &mut PoolWorkerState) -> usize {
+    pub(in crate::catalog) fn clear_all_runs(&self, state: &mut PartitionWorkerState) -> usize {
         for (_, member) in state.levels.members() {
             self.index.clear(member);
         }
@@ -234,7 +238,7 @@ impl Pool {
     }
 
     /// Removes blocks from the index that have lost their names.
-    pub(in crate::catalog) fn remove_from_index(&self, state: &PoolWorkerState, blocks: &[u64]) {
+    pub(in crate::catalog) fn remove_from_index(&self, state: &PartitionWorkerState, blocks: &[u64]) {
         if !blocks.is_empty() {
             state.levels.members().for_each(|(_, member): (_, Member)| {
                 self.index.remove(member, blocks);
@@ -244,7 +248,7 @@ impl Pool {
 
     /// Makes space for `more` blocks of a worker. If its limit would be exceeded, the least recently used blocks are
     /// forgotten.
-    pub(in crate::catalog) fn trim_blocks(&self, state: &mut PoolWorkerState, more: usize, now_ms: u64) {
+    pub(in crate::catalog) fn trim_blocks(&self, state: &mut PartitionWorkerState, more: usize, now_ms: u64) {
         let held = state.names.len();
         let excess = (held + more).saturating_sub(self.settings.worker_blocks_max);
         let count = excess.max(held / TRIM_DIVISOR).min(held);

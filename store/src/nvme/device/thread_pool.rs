@@ -29,17 +29,17 @@ pub(super) fn start(
     arena: &Arc<Arena>,
     cipher: Option<SectorCipher>,
 ) -> io::Result<StartedDevice> {
-    let shared = Arc::new(PoolShared {
+    let shared = Arc::new(ThreadPoolShared {
         slab: Arc::clone(slab),
         cipher,
-        state: Mutex::new(PoolState { transfers: TransferTable::new(DISK_THREADS), stopping: false }),
+        state: Mutex::new(ThreadPoolState { transfers: TransferTable::new(DISK_THREADS), stopping: false }),
         changed: Condvar::new(),
     });
     let (ready_sender, ready) = mpsc::sync_channel(1);
     let mut prefault = Some((Arc::clone(arena), ready_sender));
-    let pool = PoolDevice { shared, threads: Mutex::default() };
+    let device = ThreadPoolDevice { shared, threads: Mutex::default() };
     for number in 0..DISK_THREADS {
-        let shared = Arc::clone(&pool.shared);
+        let shared = Arc::clone(&device.shared);
         let name = format!("hearth-disk-{number}");
         let prefault = prefault.take();
         let body = move || {
@@ -50,37 +50,37 @@ pub(super) fn start(
             shared.serve();
         };
         match std::thread::Builder::new().name(name).spawn(body) {
-            Ok(thread) => lock(&pool.threads).push(thread),
+            Ok(thread) => lock(&device.threads).push(thread),
             Err(error) => {
-                pool.stop();
+                device.stop();
                 return Err(error);
             }
         }
     }
-    Ok(StartedDevice { device: Arc::new(pool), ready })
+    Ok(StartedDevice { device: Arc::new(device), ready })
 }
 
 /// A device whose transfers run on threads.
-struct PoolDevice {
-    shared: Arc<PoolShared>,
+struct ThreadPoolDevice {
+    shared: Arc<ThreadPoolShared>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
-struct PoolShared {
+struct ThreadPoolShared {
     slab: Arc<SlabFile>,
     /// Cipher for the sectors; `None` if the slab is not encrypted.
     cipher: Option<SectorCipher>,
-    state: Mutex<PoolState>,
+    state: Mutex<ThreadPoolState>,
     /// Wakes idle threads for a request, or to stop.
     changed: Condvar,
 }
 
-struct PoolState {
+struct ThreadPoolState {
     transfers: TransferTable,
     stopping: bool,
 }
 
-impl Device for PoolDevice {
+impl Device for ThreadPoolDevice {
     fn len_bytes(&self) -> u64 {
         self.shared.slab.len_bytes()
     }
@@ -117,7 +117,7 @@ impl Device for PoolDevice {
     }
 }
 
-impl PoolShared {
+impl ThreadPoolShared {
     /// The loop of one thread.
     fn serve(&self) {
         let mut writer = self.cipher.as_ref().map(EncryptedWriter::new);

@@ -1,11 +1,11 @@
-//! The workers that have left a pool, for the explanation of misses.
+//! The workers that have left a partition, for the explanation of misses.
 
 use std::collections::VecDeque;
 
 use crate::catalog::WorkerKey;
 use crate::catalog::eviction_history::WorkerNumber;
 
-/// Maximum number of unregistered workers that a pool remembers.
+/// Maximum number of unregistered workers that a partition remembers.
 pub(in crate::catalog) const REMOVED_WORKERS_MAX: usize = 64;
 
 /// The workers that were unregistered most recently, latest first.

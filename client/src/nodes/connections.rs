@@ -29,7 +29,7 @@ pub(crate) enum TransportEndpoint {
 pub(crate) struct TransferSpec {
     /// Maximum number of bytes.
     pub(crate) bytes: u64,
-    /// Location of the caller's memory, if the pool depends on it.
+    /// Location of the caller's memory, if the connection pool depends on it.
     pub(crate) locality: Locality,
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct ConnectionPool {
     connections: Vec<Arc<PooledConnection>>,
     /// An extra connection is being opened, or failed to open a moment ago.
     is_growing: bool,
-    /// The tasks that each open and close an extra connection. They are aborted when the pool is dropped.
+    /// The tasks that each open and close an extra connection. They are aborted when the connection pool is dropped.
     pub(crate) extra_connections: JoinSet<()>,
 }
 

@@ -1,39 +1,39 @@
-//! The memory budget of all pools. When it is exceeded, the pools evict the least recently used blocks.
+//! The memory budget of all partitions. When it is exceeded, the partitions evict the least recently used blocks.
 
 use std::sync::{Arc, Weak};
 
-use super::Pool;
-use crate::catalog::worker::{PoolWorker, PoolWorkerState};
+use super::Partition;
+use crate::catalog::worker::{PartitionWorker, PartitionWorkerState};
 use crate::index::EvictionCandidate;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use crate::sync::{Mutex, PoisonError};
 
-/// Pools that are compared for each eviction. A large pool is selected more often than a small one.
-const POOLS_SAMPLED: usize = 2;
+/// Partitions that are compared for each eviction. A large partition is selected more often than a small one.
+const PARTITIONS_SAMPLED: usize = 2;
 /// One report may evict up to twice the bytes that it allocated, or up to this many bytes if that is more.
 const EVICTED_BYTES_MIN: usize = 1 << 18;
 /// Consecutive selections without an eviction candidate after which a report gives up.
 const EMPTY_SAMPLES_MAX: usize = 64;
 /// Names that are checked for each evicted block. With this ratio about an eighth of the names may have no block.
 const NAMES_SCANNED_PER_BLOCK: usize = 8;
-/// Step between successive pool selections: 2^64 divided by the golden ratio. Any number of its multiples is spread
+/// Step between successive partition selections: 2^64 divided by the golden ratio. Any number of its multiples is spread
 /// evenly over the range.
 const GOLDEN_RATIO: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The memory of all pools, and its limit.
+/// The memory of all partitions, and its limit.
 #[derive(Debug)]
 pub(in crate::catalog) struct MemoryBudget {
     bytes_max: usize,
     bytes: AtomicUsize,
-    /// The time of the latest report in milliseconds. All pools use it, in seconds, as the time of last use.
+    /// The time of the latest report in milliseconds. All partitions use it, in seconds, as the time of last use.
     now_ms: AtomicU64,
-    pools: Mutex<Vec<Weak<Pool>>>,
-    sampler: Mutex<PoolSampler>,
+    partitions: Mutex<Vec<Weak<Partition>>>,
+    sampler: Mutex<PartitionSampler>,
     evicted_runs: AtomicU64,
     evicted_copies: AtomicU64,
 }
 
-/// Numbers of evictions so far because the memory budget was exceeded. They include pools that no longer exist.
+/// Numbers of evictions so far because the memory budget was exceeded. They include partitions that no longer exist.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EvictionCounts {
     /// Evicted runs.
@@ -42,13 +42,13 @@ pub struct EvictionCounts {
     pub copies: u64,
 }
 
-/// Selects pools in a deterministic sequence that visits large pools more often.
+/// Selects partitions in a deterministic sequence that visits large partitions more often.
 #[derive(Debug, Default)]
-struct PoolSampler(u64);
+struct PartitionSampler(u64);
 
-/// The memory of one pool.
+/// The memory of one partition.
 #[derive(Debug, Default)]
-pub(in crate::catalog) struct PoolMemory {
+pub(in crate::catalog) struct PartitionMemory {
     /// The bytes that are included in [`MemoryBudget`].
     bytes: AtomicUsize,
     /// Bytes of the workers' names for blocks.
@@ -65,7 +65,7 @@ impl MemoryBudget {
             bytes_max,
             bytes: AtomicUsize::new(0),
             now_ms: AtomicU64::new(0),
-            pools: Mutex::default(),
+            partitions: Mutex::default(),
             sampler: Mutex::default(),
             evicted_runs: AtomicU64::new(0),
             evicted_copies: AtomicU64::new(0),
@@ -97,18 +97,18 @@ impl MemoryBudget {
         }
     }
 
-    /// Adds a pool to the budget.
-    pub(in crate::catalog) fn add(&self, pool: &Arc<Pool>) {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        pools.retain(|pool| pool.strong_count() > 0);
-        pools.push(Arc::downgrade(pool));
-        drop(pools);
-        pool.update_usage();
+    /// Adds a partition to the budget.
+    pub(in crate::catalog) fn add(&self, partition: &Arc<Partition>) {
+        let mut partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        partitions.retain(|partition| partition.strong_count() > 0);
+        partitions.push(Arc::downgrade(partition));
+        drop(partitions);
+        partition.update_usage();
     }
 
-    fn pools(&self) -> Vec<Arc<Pool>> {
-        let pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
-        pools.iter().filter_map(Weak::upgrade).collect()
+    fn partitions(&self) -> Vec<Arc<Partition>> {
+        let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        partitions.iter().filter_map(Weak::upgrade).collect()
     }
 
     /// Evicts blocks until the budget is met, on behalf of a report that allocated `allocated_bytes`. A report evicts
@@ -119,44 +119,46 @@ impl MemoryBudget {
         }
         // Another report is evicting already.
         let Ok(mut sampler) = self.sampler.try_lock() else { return };
-        let pools = self.pools();
+        let partitions = self.partitions();
         let (mut left, mut misses) = ((allocated_bytes * 2).max(EVICTED_BYTES_MIN), 0);
         while self.bytes() > self.bytes_max && left > 0 && misses < EMPTY_SAMPLES_MAX {
-            let sampled = (0..POOLS_SAMPLED).filter_map(|_| sampler.next(&pools));
-            let candidates = sampled.filter_map(|pool| Some((pool.index.eviction_candidate()?, pool)));
-            let Some((candidate, pool)) = candidates.min_by_key(|(candidate, _)| *candidate) else {
+            let sampled = (0..PARTITIONS_SAMPLED).filter_map(|_| sampler.next(&partitions));
+            let candidates =
+                sampled.filter_map(|partition| Some((partition.index.eviction_candidate()?, partition)));
+            let Some((candidate, partition)) = candidates.min_by_key(|(candidate, _)| *candidate) else {
                 misses += 1;
                 continue;
             };
             misses = 0;
             // Finding a small run takes as long as finding a large one.
-            left = left.saturating_sub(pool.evict_run(candidate).max(EVICTED_BYTES_MIN / 4_096));
+            left = left.saturating_sub(partition.evict_run(candidate).max(EVICTED_BYTES_MIN / 4_096));
         }
     }
 }
 
-impl PoolSampler {
-    /// Selects the pool that contains the next position, as if the memory of all pools were contiguous.
-    fn next<'a>(&mut self, pools: &'a [Arc<Pool>]) -> Option<&'a Arc<Pool>> {
+impl PartitionSampler {
+    /// Selects the partition that contains the next position, as if the memory of all partitions were contiguous.
+    fn next<'a>(&mut self, partitions: &'a [Arc<Partition>]) -> Option<&'a Arc<Partition>> {
         self.0 = self.0.wrapping_add(GOLDEN_RATIO);
-        let bytes = |pool: &Arc<Pool>| pool.usage.bytes.load(Ordering::Relaxed);
-        let all: usize = pools.iter().map(bytes).sum();
+        let bytes = |partition: &Arc<Partition>| partition.usage.bytes.load(Ordering::Relaxed);
+        let all: usize = partitions.iter().map(bytes).sum();
         let mut at = ((u128::from(self.0) * all as u128) >> u64::BITS) as usize;
-        pools.iter().find(|pool| {
-            let is_enough = at < bytes(pool);
-            at = at.wrapping_sub(bytes(pool));
+        partitions.iter().find(|partition| {
+            let is_enough = at < bytes(partition);
+            at = at.wrapping_sub(bytes(partition));
             is_enough
         })
     }
 }
 
-impl Pool {
-    /// Returns the memory of the pool in bytes: its index, and the workers' names for blocks.
+impl Partition {
+    /// Returns the memory of the partition in bytes: its index, and the workers' names for blocks.
     pub(in crate::catalog) fn bytes(&self) -> usize {
         self.index.bytes() + self.usage.name_bytes.load(Ordering::Relaxed)
     }
 
-    /// Updates the budget with the current size of the pool. Returns the number of bytes by which the pool has grown.
+    /// Updates the budget with the current size of the partition. Returns the number of bytes by which the partition
+    /// has grown.
     pub(in crate::catalog) fn update_usage(&self) -> usize {
         let bytes = self.bytes();
         // Concurrent updates each add the difference to the previous value, so the sum is correct after the last one.
@@ -168,8 +170,8 @@ impl Pool {
     /// Changes the state of a worker, and updates the memory of its names.
     pub(in crate::catalog) fn update_state<T>(
         &self,
-        state: &mut PoolWorkerState,
-        change: impl FnOnce(&mut PoolWorkerState) -> T,
+        state: &mut PartitionWorkerState,
+        change: impl FnOnce(&mut PartitionWorkerState) -> T,
     ) -> T {
         let before = state.names.bytes();
         let outcome = change(state);
@@ -202,14 +204,14 @@ impl Pool {
 
     /// Removes a worker's names for blocks that are no longer in the index. If another worker has added a block
     /// again, the name stays until this worker removes the block.
-    fn forget_names(&self, worker: &PoolWorker) {
+    fn forget_names(&self, worker: &PartitionWorker) {
         self.update_state(&mut worker.lock(), |state| {
             state.names.forget(|block| !self.index.may_contain(block));
         });
     }
 }
 
-impl Drop for Pool {
+impl Drop for Partition {
     fn drop(&mut self) {
         self.memory.bytes.fetch_sub(self.usage.bytes.load(Ordering::Relaxed), Ordering::Relaxed);
     }

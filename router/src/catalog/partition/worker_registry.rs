@@ -1,4 +1,4 @@
-//! The workers of a pool, and their members in the index.
+//! The workers of a partition, and their members in the index.
 //!
 //! Queries use an immutable list of workers until there is a newer one. A member number passes from one worker to
 //! another in this order: a list without the first worker is published, the index removes the first worker's blocks,
@@ -10,12 +10,12 @@ use std::collections::BinaryHeap;
 use std::sync::Arc;
 
 use crate::catalog::WorkerKey;
-use crate::catalog::worker::{LevelMembers, PoolWorker};
+use crate::catalog::worker::{LevelMembers, PartitionWorker};
 use crate::index::Member;
 use crate::sync::atomic::{AtomicU64, Ordering};
 use crate::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Counter for the versions of worker lists. Each list of any pool has its own version. No other data depends on
+/// Counter for the versions of worker lists. Each list of any partition has its own version. No other data depends on
 /// their order, so `Relaxed` is enough.
 static VERSIONS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(1);
 
@@ -29,7 +29,7 @@ pub(in crate::catalog) struct WorkerList {
 /// The blocks of a worker as reported by one publisher. Each query visits all entries, so they are small.
 #[derive(Clone, Debug)]
 pub(in crate::catalog) struct WorkerEntry {
-    pub(in crate::catalog) worker: Arc<PoolWorker>,
+    pub(in crate::catalog) worker: Arc<PartitionWorker>,
     pub(in crate::catalog) levels: LevelMembers,
     /// True if the entry before it belongs to another worker.
     pub(in crate::catalog) is_first: bool,
@@ -70,7 +70,7 @@ impl WorkerList {
         all.map(|(_, member)| usize::from(member.0) + 1).max().unwrap_or(0)
     }
 
-    pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Option<&Arc<PoolWorker>> {
+    pub(in crate::catalog) fn worker(&self, key: &WorkerKey) -> Option<&Arc<PartitionWorker>> {
         self.position(key).ok().map(|at| &self.entries[at].worker)
     }
 
@@ -114,7 +114,11 @@ impl WorkerRegistry {
 
     /// Adds a worker, or returns the registered worker with the same key. Returns `None` if there are `workers_max`
     /// workers already.
-    pub(in crate::catalog) fn add(&self, worker: PoolWorker, workers_max: usize) -> Option<Arc<PoolWorker>> {
+    pub(in crate::catalog) fn add(
+        &self,
+        worker: PartitionWorker,
+        workers_max: usize,
+    ) -> Option<Arc<PartitionWorker>> {
         let mut current = self.write();
         let at = match current.position(worker.key()) {
             Ok(at) => return Some(Arc::clone(&current.entries[at].worker)),
@@ -132,7 +136,7 @@ impl WorkerRegistry {
     }
 
     /// Removes a worker from the list.
-    pub(in crate::catalog) fn remove(&self, key: &WorkerKey) -> Option<Arc<PoolWorker>> {
+    pub(in crate::catalog) fn remove(&self, key: &WorkerKey) -> Option<Arc<PartitionWorker>> {
         let mut current = self.write();
         let at = current.position(key).ok()?;
         let mut entries = current.entries.clone();
@@ -142,7 +146,7 @@ impl WorkerRegistry {
     }
 
     /// Updates the members of a worker. It has no effect if the worker was removed.
-    pub(in crate::catalog) fn set_levels(&self, worker: &PoolWorker, levels: LevelMembers) {
+    pub(in crate::catalog) fn set_levels(&self, worker: &PartitionWorker, levels: LevelMembers) {
         let mut current = self.write();
         let Ok(at) = current.position(worker.key()) else { return };
         if std::ptr::eq(&*current.entries[at].worker, worker) {

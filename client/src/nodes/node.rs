@@ -65,7 +65,7 @@ pub(crate) struct DataPeer {
     breaker: Mutex<NodeBreaker>,
     late_blocks: Mutex<LateBlocks>,
     rails: Mutex<Rails>,
-    pool: Mutex<ConnectionPool>,
+    connections: Mutex<ConnectionPool>,
     /// Held while the first connection is opened, so that concurrent calls open only one.
     connecting: tokio::sync::Mutex<()>,
 }
@@ -73,8 +73,16 @@ pub(crate) struct DataPeer {
 impl DataPeer {
     pub(crate) fn new(node: NodeId, address: String) -> Self {
         let (breaker, late_blocks) = (Mutex::default(), Mutex::default());
-        let (rails, pool) = (Mutex::default(), Mutex::default());
-        Self { node, address, breaker, late_blocks, rails, pool, connecting: tokio::sync::Mutex::default() }
+        let (rails, connections) = (Mutex::default(), Mutex::default());
+        Self {
+            node,
+            address,
+            breaker,
+            late_blocks,
+            rails,
+            connections,
+            connecting: tokio::sync::Mutex::default(),
+        }
     }
 
     /// Updates the RDMA addresses that the node reports.
@@ -107,14 +115,14 @@ impl DataPeer {
             (CallOutcome::Timeout, _) if !had_time_to_answer(started, until) => {}
             (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(address)) => {
                 lock(&self.rails).record_failure(address, Instant::now());
-                lock(&self.pool).remove_older(endpoint.kind(), started);
+                lock(&self.connections).remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Timeout, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
                 lock(&self.breaker).record_failure(Instant::now());
-                lock(&self.pool).remove_older(endpoint.kind(), started);
+                lock(&self.connections).remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Disconnected, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
-                if !lock(&self.pool).has_open() {
+                if !lock(&self.connections).has_open() {
                     lock(&self.breaker).record_failure(Instant::now());
                 }
             }
@@ -143,7 +151,7 @@ impl DataPeer {
         spec: TransferSpec,
         deadline: Instant,
     ) -> Option<ConnectionLease> {
-        let existing = lock(&self.pool).lease(spec);
+        let existing = lock(&self.connections).lease(spec);
         let lease = match existing {
             Some(lease) => lease,
             None => self.first_connection(config, spec, deadline).await?,
@@ -157,20 +165,20 @@ impl DataPeer {
         Some(lease)
     }
 
-    /// Describes the transfer of a call. `locality` is evaluated only if the pool depends on it.
+    /// Describes the transfer of a call. `locality` is evaluated only if the connection pool depends on it.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
-        let is_needed = lock(&self.pool).depends_on_locality();
+        let is_needed = lock(&self.connections).depends_on_locality();
         TransferSpec { bytes, locality: if is_needed { locality() } else { Locality::default() } }
     }
 
     /// Whether calls use RDMA now.
     pub(crate) fn uses_rdma(&self) -> bool {
-        lock(&self.pool).uses_rdma()
+        lock(&self.connections).uses_rdma()
     }
 
     /// Number of connections over which a call is distributed.
     pub(crate) fn stripes(&self, spec: TransferSpec) -> usize {
-        lock(&self.pool).stripes(spec)
+        lock(&self.connections).stripes(spec)
     }
 
     /// Opens the first connection.
@@ -184,7 +192,7 @@ impl DataPeer {
         let deadline = deadline.min(started + CONNECT_TIMEOUT);
         let connect = async {
             let _guard = self.connecting.lock().await;
-            let existing = lock(&self.pool).lease(spec);
+            let existing = lock(&self.connections).lease(spec);
             if existing.is_some() {
                 return existing;
             }
@@ -194,7 +202,7 @@ impl DataPeer {
             } else {
                 TransportEndpoint::Tcp
             };
-            Some(lock(&self.pool).replace(connection, endpoint).lease(spec.bytes))
+            Some(lock(&self.connections).replace(connection, endpoint).lease(spec.bytes))
         };
         let lease = tokio::time::timeout_at(deadline.into(), connect).await.unwrap_or(None);
         if lease.is_none() {
@@ -224,9 +232,9 @@ impl DataPeer {
     /// Opens an extra connection in the background, and closes it after an idle period. No call waits for it,
     /// and a failure does not count against the node.
     fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
-        let mut pool = lock(&self.pool);
-        if pool.begin_growth() {
-            pool.extra_connections.spawn(keep_extra_connection(
+        let mut connections = lock(&self.connections);
+        if connections.begin_growth() {
+            connections.extra_connections.spawn(keep_extra_connection(
                 Arc::downgrade(self),
                 self.address.clone(),
                 config.clone(),
@@ -243,8 +251,8 @@ impl DataPeer {
             return;
         }
         let due = {
-            let pool = lock(&self.pool);
-            lock(&self.rails).begin_connecting(Instant::now(), |address| pool.has_rail(address))
+            let connections = lock(&self.connections);
+            lock(&self.rails).begin_connecting(Instant::now(), |address| connections.has_rail(address))
         };
         for address in due {
             let Some(source) = config.rdma.source_address(&address) else { return };
@@ -253,7 +261,8 @@ impl DataPeer {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
                 match Connection::rdma(&address, source, options, deadline).await {
                     Ok(connection) if connection.peer().node_id == peer.node => {
-                        lock(&peer.pool).replace(connection, TransportEndpoint::Rdma(Arc::clone(&address)));
+                        lock(&peer.connections)
+                            .replace(connection, TransportEndpoint::Rdma(Arc::clone(&address)));
                     }
                     other => {
                         lock(&peer.rails).record_failure(&address, Instant::now());
@@ -292,12 +301,13 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
         // A pause, so that a node at its connection limit is not asked by every call.
         tokio::time::sleep(config.idle_timeout).await;
     }
-    let Some(pooled) = peer.upgrade().and_then(|peer| lock(&peer.pool).finish_growth(connection)) else {
+    let Some(pooled) = peer.upgrade().and_then(|peer| lock(&peer.connections).finish_growth(connection))
+    else {
         return;
     };
     loop {
         tokio::time::sleep(config.idle_timeout).await;
-        if !peer.upgrade().is_some_and(|peer| lock(&peer.pool).retain_if_used(&pooled)) {
+        if !peer.upgrade().is_some_and(|peer| lock(&peer.connections).retain_if_used(&pooled)) {
             return;
         }
     }
