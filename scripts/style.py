@@ -228,6 +228,9 @@ def violations(files):
 
     for path, line, words, (_, usual) in banned_words(files):
         add("words", path, line, f'"{words}" is not a usual term; write {usual}')
+    for path, text in files.items():
+        for match in DEPENDENT_DOCSTRING.finditer(text) if path.endswith(tuple(LANGUAGES)) else ():
+            add("words", path, line_of(match), "a docstring is read alone; name what it is the same as")
     for path, line, name, first in duplicate_types(files):
         add("types", path, line, f"{first} defines `{name}` too; give this type a name of its own")
     for folder, names in source_folders(files).items():
@@ -242,6 +245,7 @@ def violations(files):
     return [f"{path}:{line}: {text}" for path, line, text in sorted(found)]
 
 
+DEPENDENT_DOCSTRING = re.compile(r'(///|""") ?The same\b')
 # Each banned form with the first form and the replacement of its entry.
 FORMS = {form: (forms.split("|")[0], usual) for forms, usual in BANNED for form in forms.split("|")}
 # Phrases may continue on the next line of a comment.

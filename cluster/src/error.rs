@@ -354,6 +354,7 @@ impl Classified for BootstrapError {
 
 /// Why a cluster is not recovered from the loss of its majority.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum RecoverError {
     /// The data folder cannot be used.
     #[error(transparent)]
@@ -363,18 +364,12 @@ pub enum RecoverError {
     Metadata(#[from] StartError),
     /// The folder belongs to no cluster.
     #[error("the data folder {} belongs to no cluster, so there is nothing to recover", path.display())]
-    NoCluster {
-        /// The folder.
-        path: PathBuf,
-    },
+    NoCluster { path: PathBuf },
     /// The node was removed, or has not received the metadata yet.
     #[error(
         "node {node} is not a member of the cluster according to its metadata; recover the cluster on another node"
     )]
-    NoMember {
-        /// This node.
-        node: NodeId,
-    },
+    NoMember { node: NodeId },
     /// Enough voters run.
     #[error(
         "the cluster has not lost its majority: {answering} of its {voters} voters can run, this node included; start \
@@ -392,7 +387,6 @@ pub enum RecoverError {
          cluster uses TLS, or stop that process"
     )]
     Unclear {
-        /// The address.
         address: String,
         /// Why the call failed.
         detail: String,
@@ -423,7 +417,6 @@ pub enum RecoverError {
     NewerNode {
         /// The name of that node.
         name: String,
-        /// Its address.
         address: String,
     },
     /// The folder was restored from an older copy.
@@ -515,6 +508,7 @@ impl Classified for JoinError {
 
 /// Why a member must stop.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum MemberError {
     /// Another process registered with the identity of this node, most likely from a copy of its folder. This process
     /// must stop serving (INV-FENCE).
@@ -523,7 +517,6 @@ pub enum MemberError {
          --data-dir, and none for a copy of it"
     )]
     Superseded {
-        /// This node.
         node: NodeId,
         /// The incarnation of the other process.
         newer: Incarnation,
@@ -534,24 +527,15 @@ pub enum MemberError {
         "node {node} was removed from the cluster and stops serving; to join again, start it with an empty \
          --data-dir and --join"
     )]
-    Removed {
-        /// This node.
-        node: NodeId,
-    },
+    Removed { node: NodeId },
     /// The data folder is older than the last registration of this node: it was restored, or another process uses a copy
     /// of it. The folder lacks votes and entries that the node has acknowledged, so the node must not vote with it. It
     /// may join as a new node (INV-MEMBER).
     #[error("the data folder of node {node} is older than its last registration: it was restored or copied")]
-    OldFolder {
-        /// This node.
-        node: NodeId,
-    },
+    OldFolder { node: NodeId },
     /// The cluster was recovered from the loss of its majority without this node. It may join as a new node.
     #[error("the cluster was recovered without node {node}, whose metadata is no longer valid")]
-    LeftBehind {
-        /// This node.
-        node: NodeId,
-    },
+    LeftBehind { node: NodeId },
     /// The metadata on disk is damaged. The node may join as a new one, as after [`Self::OldFolder`].
     #[error("the metadata folder is damaged: {detail}")]
     Damaged {
@@ -561,7 +545,6 @@ pub enum MemberError {
     /// The cluster does not know this node, or refuses its build.
     #[error("the cluster refused node {node}: {detail}")]
     Refused {
-        /// This node.
         node: NodeId,
         /// The cluster's reason.
         detail: String,

@@ -9,6 +9,7 @@ use hearth_proto::{Classified, ErrorKind};
 /// Why a store could not be opened.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum OpenError {
     /// The configuration contradicts itself or exceeds a limit.
     #[error("invalid store configuration: {detail}")]
@@ -110,7 +111,6 @@ pub enum OpenError {
          configuration, or delete the folder {dir} too"
     )]
     SlabMissing {
-        /// The file.
         path: PathBuf,
         /// The folder of the index.
         dir: PathBuf,
@@ -129,7 +129,6 @@ pub enum OpenError {
     /// The operating system refused an operation that the store requires.
     #[error("the store cannot {operation}")]
     Io {
-        /// The operation.
         operation: String,
         /// The error of the operating system.
         #[source]
@@ -168,6 +167,7 @@ impl Classified for OpenError {
 /// Why a file or a device cannot hold blocks.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum DeviceError {
     /// The file or device is read-only, because of its permissions, its mount or the device itself.
     #[error("{path} is read-only: make it writable, or configure another path")]
@@ -204,7 +204,6 @@ pub enum DeviceError {
     /// The operating system refused an operation.
     #[error("cannot {operation} {path}")]
     Io {
-        /// The operation.
         operation: &'static str,
         /// The file or device.
         path: PathBuf,
@@ -227,6 +226,7 @@ impl Classified for DeviceError {
 /// Why no slot was reserved.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ReserveError {
     /// The payload can never fit.
     #[error(
@@ -237,7 +237,6 @@ pub enum ReserveError {
         payload_len: usize,
         /// The largest possible length in bytes.
         limit: usize,
-        /// The name of the limit.
         limit_name: &'static str,
     },
     /// The payload is empty.

@@ -66,7 +66,7 @@ pub(crate) struct FailurePlan {
     block_bytes: usize,
     /// Observation time after a node was killed.
     kill_watch: Duration,
-    /// The same if lost replicas should be restored.
+    /// Observation time after a node was killed, if lost replicas should be restored.
     repair_watch: Duration,
     /// Observation time after the leader was killed.
     leader_watch: Duration,

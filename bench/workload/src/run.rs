@@ -16,6 +16,7 @@ use crate::sessions::{ReadTraceError, TreeFull, Workload, read_trace};
 
 /// A replay could not run, or its report could not be written.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum RunError {
     /// No store was given. The caller must pass at least one.
     #[error("no store to replay against; name at least one node")]
@@ -32,7 +33,6 @@ pub enum RunError {
     /// The report or the plot could not be written. The caller must choose another file.
     #[error("cannot write {}", file.display())]
     Write {
-        /// The file.
         file: PathBuf,
         /// The error of the operating system.
         source: io::Error,

@@ -20,7 +20,7 @@ pub enum Operation {
     Read,
     /// Claims the computation of a block.
     Claim {
-        /// The claimant.
+        /// Number of the client that asks for the claim.
         claimant: u32,
         /// Lifetime of the claim.
         ttl_ms: u64,
@@ -103,7 +103,7 @@ pub enum Reply {
     },
     /// Another client has the claim.
     Held {
-        /// The claimant.
+        /// Number of the client that has the claim.
         claimant: u32,
         /// Replicated time at which it ends.
         end_ms: u64,

@@ -97,28 +97,24 @@ pub struct DataDir {
 
 /// Reason why a data folder cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum IdentityError {
     /// The folder or a file in it cannot be created, read or written.
     #[error("cannot use the data folder {}: {source}; check --data-dir and its permissions", path.display())]
     Io {
         /// The file or folder.
         path: PathBuf,
-        /// The cause.
         source: std::io::Error,
     },
     /// Another process uses the folder.
     #[error("the data folder {} is in use by another hearthd; stop that process or use another --data-dir", path.display())]
-    InUse {
-        /// The folder.
-        path: PathBuf,
-    },
+    InUse { path: PathBuf },
     /// A newer program wrote the folder.
     #[error(
         "the data folder {} has format {found}, but this hearthd reads formats up to {DATA_FORMAT}; \
          start a newer hearthd (the folder was not changed)", path.display()
     )]
     NewerFormat {
-        /// The folder.
         path: PathBuf,
         /// Its format.
         found: u32,
@@ -129,14 +125,10 @@ pub enum IdentityError {
          and start again, which loses the cached blocks and the settings of its cluster (the folder was not changed)",
         path.display()
     )]
-    EarlierBuild {
-        /// The folder.
-        path: PathBuf,
-    },
+    EarlierBuild { path: PathBuf },
     /// `identity.json` cannot be parsed.
     #[error("{} is damaged: {problem}; restore it from a backup, or use a new --data-dir", path.display())]
     Damaged {
-        /// The file.
         path: PathBuf,
         /// The parse error.
         problem: String,
@@ -146,10 +138,7 @@ pub enum IdentityError {
         "{} is missing, but the folder has the metadata of a cluster member; restore the file from a backup, or \
          move the folder away: with --join the node joins again as a new one", path.display()
     )]
-    IdentityMissing {
-        /// The file.
-        path: PathBuf,
-    },
+    IdentityMissing { path: PathBuf },
     /// The metadata is missing although the node may have voted.
     #[error(
         "{} is missing, and this node may have voted; mount the missing file system; with --join the node joins \
@@ -166,7 +155,6 @@ pub enum IdentityError {
         path.display()
     )]
     OtherNode {
-        /// The folder.
         path: PathBuf,
         /// Name of the node that owns the folder.
         found: String,
@@ -180,7 +168,6 @@ pub enum IdentityError {
         path.display()
     )]
     OtherCluster {
-        /// The folder.
         path: PathBuf,
         /// Cluster that the folder belongs to.
         found: ClusterId,
@@ -192,17 +179,13 @@ pub enum IdentityError {
         "the data folder {} is encrypted: start with --encryption-key-file or --encryption-key-command (the folder was \
          not changed)", path.display()
     )]
-    KeyMissing {
-        /// The folder.
-        path: PathBuf,
-    },
+    KeyMissing { path: PathBuf },
     /// The folder is encrypted with a key that is not configured.
     #[error(
         "cannot decrypt the data folder {}: {source}; add the former key as a further line to the keys (the folder was \
          not changed)", path.display()
     )]
     WrongKey {
-        /// The folder.
         path: PathBuf,
         /// The keys.
         source: UnwrapError,
@@ -213,10 +196,7 @@ pub enum IdentityError {
          traces of it: drain this node and start it with an empty folder, or start without an encryption key (the folder \
          was not changed)", path.display()
     )]
-    NotEncrypted {
-        /// The folder.
-        path: PathBuf,
-    },
+    NotEncrypted { path: PathBuf },
 }
 
 impl From<FolderPath> for PathBuf {

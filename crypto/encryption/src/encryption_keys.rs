@@ -51,29 +51,19 @@ pub struct KeyId(String);
 
 /// Why there are no encryption keys.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum KeyError {
     /// The file cannot be read.
     #[error("--encryption-key-file: cannot read {}: {source}; check the path and its permissions", path.display())]
-    UnreadableFile {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    UnreadableFile { path: PathBuf, source: io::Error },
     /// The command cannot be started, or its output cannot be read.
     #[error("--encryption-key-command: cannot run `{command}`: {source}")]
-    UnusableCommand {
-        /// The command.
-        command: String,
-        /// The cause.
-        source: io::Error,
-    },
+    UnusableCommand { command: String, source: io::Error },
     /// The command failed. Its own messages are in the log.
     #[error(
         "--encryption-key-command: `{command}` failed with {status}; run it as the user of hearthd to see the cause"
     )]
     FailedCommand {
-        /// The command.
         command: String,
         /// How it ended.
         status: ExitStatus,
@@ -83,10 +73,7 @@ pub enum KeyError {
         "--encryption-key-command: `{command}` did not end within {} s; run it as the user of hearthd to see what it \
          waits for", KEY_COMMAND_TIMEOUT.as_secs()
     )]
-    SlowCommand {
-        /// The command.
-        command: String,
-    },
+    SlowCommand { command: String },
     /// The file or the output is not a list of keys.
     #[error(
         "{origin}: {problem}; each line must be a key of 32 bytes, as 64 hexadecimal digits or as base64, such as the \

@@ -117,6 +117,7 @@ struct TlsIdentity {
 
 /// A certificate file that cannot be used.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum TlsError {
     /// The file cannot be read.
     #[error(
@@ -124,16 +125,10 @@ pub enum TlsError {
          allowed to read them",
         path.display()
     )]
-    UnreadableFile {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    UnreadableFile { path: PathBuf, source: io::Error },
     /// The file has no valid certificate or key.
     #[error("{}: {problem}", path.display())]
     InvalidFile {
-        /// The file.
         path: PathBuf,
         /// The problem and the fix.
         problem: String,

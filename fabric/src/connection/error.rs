@@ -10,6 +10,7 @@ use crate::session::ProtocolViolation;
 
 /// Why a connection could not be established.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ConnectError {
     /// The node's address cannot be reached.
     #[error("the node cannot be reached")]
@@ -23,7 +24,6 @@ pub enum ConnectError {
     /// The node refused the connection.
     #[error("the node refused the connection: {reason} ({text})")]
     Refused {
-        /// The reason.
         reason: GoodbyeReason,
         /// The node's explanation.
         text: String,

@@ -35,6 +35,7 @@ pub trait OutcomeSink {
 
 /// An answer that the protocol does not allow. The transport closes the connection, because the peer is faulty.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ProtocolViolation {
     /// The answer refers to a request that was never sent.
     #[error("the peer answered request {0}, which was never sent")]
@@ -45,7 +46,6 @@ pub enum ProtocolViolation {
     /// The answer refers to a block that the request does not have, or that was answered before.
     #[error("the peer answered block {index} of request {request_id}, which awaits no answer")]
     UnexpectedBlock {
-        /// Id of the request.
         request_id: u64,
         /// Index of the block.
         index: u32,
@@ -53,7 +53,6 @@ pub enum ProtocolViolation {
     /// The payload is longer than the capacity that the request stated.
     #[error("block {index} of request {request_id} exceeds the capacity of its buffer")]
     Oversize {
-        /// Id of the request.
         request_id: u64,
         /// Index of the block.
         index: u32,

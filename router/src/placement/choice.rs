@@ -52,7 +52,7 @@ pub struct CostTerms {
 /// The result of a choice.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Placement {
-    /// The worker.
+    /// The worker that serves the request.
     pub worker: WorkerId,
     /// Index of the chosen worker in the list of candidates.
     pub candidate_index: usize,
@@ -163,7 +163,7 @@ pub struct Explanation {
 /// The evaluation of one candidate.
 #[derive(Clone, Debug, PartialEq)]
 pub struct EvaluatedCandidate {
-    /// The worker.
+    /// The worker for which the cost was estimated.
     pub worker: WorkerId,
     /// Index of the evaluated worker in the list of candidates.
     pub candidate_index: usize,

@@ -1,6 +1,6 @@
 //! Parameters of the cost function with which the router chooses a worker for a request.
 
-/// Settings of placements.
+/// The parameters with which the router weighs the costs of workers for a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PlacementSettings {
     /// Minimum bonus for the worker that served the session before.

@@ -8,7 +8,7 @@ use hearth_tls::PeerCertificate;
 /// The peer of a connection. It is an extension of each request.
 #[derive(Debug, Clone)]
 pub struct HttpPeer {
-    /// Its address.
+    /// The address from which the peer has connected.
     pub address: SocketAddr,
     /// Whether the connection uses TLS. Without it, every caller has all permissions.
     pub has_tls: bool,

@@ -135,19 +135,14 @@ impl fmt::Debug for ConfigSource {
 
 /// Error in the settings. Each message names the setting and the fix.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the settings file {}: {source}; check --config", path.display())]
-    Unreadable {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Unreadable { path: PathBuf, source: std::io::Error },
     /// The file is not valid TOML, or has an unknown key.
     #[error("the settings file {} is invalid: {source}", path.display())]
     Malformed {
-        /// The file.
         path: PathBuf,
         /// Position and problem, with the valid keys.
         source: toml::de::Error,
@@ -169,7 +164,6 @@ pub enum ConfigError {
     Exposed {
         /// The flag.
         setting: &'static str,
-        /// The address.
         address: SocketAddr,
     },
 }

@@ -63,6 +63,7 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reason why a node did not start, or stopped without a request.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum NodeError {
     /// The data folder cannot be used.
     #[error(transparent)]
@@ -75,9 +76,7 @@ pub enum NodeError {
     Bind {
         /// The flag.
         setting: &'static str,
-        /// The address.
         address: SocketAddr,
-        /// The cause.
         source: std::io::Error,
     },
     /// The node listens on all addresses, and none of them is known to be reachable.
@@ -91,12 +90,7 @@ pub enum NodeError {
     },
     /// The file with the password for Redis clients cannot be read.
     #[error("--resp-password-file: cannot read {}: {source}; check the path and its permissions", path.display())]
-    Password {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
+    Password { path: PathBuf, source: std::io::Error },
     /// The TLS certificates cannot be used.
     #[error("--tls-dir: {0}")]
     Tls(#[from] TlsError),

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use super::protocol::{Replies, Words};
 
-/// Longest part of a client's input that is repeated in a reply.
+/// Maximum number of bytes of a client's input that a reply quotes.
 const PRINTED_BYTES_MAX: usize = 128;
 
 /// The operation of a command.

@@ -32,7 +32,7 @@ pub struct SimulationCounters {
 /// The result of a simulation in which every invariant held.
 #[derive(Clone, Debug)]
 pub struct SimulationOutcome {
-    /// The seed.
+    /// The seed that repeats this history.
     pub seed: u64,
     /// Hash of every event in order.
     pub digest: u64,
@@ -45,7 +45,7 @@ pub struct SimulationOutcome {
 /// The result of a simulation that violated an invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The seed.
+    /// The seed that repeats the violation.
     pub seed: u64,
     /// The id of the invariant.
     pub invariant: &'static str,

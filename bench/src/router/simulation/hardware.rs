@@ -16,7 +16,7 @@ pub(super) struct Hardware {
     pub(super) noise: f64,
     /// Seconds for a decoding step, for each sequence, and for each cached token that is read.
     pub(super) decode_s: [f64; 3],
-    /// The same, as assumed by the router, which receives no measurements of them.
+    /// The values of `decode_s` that the router assumes, because it receives no measurements of them.
     pub(super) decode_prior_s: [f64; 3],
     /// Maximum number of prompt tokens in one step.
     pub(super) chunk_tokens: u32,

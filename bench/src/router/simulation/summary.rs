@@ -13,9 +13,9 @@ pub(super) struct RouterResult {
     pub(super) router: &'static str,
     pub(super) priorities: bool,
     pub(super) ttft_s: TimeQuantiles,
-    /// The same for tagged requests only.
+    /// Time to the first token of tagged requests.
     pub(super) tagged_ttft_s: TimeQuantiles,
-    /// The same for the others.
+    /// Time to the first token of requests without a tag.
     pub(super) untagged_ttft_s: TimeQuantiles,
     /// Time until the last token.
     pub(super) answer_s: TimeQuantiles,

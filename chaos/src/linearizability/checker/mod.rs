@@ -33,14 +33,14 @@ pub enum Verdict {
     Linearizable,
     /// This key has no valid order.
     Violation {
-        /// The key.
+        /// The key of the object whose operations were checked.
         key: u64,
         /// The operations that cannot follow the longest valid order found.
         stuck_before: Vec<String>,
     },
     /// The search for this key reached its limit of states.
     Unfinished {
-        /// The key.
+        /// The key of the object whose operations were checked.
         key: u64,
     },
 }

@@ -46,7 +46,7 @@ pub struct EntryView {
 /// A claim on the right to compute a block, as a member stores it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClaimView {
-    /// The block.
+    /// The missing block that is claimed.
     pub block: BlockId,
     /// The client that may compute it.
     pub claimant: bytes::Bytes,
@@ -59,7 +59,7 @@ pub struct ClaimView {
 /// The retention of a block, as a member stores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetentionView {
-    /// The block.
+    /// The block to which the retention applies.
     pub block: BlockId,
     /// The eviction priority.
     pub priority: u8,

@@ -33,7 +33,7 @@ pub(crate) struct RaftService {
     epoch: ClusterEpoch,
     node: NodeId,
     peers: Peers,
-    /// The control group is the first.
+    /// All groups of this node, beginning with the control group.
     groups: Arc<[Arc<Group>]>,
     stopping: CancellationToken,
 }
@@ -65,7 +65,8 @@ impl RaftService {
         group.ok_or_else(|| Status::not_found(format!("this node has no group {group_id}")))
     }
 
-    /// Answers a leader, which compares the states of the members.
+    /// Answers an append. The answer includes this member's digest, with which the leader compares the states of the
+    /// members.
     fn respond_to_append<T: Serialize>(
         &self,
         group: &Group,
@@ -77,7 +78,8 @@ impl RaftService {
         Ok(response)
     }
 
-    /// Answers a candidate, which may have to determine the time of the group.
+    /// Answers a candidate. The answer includes this node's clock, because the candidate may have to determine the time
+    /// of the group.
     fn respond_to_candidate<T: Serialize>(
         &self,
         group: &Group,
@@ -97,7 +99,8 @@ impl RaftService {
             decode_shared(&request.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
         self.check_not_removed(group, message.sender())?;
         let local = self.local_knowledge(group);
-        // This precedes the check, which refuses the leader's entries until this node has adopted its time.
+        // The leader's time is recorded before the plausibility check, because the check refuses the leader's entries
+        // until this node has adopted that time.
         if let Some(leader) = message.append_vote().filter(|vote| local.may_lead(vote)) {
             group.time().record_leader_time(leader, request.time_ms, Instant::now());
         }
@@ -289,13 +292,15 @@ impl Raft for RaftService {
         let receiver = group.snapshot_receiver().try_lock();
         let mut receiver =
             receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;
-        // A sender that stalls must not keep the snapshots of others out.
+        // The transfer has a timeout, because a group receives one snapshot at a time and a stalled sender would block
+        // all others.
         let limit = Duration::from_millis(SNAPSHOT_SEND_MS);
         let received = tokio::time::timeout(limit, receiver.receive(&header, chunks)).await;
         let received =
             received.map_err(|_| Status::deadline_exceeded("the snapshot did not arrive in time"))??;
         let (stored_meta, time_ms) = verify_received(&received.file, group.id()).await?;
-        // Entries may have been committed during the transfer. After a restart, the metadata in the file counts.
+        // The check is repeated, because entries may have been committed during the transfer. It uses the metadata in
+        // the file, which is what a restart reads.
         let local = self.local_knowledge(group);
         require(stored_meta == meta, "other metadata than its snapshot")
             .and_then(|()| local.check_snapshot(&vote, &meta))

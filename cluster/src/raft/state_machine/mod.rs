@@ -33,11 +33,12 @@ use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
 use crate::state::{RecordKey, SnapshotCursor, SnapshotSuperseded, State, command};
 
-/// Log bytes after which a group takes a snapshot. If its last snapshot is larger, the size of that one counts.
+/// Number of applied log bytes after which a group takes a snapshot, or the size of its last snapshot if that is
+/// larger.
 const SNAPSHOT_EVERY_BYTES: u64 = 64 << 20;
 /// Slots of blocks that a snapshot writes in one step. No entry is applied meanwhile.
 const SNAPSHOT_BATCH_SLOTS: u32 = 1_024;
-/// Size of an entry in addition to its command: applying even an empty entry takes time.
+/// Bytes that each entry counts in addition to its command, because applying even an empty entry takes time.
 const ENTRY_BYTES: u64 = 128;
 
 /// One group's state machine. Clones share the state.
@@ -233,8 +234,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         while let Some((entry, responder)) = entries.try_next().await? {
             let reply = self.apply_entry(entry)?;
             if let Some(responder) = responder {
-                // The entry is committed, which is sufficient: after a crash the log after the last snapshot is applied
-                // again.
+                // The reply does not wait for a snapshot. The entry is committed, and after a crash the log after the
+                // last snapshot is applied again.
                 responder.send(reply);
             }
         }
@@ -373,7 +374,7 @@ impl Drop for SnapshotJob {
     fn drop(&mut self) {
         if let Some(cursor) = &self.cursor {
             let kept = write_state(&self.replicated).state.end_snapshot(cursor);
-            // This may take long, so it happens after the lock was released.
+            // Freeing the blocks may take long, so it happens after the lock is released.
             drop(kept);
         }
     }

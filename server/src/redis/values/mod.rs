@@ -31,8 +31,8 @@ use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMet
 
 /// Returns the block key for a Redis key.
 ///
-/// The context string of the digest separates these keys from those of engines, which derive from prefix
-/// hashes and layouts.
+/// Hashes a Redis key to a block key. The digest has its own context string, so the result cannot collide with the keys
+/// of engines, which derive from prefix hashes and layouts.
 pub(super) fn block_key(key: &[u8]) -> BlockKey {
     BlockKey(blake3::derive_key("hearth.v1 value of a Redis key", key))
 }
@@ -194,7 +194,7 @@ impl Values {
         budget.acquire(bytes, deadline).await
     }
 
-    /// Whether other connections than that of `turn` wait for memory.
+    /// Returns whether any connection other than the owner of `turn` waits for memory.
     pub(super) fn has_other_waiters(&self, turn: &BudgetTurn) -> bool {
         Arc::strong_count(&self.waiters) - 1 > usize::from(turn.0.try_lock().is_err())
     }

@@ -36,6 +36,7 @@ pub enum TraceFormat {
 
 /// A trace could not be read.
 #[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
 pub enum ReadTraceError {
     /// The file could not be opened or read. The caller must choose another file or change its permissions.
     #[error("cannot read {}", file.display())]
@@ -64,7 +65,6 @@ pub enum ReadTraceError {
         file: PathBuf,
         /// Number of the line, from 1.
         line: u64,
-        /// The problem.
         problem: String,
         /// How to correct it.
         fix: &'static str,
