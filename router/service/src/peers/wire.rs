@@ -11,7 +11,7 @@ use crate::unix_ms;
 
 pub(super) use hearth_proto::router_peers::change::Kind as ChangeKind;
 
-pub(super) fn encode_change(update: PeerUpdate) -> routers::Change {
+pub(super) fn encode_change(update: PeerUpdate) -> router_peers::Change {
     let kind = match update {
         PeerUpdate::Placed { change: placement::ReservationChange::Reserve(reservation), session } => {
             Kind::Reserved(encode_reservation(&reservation, session, false, unix_ms()))
@@ -24,7 +24,7 @@ pub(super) fn encode_change(update: PeerUpdate) -> routers::Change {
         }
         PeerUpdate::Reported(report) => Kind::Reported(*report),
     };
-    routers::Change { kind: Some(kind) }
+    router_peers::Change { kind: Some(kind) }
 }
 
 pub(super) fn encode_reservation(
