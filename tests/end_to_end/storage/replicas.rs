@@ -11,6 +11,8 @@ use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, http_get};
 use crate::support::{start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
+/// How often each node searches for missing replicas after a change of the policy.
+const SEARCHES_AFTER_CHANGE: u64 = 4;
 
 async fn start(nodes: usize, grace_ms: u64) -> TestCluster {
     let extra = vec!["--repair-grace-ms".into(), grace_ms.to_string()];
@@ -52,18 +54,23 @@ async fn wait_replicas(client: &Client, chains: &[Chain], count: usize, removed_
     );
 }
 
-/// Returns the sum of a counter over all running nodes.
-async fn sum_metric(cluster: &mut TestCluster, name: &str) -> u64 {
-    let mut sum = 0.0;
+/// Returns a counter of each running node.
+async fn read_counters(cluster: &mut TestCluster, name: &str) -> Vec<u64> {
+    let mut counters = Vec::new();
     for node in &mut cluster.nodes {
         if node.is_running() {
             let (_, text) = http_get(node.http_port, "/metrics", TIMEOUT).await.expect("metrics are served");
             let line = text.lines().find(|line| line.split(' ').next() == Some(name));
             let value = line.and_then(|line| line.split(' ').nth(1)).expect("the metric is exported");
-            sum += value.parse::<f64>().expect("a number");
+            counters.push(value.parse().expect("a number"));
         }
     }
-    sum as u64
+    counters
+}
+
+/// Returns the sum of a counter over all running nodes.
+async fn sum_metric(cluster: &mut TestCluster, name: &str) -> u64 {
+    read_counters(cluster, name).await.iter().sum()
 }
 
 /// Waits until other nodes have all blocks of the drained node, according to its progress report.
@@ -85,6 +92,12 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
     let early = chain(100, 40);
     cluster.put_on(1, &early, BLOCK, AckLevel::Durable).await.expect("stored on node 1");
     cluster.set_policy(two_replicas()).await.expect("the policy is committed");
+    // A search may make a surplus copy of a new block, if the directory has its second replica before its first one.
+    let have_searched = async || {
+        let searches = read_counters(&mut cluster, "hearth_replication_searches_total").await;
+        searches.iter().all(|count| *count >= SEARCHES_AFTER_CHANGE)
+    };
+    TestCluster::wait_until("the searches end", TIMEOUT, have_searched).await.expect("all nodes search");
     let mut chains = vec![early];
     for home in 0..3 {
         for seed in 0..2 {
@@ -97,10 +110,14 @@ async fn blocks_survive_a_dead_node_and_regain_their_replicas() {
     let reader = cluster.client(0).await.expect("node 0 answers");
     wait_replicas(&reader, &chains, 2, None).await;
     for chain in &chains {
-        assert!(
-            replica_nodes(&reader, chain).await.iter().all(|nodes| nodes.len() == 2),
-            "each block has exactly two copies"
-        );
+        // A lookup omits the copies of a node that counts as down for a moment. Surplus copies never disappear here.
+        let mut nodes = Vec::new();
+        let has_two = async || {
+            nodes = replica_nodes(&reader, chain).await;
+            nodes.iter().all(|nodes| nodes.len() == 2)
+        };
+        let waited = TestCluster::wait_until("each block has exactly two copies", TIMEOUT, has_two).await;
+        waited.unwrap_or_else(|error| panic!("{error}: {nodes:?}"));
     }
     // A sender counts a copy after the receiver has reported it, and `/metrics` may return a recent text again.
     let mut copied = 0;
