@@ -21,7 +21,7 @@ use hearth_tests::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
 use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
 use tempfile::TempDir;
 
-use crate::support::wait_visible;
+use crate::support::{wait_until, wait_visible};
 
 const BLOCK: usize = 1 << 20;
 const SMALL_BLOCK: usize = 64 << 10;
@@ -237,11 +237,11 @@ async fn put_more_than_fits(disk: &SmallDisk, node: &mut NodeProcess) -> anyhow:
     println!("a disk of 700 MiB has {hits} of 768 blocks of 1 MiB, {free_mib} MiB are free");
 
     // The last put was not durable, and a node that stops gives up the writes that a slow disk has not begun.
-    TestCluster::wait_until("all blocks are written", TIMEOUT, async || {
+    wait_until("all blocks are written", async || {
         let status = client.status(&node.control_address()).await;
         status.is_ok_and(|status| status.store.is_some_and(|store| store.pending_writes == 0))
     })
-    .await?;
+    .await;
     let status = node.stop(TIMEOUT).await?;
     ensure!(status.success(), "the node stops cleanly");
     node.launch()?;

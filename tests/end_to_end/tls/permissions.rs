@@ -11,7 +11,6 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Code;
 
 use super::*;
-use crate::support::wait_until;
 
 /// Calls a gRPC method with an empty message. Returns the status in the headers of the answer.
 async fn grpc_status(stream: TlsStream<TcpStream>, path: &str) -> Code {
