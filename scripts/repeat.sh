@@ -3,7 +3,7 @@
 # Usage: repeat.sh RUNS COMMAND...
 set -euo pipefail
 
-[ $# -gt 1 ] || { sed -n 's/^# \(Usage: .*\)/\1/p' "$0" >&2; exit 2; }
+[[ $# -gt 1 && "$1" =~ ^[1-9][0-9]*$ ]] || { sed -n 's/^# \(Usage: .*\)/\1/p' "$0" >&2; exit 2; }
 runs="$1"
 shift
 logs="$(mktemp --directory --tmpdir hearth-repeat-XXXXXX)"
@@ -11,6 +11,9 @@ failed_runs=0
 for run in $(seq "$runs"); do
   started="$SECONDS"
   if "$@" >"$logs/$run.log" 2>&1; then
+    # Cargo succeeds if a misspelled filter selects no test.
+    grep -q '^test result: .* [1-9][0-9]* passed' "$logs/$run.log" ||
+      { echo "run $run of $runs ran no test; check the filter: $logs/$run.log" >&2; exit 2; }
     echo "run $run of $runs passed in $((SECONDS - started)) s"
     rm "$logs/$run.log"
   else
