@@ -38,6 +38,8 @@ def find_cycles(sources):
     [['a/x', 'a/y']]
     >>> find_cycles({"a.rs": "use crate::{b::{self, B}, Error};", "b/x.rs": "use super::super::c;", "c.rs": "use crate::a;"})
     [['a', 'b', 'c']]
+    >>> find_cycles({"a.rs": 'fn f() { g("http://host", crate::b::B) }', "b.rs": "use crate::a::f;"})
+    [['a', 'b']]
 
     Names that a parent exports again, also under another name:
 
@@ -109,6 +111,8 @@ def reachable(start, imported):
     return found
 
 
+# The slashes of a URL in a string do not begin a comment.
+RUST_COMMENT = re.compile(r"(?<!:)//.*")
 RUST_USE = re.compile(r"\buse\s+([\w\s:{},*]+);")
 RUST_PATH = re.compile(r"\b\w+(?:::\w+)+")
 RUST_INLINE_MODULE = re.compile(r"^(?:pub\S* )?mod \w+ \{$.*?^\}", re.M | re.S)
@@ -117,7 +121,7 @@ RUST_INNERMOST_GROUP = re.compile(r"((?:\w+::)*)\{([^{}]*)\}")
 
 def read_rust(text, name, module):
     """Adds the imports and the qualified paths of a Rust file to `module`, whose own path is `name`."""
-    text = re.sub("//.*", "", text)
+    text = RUST_COMMENT.sub("", text)
     text = RUST_INLINE_MODULE.sub(lambda inline: re.sub(r"(?<!::)\bsuper::", "self::", inline[0]), text)
     for tree in RUST_USE.findall(text):
         while RUST_INNERMOST_GROUP.search(tree):
