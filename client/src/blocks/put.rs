@@ -264,6 +264,10 @@ impl PutCall<'_> {
         }
         // The state of blocks without an acknowledgement is unknown.
         unstored.extend(sent.into_iter().flatten().map(|position| (position, NotStoredReason::Unknown)));
+        if outcome == CallOutcome::Timeout && connection.has_deferred_put(started) {
+            // The node answers and only its disk is slow, so gets must not avoid it.
+            outcome = CallOutcome::Answered;
+        }
         if transport == TransportKind::Rdma && connection.is_closed() {
             // The connection may have closed after it delivered some acknowledgements.
             outcome = CallOutcome::Disconnected;

@@ -252,6 +252,18 @@ async fn refused_blocks_go_to_the_next_node() {
 }
 
 #[tokio::test]
+async fn a_node_that_defers_a_durable_put_is_not_paused() {
+    let (near, _far, _router, client) = two_nodes().await;
+    near.service.fault(key(0), Fault::Fails(BlockStatus::Overloaded));
+    let options = put_options(Duration::from_secs(4));
+    let results = client.put(&chain(1), &blocks(1), options).await.expect("well formed");
+    assert!(stored_on(&results[0], 2), "the next node stores after the first one's share: {results:?}");
+    let results =
+        client.put(&chain(2), &blocks(2)[1..], put_options(TEST_TIMEOUT)).await.expect("well formed");
+    assert!(stored_on(&results[0], 1), "{results:?}");
+}
+
+#[tokio::test]
 async fn a_put_without_time_is_unknown_and_opens_no_breaker() {
     let (near, _far, _router, client) = two_nodes().await;
     for _ in 0..5 {

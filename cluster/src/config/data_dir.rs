@@ -122,7 +122,8 @@ pub enum IdentityError {
     /// A build from before the first release wrote the folder.
     #[error(
         "the data folder {} was written by an earlier build, whose format this hearthd does not read; empty the folder \
-         and start again, which loses the cached blocks and the settings of its cluster (the folder was not changed)",
+         and any slabs of --nvme-slab, and start again, which loses the cached blocks and the settings of its cluster \
+         (the folder was not changed)",
         path.display()
     )]
     EarlierBuild { path: PathBuf },

@@ -121,8 +121,11 @@ impl BlockService for StoreService {
         ack: AckLevel,
         deadline: Instant,
     ) -> Result<PutSlot, BlockStatus> {
-        // A durable put has not failed if its reservation is dropped, because the client sends the block again.
-        let abandoned = (ack == AckLevel::Host).then(|| PutFailure(BlockStatus::Full));
+        // The connection drops this future if no slot is free in time, and answers with this status.
+        let abandoned = PutFailure(match ack {
+            AckLevel::Host => BlockStatus::Full,
+            AckLevel::Durable => BlockStatus::Overloaded,
+        });
         let reserved = PutSlot::reserve(&self.store, &self.durable_budget, len, ack, deadline).await;
         std::mem::forget(abandoned);
         reserved.inspect_err(|status| PUT_FAILURES.record(*status))
@@ -153,8 +156,9 @@ impl BlockService for StoreService {
             true => self.put_replica(id, slot, meta, request.ack, deadline).await,
             false => self.store.put(id, slot, meta, request.ack, deadline).await,
         };
-        let outcome =
-            put.map_err(|error| put_status(&error)).inspect_err(|status| PUT_FAILURES.record(*status))?;
+        let outcome = put
+            .map_err(|error| put_status(&error, request.ack))
+            .inspect_err(|status| PUT_FAILURES.record(*status))?;
         if !request.is_copy && !outcome.existed {
             self.announcer.announce(id).await;
         }
@@ -269,10 +273,12 @@ impl AsMut<[u8]> for PutSlot {
     }
 }
 
-fn put_status(error: &PutError) -> BlockStatus {
+fn put_status(error: &PutError, ack: AckLevel) -> BlockStatus {
     match error {
         PutError::ChecksumMismatch { .. } => BlockStatus::Corrupt,
-        PutError::Overloaded => BlockStatus::Overloaded,
+        // `Overloaded` asks the client to send the block again, which it does only for durable puts.
+        PutError::Overloaded if ack == AckLevel::Durable => BlockStatus::Overloaded,
+        PutError::Overloaded => BlockStatus::Full,
         PutError::UnknownDurability => BlockStatus::DeadlineExceeded,
         PutError::NotDurable => BlockStatus::IoError,
         PutError::Closed => BlockStatus::ShuttingDown,

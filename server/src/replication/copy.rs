@@ -80,8 +80,9 @@ impl CopyJob {
         if targets.is_empty() {
             return outcome;
         }
-        let deadline = Instant::now() + Duration::from_millis(COPY_MS_MAX);
-        let copy = match self.store.read_copy(&task.id, deadline).await {
+        // Each target has its own deadline, because a target with a slow disk may use all of it.
+        let deadline = || Instant::now() + Duration::from_millis(COPY_MS_MAX);
+        let copy = match self.store.read_copy(&task.id, deadline()).await {
             Ok(Some(copy)) => copy,
             // The block was evicted, or the store is closing.
             Ok(None) | Err(hearth_store::GetError::Closed) => {
@@ -91,7 +92,7 @@ impl CopyJob {
         };
         let durable = shortage.durable && self.plan.assignment.has_durable();
         for target in targets {
-            match self.send_copy(*target, &task, &copy, durable, deadline).await {
+            match self.send_copy(*target, &task, &copy, durable, deadline()).await {
                 SendResult::Stored => outcome.copied_to.push(*target),
                 SendResult::Retry => {
                     outcome.failures += 1;

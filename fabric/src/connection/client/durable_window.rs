@@ -31,6 +31,8 @@ pub(super) struct DurableWindow {
     /// Length of the next pause.
     pause: Duration,
     paused_until: Option<Instant>,
+    /// When the node last answered `Overloaded`.
+    pub(super) deferred_at: Option<Instant>,
 }
 
 impl Default for DurableWindow {
@@ -42,6 +44,7 @@ impl Default for DurableWindow {
             accepted_count: 0,
             pause: PAUSE_MIN,
             paused_until: None,
+            deferred_at: None,
         }
     }
 }
@@ -91,6 +94,7 @@ impl DurableWindow {
             self.grow();
             return false;
         }
+        self.deferred_at = Some(now);
         self.shrink(now);
         let Some(block) = block else { return false };
         self.waiting.push_front(PutJob::from(block));

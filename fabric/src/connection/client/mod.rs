@@ -191,6 +191,12 @@ impl Connection {
         self.inner.transport_kind
     }
 
+    /// Whether the node has deferred a block of a durable put since `since`, for lack of memory. Callers do not receive
+    /// that answer, because the connection sends the block again, but it shows that the node is alive.
+    pub fn has_deferred_put(&self, since: Instant) -> bool {
+        self.inner.state.durable_window().deferred_at.is_some_and(|at| at >= since)
+    }
+
     /// Returns the location of the RDMA device that transfers the blocks, if there is one.
     pub fn locality(&self) -> Locality {
         self.inner.locality
