@@ -26,7 +26,7 @@ pub enum RequestError {
     /// A block has no bytes.
     #[error("block {index} is empty: a block has at least one byte")]
     BlockEmpty {
-        /// Its position in the request.
+        /// The block's position in the request.
         index: usize,
     },
     /// A position is outside the chain.

@@ -159,7 +159,7 @@ pub enum ProposeError {
     NoLeader {
         /// The group without a reachable leader.
         group: GroupId,
-        /// Its voters that this node cannot reach.
+        /// The voters of the group that this node cannot reach.
         unreachable: UnreachableVoters,
     },
     /// The command was sent, but no answer arrived. It may or may not be committed. Repeating the same command is safe
@@ -168,7 +168,7 @@ pub enum ProposeError {
     Unknown {
         /// The group that the command was sent to.
         group: GroupId,
-        /// Its voters that this node cannot reach.
+        /// The voters of the group that this node cannot reach.
         unreachable: UnreachableVoters,
     },
     /// The state machine refused the command, and always will.
@@ -207,7 +207,7 @@ pub enum ReadError {
     NotConfirmed {
         /// The group without a confirmation.
         group: GroupId,
-        /// Its voters that this node cannot reach.
+        /// The voters of the group that this node cannot reach.
         unreachable: UnreachableVoters,
     },
     /// This node had not applied enough of the log in time. Retry, read from another node, or read `any`.

@@ -198,7 +198,7 @@ pub enum DeviceError {
     SectorSize {
         /// The device.
         path: PathBuf,
-        /// Its logical sector size.
+        /// The device's logical sector size.
         found_bytes: u32,
     },
     /// The operating system refused an operation.

@@ -37,13 +37,13 @@ pub struct TenantResult {
     pub greedy_calls: [(u64, u64); 3],
     /// Connections that it has opened.
     pub greedy_connections: u64,
-    /// Its bytes on the disk at the end.
+    /// Bytes of the greedy tenant on the disk at the end.
     pub greedy_disk_bytes: u64,
     /// Part of the modest tenant's gets that were hits.
     pub hit_rate: f64,
     /// Part of its blocks that are on the disk at the end, including those that it never read.
     pub kept_rate: f64,
-    /// Its operations beside the greedy tenant.
+    /// Operations of the other tenant beside the greedy tenant.
     pub traffic: TrafficResult,
     /// The tenant's operations before the greedy tenant starts, for comparison.
     pub idle_traffic: TrafficResult,

@@ -116,7 +116,7 @@ pub enum IdentityError {
     )]
     NewerFormat {
         path: PathBuf,
-        /// Its format.
+        /// The format that the folder names.
         found: u32,
     },
     /// A build from before the first release wrote the folder.

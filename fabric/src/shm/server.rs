@@ -29,9 +29,9 @@ const LEASED_ARENA_DIVISOR: usize = 4;
 pub struct Arena<'a> {
     /// The file to map. It is sealed against new writers and against shrinking.
     pub memfd: BorrowedFd<'a>,
-    /// Its address in this process.
+    /// The address at which this process has mapped the file.
     pub address: usize,
-    /// Its length in bytes.
+    /// Length of the file in bytes.
     pub len: usize,
 }
 

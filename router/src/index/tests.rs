@@ -63,7 +63,7 @@ enum Step {
         len: usize,
         knows_parent: bool,
     },
-    /// It removes a part, in any order.
+    /// A worker removes a part of a chain, in any order.
     Remove {
         member: u16,
         chain: usize,

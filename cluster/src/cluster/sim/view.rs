@@ -33,7 +33,7 @@ pub struct GroupView {
 /// One entry of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EntryView {
-    /// Its index in the log.
+    /// The entry's index in the log.
     pub index: u64,
     /// The leader that created it.
     pub leader: LeaderView,

@@ -61,7 +61,10 @@ impl<S: BlockService> TracedRequests<S> {
             failure => summary.failure = summary.failure.or(Some(failure)),
         }
         if let Some((tier, len)) = source {
-            summary.nvme_blocks += u16::from(tier == Tier::Nvme);
+            summary.nvme_blocks += match tier {
+                Tier::Nvme => 1,
+                Tier::Gpu | Tier::Host | Tier::Remote => 0,
+            };
             summary.bytes = summary.bytes.saturating_add(u64::from(len));
         }
         if summary.answered_blocks >= summary.trace.block_count {

@@ -38,7 +38,10 @@ impl ClusterHoldings {
                 if at == 0 && found.nodes.iter().all(|known| known.node != replica.node) {
                     found.nodes.push(NodePrefix { node: replica.node, host_blocks: 0, disk_blocks: 0 });
                 }
-                let is_host = replica.tier == Tier::Host;
+                let is_host = match replica.tier {
+                    Tier::Gpu | Tier::Host => true,
+                    Tier::Nvme | Tier::Remote => false,
+                };
                 (in_host, anywhere) = (in_host | is_host, true);
                 if let Some(node) = found.nodes.iter_mut().find(|known| known.node == replica.node) {
                     node.host_blocks += u32::from(is_host && node.host_blocks == at);

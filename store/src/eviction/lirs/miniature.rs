@@ -25,7 +25,7 @@ pub(super) struct MiniatureCaches {
 struct SampledBlock {
     hash: u64,
     last_use: LastUse,
-    /// Its segment under LIRS; `None` if it was evicted.
+    /// The block's segment under LIRS; `None` if it was evicted.
     segment: Option<Segment>,
 }
 

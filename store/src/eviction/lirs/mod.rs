@@ -63,7 +63,7 @@ impl Tick {
         Self(self.0.midpoint(later.0))
     }
 
-    /// Its start in microseconds.
+    /// Returns the start of the tick in microseconds.
     pub(crate) fn begin_us(self) -> u64 {
         u64::from(self.0) << 16
     }
