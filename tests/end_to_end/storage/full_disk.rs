@@ -18,7 +18,7 @@ use anyhow::{Context, bail, ensure};
 use hearth_client::{Chain, Client, ClientConfig, PutOptions, PutResult};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{ChainGetResult, blocks, chain, get_all, put_all};
-use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, TestCluster, http_get, measure_overrun};
+use hearth_tests::{NodeOptions, NodeProcess, OVERRUN_MAX, TIMEOUT, http_get, measure_overrun};
 use tempfile::TempDir;
 
 use crate::support::{wait_until, wait_visible};
