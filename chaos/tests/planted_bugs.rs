@@ -9,11 +9,8 @@ use hearth_planted_bugs::assert_all_found;
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
-const KNOWN_SEEDS: [(PlantedBug, u64); 3] = [
-    (PlantedBug::VoteNotSynced, 12),
-    (PlantedBug::OldFolderAccepted, 123),
-    (PlantedBug::RestartedNodeReady, 251),
-];
+const KNOWN_SEEDS: [(PlantedBug, u64); 2] =
+    [(PlantedBug::VoteNotSynced, 17), (PlantedBug::OldFolderAccepted, 89)];
 
 fn find_violation(bug: PlantedBug) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"));

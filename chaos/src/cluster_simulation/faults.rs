@@ -29,6 +29,10 @@ pub(crate) struct Faults {
     next_fault_ms: u64,
     /// Leaderships observed by the last step.
     leaderships: u64,
+    /// Whether the history consists of maintenance instead of random faults.
+    is_maintenance: bool,
+    /// The machine whose disk the maintenance has replaced, until its node registers.
+    replaced: Option<usize>,
     pub(crate) counts: FaultCounts,
 }
 
@@ -47,8 +51,17 @@ pub(crate) struct FaultCounts {
 }
 
 impl Faults {
-    pub(crate) fn new(first_fault_ms: u64) -> Self {
-        Self { first_fault_ms, next_fault_ms: first_fault_ms, ..Self::default() }
+    /// Returns the schedule of a history. Every fourth seed is a maintenance.
+    ///
+    /// *Source*: Groce et al., "Swarm testing", ISSTA 2012: histories with few kinds of faults reach states that
+    /// histories with all kinds do not.
+    pub(crate) fn new(seed: u64, first_fault_ms: u64) -> Self {
+        Self {
+            first_fault_ms,
+            next_fault_ms: first_fault_ms,
+            is_maintenance: seed % 4 == 3,
+            ..Self::default()
+        }
     }
 
     /// Starts and ends the faults that are due. `leaderships` is the number of leaderships observed until now.
@@ -57,7 +70,7 @@ impl Faults {
         if leaderships > self.leaderships {
             self.leaderships = leaderships;
             let mut rng = world.rng().clone();
-            if now >= self.first_fault_ms && rng.chance(25) {
+            if now >= self.first_fault_ms && !self.is_maintenance && rng.chance(25) {
                 self.crash_voters(sim, world, &mut rng);
             }
             *world.rng() = rng;
@@ -68,8 +81,12 @@ impl Faults {
         }
         if now >= self.next_fault_ms {
             let mut rng = world.rng().clone();
-            self.start_fault(sim, world, &mut rng);
-            self.next_fault_ms = now + rng.between(150, 1_500);
+            if self.is_maintenance {
+                self.maintain(sim, world, &mut rng);
+            } else {
+                self.start_fault(sim, world, &mut rng);
+                self.next_fault_ms = now + rng.between(150, 1_500);
+            }
             *world.rng() = rng;
         }
     }
@@ -127,32 +144,52 @@ impl Faults {
                 self.counts.delays += 1;
                 self.active.push((until, Fault::Delay(machine, others)));
             }
-            9..11 => {
-                // An operator replaces one disk after the other, each as soon as all nodes are ready again.
-                let is_complete = world
-                    .machines
-                    .iter()
-                    .all(|machine| machine.cluster().is_some_and(|cluster| cluster.is_ready()));
-                if !is_complete {
-                    return;
-                }
-                self.crash(sim, world, rng, machine);
-                self.active.push((until, Fault::Down(machine)));
-                if world.machines[machine].restore_backup() {
-                    world.record_event(&format!("the folder of {name} is restored"));
-                    self.counts.folders_restored += 1;
-                } else {
-                    world.machines[machine].lose_disk();
-                    world.record_event(&format!("{name} loses its disk"));
-                    self.counts.disks_lost += 1;
-                }
-            }
+            9..11 if are_all_ready(world) => self.replace_disk(sim, world, rng, machine, until),
+            9..11 => {}
             _ => {
                 let ahead = rng.below(20_000);
                 world.record_event(&format!("the clock of {name} is {ahead} ms ahead"));
                 self.counts.clock_jumps += 1;
                 world.machines[machine].set_clock_ahead(ahead);
             }
+        }
+    }
+
+    /// Replaces disks as fast as readiness permits, and sometimes cuts the power of all machines as soon as a replacement
+    /// has registered. Random faults seldom hit that moment, and seldom leave all nodes ready.
+    fn maintain(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng) {
+        let until = world.now_ms() + rng.between(100, 500);
+        if let Some(replaced) = self.replaced {
+            if world.machines[replaced].cluster().is_none_or(|cluster| cluster.incarnation().is_none()) {
+                return;
+            }
+            self.replaced = None;
+            if rng.chance(70) {
+                for machine in 0..world.machines.len() {
+                    if !self.is_down(machine) {
+                        self.take_down(sim, world, rng, machine, until);
+                    }
+                }
+            }
+        } else if are_all_ready(world) {
+            let machine = self.choose_machine(world, rng);
+            self.replace_disk(sim, world, rng, machine, until);
+            self.replaced = Some(machine);
+        }
+    }
+
+    /// Gives a machine an older copy of its folder, or an empty disk. An operator does this only while all nodes are ready.
+    fn replace_disk(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, until: u64) {
+        let name = &world.machines[machine].name;
+        self.crash(sim, world, rng, machine);
+        self.active.push((until, Fault::Down(machine)));
+        if world.machines[machine].restore_backup() {
+            world.record_event(&format!("the folder of {name} is restored"));
+            self.counts.folders_restored += 1;
+        } else {
+            world.machines[machine].lose_disk();
+            world.record_event(&format!("{name} loses its disk"));
+            self.counts.disks_lost += 1;
         }
     }
 
@@ -231,6 +268,10 @@ impl Faults {
             }
         })
     }
+}
+
+fn are_all_ready(world: &World) -> bool {
+    world.machines.iter().all(|machine| machine.cluster().is_some_and(|cluster| cluster.is_ready()))
 }
 
 fn is_leader(machine: &Machine) -> bool {

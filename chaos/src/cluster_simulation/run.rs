@@ -74,7 +74,7 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     }
     let of_host = clients.clone();
     sim.host("clients", move || of_host.clone().run());
-    let mut faults = Faults::new(FOUNDING_MS);
+    let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
     let violation = run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms).err();
     if let Some(violation) = &violation {
