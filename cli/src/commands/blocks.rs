@@ -21,8 +21,8 @@ use crate::commands::sink::Sink;
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
 
-/// Largest total size of the blocks in one call. The command splits longer lists into several calls.
-const BATCH_BYTES: usize = 256 << 20;
+/// Largest total size of the blocks in one put. Each put has its own deadline, which a slow disk must be able to meet.
+const PUT_BATCH_BYTES: usize = 32 << 20;
 /// Size of the first buffer for a block. It grows until the block fits.
 const BUFFER_BYTES_FIRST: usize = 1 << 20;
 
@@ -49,7 +49,7 @@ pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) ->
     let chain = Chain::from_keys(args.layout.keys(&hashes))?;
     let options = PutOptions { ack: args.ack, timeout: None };
     let mut results = Vec::with_capacity(blocks.len());
-    for batch in blocks.chunks((BATCH_BYTES / block_bytes).max(1)) {
+    for batch in blocks.chunks((PUT_BATCH_BYTES / block_bytes).max(1)) {
         results.extend(client.put(&chain, batch, options).await?);
     }
     let stored = results.iter().filter(|r| matches!(r, PutResult::Stored { .. })).count();
@@ -58,6 +58,11 @@ pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) ->
     if has_failed && args.ack == AckLevel::Durable && !has_disks(client).await {
         eprintln!(
             "hearth: no node has a disk, so blocks cannot become durable; use --ack host to store them in memory"
+        );
+    }
+    if results.contains(&PutResult::NotStored(NotStoredReason::Unknown)) {
+        eprintln!(
+            "hearth: some blocks were not acknowledged in time and may still be stored; repeat the command with a larger --deadline-ms"
         );
     }
     Ok(if stored == blocks.len() { ExitStatus::Done } else { ExitStatus::Missed })
