@@ -99,6 +99,7 @@ impl<T> Mailbox<T> {
         into.append(&mut wanted);
     }
 
+    #[cfg(feature = "sim")]
     pub(crate) fn is_empty(&self) -> bool {
         lock(&self.state).messages.is_empty()
     }
