@@ -136,8 +136,8 @@ pub enum IdentityError {
     },
     /// `identity.json` is missing although the folder has the metadata of a member.
     #[error(
-        "{} is missing, but the folder has the metadata of a cluster member; restore the file from a backup, or \
-         move the folder away: with --join the node joins again as a new one", path.display()
+        "{} is missing, but the folder has the metadata of a cluster member; restore the file from a backup of this \
+         build, or empty the folder: with --join the node joins again as a new one", path.display()
     )]
     IdentityMissing { path: PathBuf },
     /// The metadata is missing although the node may have voted.
@@ -245,22 +245,16 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => return Err(IdentityError::InUse { path: root.to_owned() }),
             Err(TryLockError::Error(source)) => return Err(io(&lock_path)(source)),
         }
-        let path = root.join(IDENTITY_FILE);
-        let (identity, mut key, is_new) = match std::fs::read(&path) {
-            Ok(bytes) => {
-                let (identity, key) = read_identity(root, &path, &bytes, keys)?;
+        let (mut identity, mut key, is_new) = match read_identity_file(root)? {
+            Some(bytes) => {
+                let (identity, key) = parse_identity(root, &bytes, keys)?;
                 (identity, key, false)
             }
-            Err(e) if e.kind() == std::io::ErrorKind::NotFound => {
-                if root.join("meta").join("rocksdb").join("CURRENT").exists() {
-                    return Err(IdentityError::IdentityMissing { path });
-                }
+            None => {
                 let identity = NodeIdentity::new(name.unwrap_or(default_name).to_owned(), Vec::new());
                 (identity, keys.map(FolderKey::generate), true)
             }
-            Err(source) => return Err(io(&path)(source)),
         };
-        let mut identity = identity;
         let is_renamed = identity.member.is_none() && name.is_some_and(|name| name != identity.name);
         if let Some(name) = name.filter(|_| is_renamed) {
             name.clone_into(&mut identity.name);
@@ -290,6 +284,18 @@ impl DataDir {
         let path = root.join(IDENTITY_FILE);
         std::fs::metadata(&path).map_err(|source| IdentityError::Io { path, source })?;
         Self::open(root, None, "", None, keys)
+    }
+
+    /// Checks that this program can read the format of a data folder. Changes nothing and takes no lock, so a node may
+    /// be using the folder. A folder that is empty or does not exist passes.
+    ///
+    /// # Errors
+    /// The errors of [`Self::open`] that depend only on the folder, not on keys, names or other processes.
+    pub fn check_format(root: &Path) -> Result<(), IdentityError> {
+        match read_identity_file(root)?.map(|bytes| parse_identity(root, &bytes, None)) {
+            None | Some(Ok(_) | Err(IdentityError::KeyMissing { .. })) => Ok(()),
+            Some(Err(error)) => Err(error),
+        }
     }
 
     /// The identity of the node.
@@ -457,11 +463,23 @@ impl NodeIdentity {
     }
 }
 
+/// Returns the content of `identity.json`, or `None` if no node has used the folder.
+fn read_identity_file(root: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
+    let path = root.join(IDENTITY_FILE);
+    match std::fs::read(&path) {
+        Ok(bytes) => Ok(Some(bytes)),
+        Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
+            Err(IdentityError::Io { path, source })
+        }
+        Err(_) if root.join("meta/rocksdb/CURRENT").exists() => Err(IdentityError::IdentityMissing { path }),
+        Err(_) => Ok(None),
+    }
+}
+
 /// Parses the identity, and decrypts it if the folder is encrypted. The format is parsed first, so that a newer format is
 /// reported as such even if other fields changed.
-fn read_identity(
+fn parse_identity(
     root: &Path,
-    path: &Path,
     bytes: &[u8],
     keys: Option<&EncryptionKeys>,
 ) -> Result<(NodeIdentity, Option<FolderKey>), IdentityError> {
@@ -473,7 +491,7 @@ fn read_identity(
         /// Only an encrypted folder has it.
         data_key: Option<IgnoredAny>,
     }
-    let damaged = |problem: String| IdentityError::Damaged { path: path.to_owned(), problem };
+    let damaged = |problem: String| IdentityError::Damaged { path: root.join(IDENTITY_FILE), problem };
     let header: Header = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
     match header.folder_format {
         Some(DATA_FORMAT) => {}
@@ -613,6 +631,7 @@ mod tests {
         let before = std::fs::read_to_string(&file).expect("the identity");
         assert!(before.contains("\"data_key\"") && !before.contains("10.1.2.3"), "{before}");
         assert!(matches!(open(None), Err(IdentityError::KeyMissing { .. })));
+        DataDir::check_format(root.path()).expect("the format is readable without the key");
         let error = open(Some(&second)).expect_err("the wrong key");
         assert!(matches!(error, IdentityError::WrongKey { .. }), "{error}");
         assert_eq!(std::fs::read_to_string(&file).expect("the identity"), before);

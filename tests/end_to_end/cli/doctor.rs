@@ -99,6 +99,24 @@ fn a_host_is_checked_without_a_node_and_stays_unchanged() {
 }
 
 #[test]
+fn a_data_folder_that_hearthd_refuses_is_an_error() {
+    for (file, content, advice) in [
+        ("identity.json", r#"{"format": 4}"#, "earlier build"),
+        ("identity.json", r#"{"folder_format": 7}"#, "start a newer hearthd"),
+        ("meta/rocksdb/CURRENT", "MANIFEST-000004", "empty the folder"),
+    ] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let file = folder.path().join(file);
+        std::fs::create_dir_all(file.with_file_name("")).expect("writable");
+        std::fs::write(file, content).expect("writable");
+        doctor("", &format!("--only host {}", new_node(folder.path())))
+            .expect("data-folder", "error", advice)
+            .expect_code(1);
+        assert_eq!(std::fs::read_dir(folder.path()).expect("readable").count(), 1);
+    }
+}
+
+#[test]
 fn files_and_seeds_that_never_answer_end_at_the_deadline() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let pipe = folder.path().join("pipe").display().to_string();

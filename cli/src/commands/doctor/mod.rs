@@ -22,6 +22,7 @@ use std::time::{Duration, SystemTime};
 
 use clap::Parser;
 use hearth_client::{Client, ClientConfig, Tls};
+use hearth_cluster::DataDir;
 use hearth_server::config::{Config, Flags};
 use serde_json::json;
 
@@ -108,6 +109,12 @@ impl Examination {
         self.findings.extend(process.iter().flat_map(|facts| facts.findings(config)));
         let memory = self.probe("memory", move || MemoryFacts::read(pid)).await;
         self.findings.extend(memory.iter().flat_map(|facts| facts.findings(config)));
+        let format = self.probe_node("data-folder", config, |config| DataDir::check_format(&config.data_dir));
+        if let Some(Err(error)) = format.await {
+            let fix =
+                "hearthd does not start with this folder: follow the advice above, or use another --data-dir";
+            self.findings.push(Finding::error("data-folder", error.to_string(), fix));
+        }
         if let Some(disks) = self.probe_node("disk", config, DiskFacts::read).await {
             self.findings.extend(disks.findings());
             for folder in disks.folders_to_measure() {
