@@ -144,6 +144,22 @@ async fn the_wrong_cluster_is_refused_with_both_ids() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_call_of_another_build_is_refused_with_a_reason() {
+    let cluster = start_nodes(1).await;
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", cluster.nodes[0].control_address()));
+    let channel = endpoint.expect("a valid address").connect().await.expect("the node answers");
+    let mut grpc = tonic::client::Grpc::new(channel);
+    for method in ["/hearth.v1.Admin/Status", "/hearth.routers.v1.Routers/Tell"] {
+        grpc.ready().await.expect("the connection is open");
+        let (path, codec) =
+            (method.parse().expect("a valid path"), tonic_prost::ProstCodec::<(), ()>::default());
+        let status = grpc.unary(tonic::Request::new(()), path, codec).await.expect_err("no such call");
+        assert_eq!(status.code(), tonic::Code::Unimplemented);
+        assert_contains_all(status.message(), &[method, "use the same build"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_data_folder_is_refused_and_stays_intact() {
     let mut cluster = start_nodes(1).await;
     let blocks = chain(1, 20);

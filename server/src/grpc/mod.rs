@@ -6,6 +6,7 @@ mod claims;
 mod directory;
 mod operate;
 mod retention;
+pub(crate) mod unknown_method;
 
 pub(crate) use self::claims::ClaimService;
 pub(crate) use self::directory::DirectoryService;

@@ -25,7 +25,7 @@ use super::listeners::{BlockListeners, RedisListener};
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
-use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth};
+use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::kv_events::{EventPublisher, EventsService};
 use crate::peers::{AnnouncedBlocks, Announcer};
@@ -277,7 +277,8 @@ pub(super) fn serve_grpc(
         limits_read_bodies: false,
     };
     let authorize = middleware::from_fn_with_state(access.clone(), auth::authorize);
-    server.serve(listener, routes.into_axum_router().layer(authorize), stop)
+    let explain = middleware::from_fn(unknown_method::explain);
+    server.serve(listener, routes.into_axum_router().layer(explain).layer(authorize), stop)
 }
 
 /// Starts the HTTP service. It starts first, so that a node with a slow start already answers health checks.

@@ -45,8 +45,11 @@ fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 
 /// The files that contain `part`.
 fn files_with(files: &BTreeMap<PathBuf, Vec<u8>>, part: &[u8]) -> Vec<PathBuf> {
-    let contains = |content: &[u8]| content.windows(part.len()).any(|found| found == part);
-    files.iter().filter(|(_, content)| contains(content)).map(|(path, _)| path.clone()).collect()
+    files
+        .iter()
+        .filter(|(_, content)| memchr::memmem::find(content, part).is_some())
+        .map(|(path, _)| path.clone())
+        .collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,0 +1,24 @@
+//! The answer to a call that this build does not have.
+
+use axum::extract::Request;
+use axum::middleware::Next;
+use axum::response::Response;
+use tonic::{Code, Status};
+
+/// Middleware that adds a message to the status of an unknown service or method. The status of tonic has none, so a
+/// caller of another build would report an empty reason.
+pub(crate) async fn explain(request: Request, next: Next) -> Response {
+    let uri = request.uri().clone();
+    let response = next.run(request).await;
+    match Status::from_header_map(response.headers()) {
+        Some(status) if status.code() == Code::Unimplemented && status.message().is_empty() => {
+            let (method, version) = (uri.path(), env!("CARGO_PKG_VERSION"));
+            let problem = format!(
+                "this node (hearthd {version}) does not serve the call {method}; if the node has joined its cluster, \
+                 the caller is of another build: use the same build for both"
+            );
+            Status::unimplemented(problem).into_http()
+        }
+        _ => response,
+    }
+}
