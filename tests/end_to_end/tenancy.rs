@@ -323,6 +323,10 @@ async fn without_a_majority_calls_fail_in_time_and_engines_compute() {
     let (overrun, decision) = measure_overrun(timeout, decision).await;
     assert_eq!(decision, PrefillDecision::ComputeUnclaimed, "INV-HARMLESS");
     assert!(overrun <= OVERRUN_MAX, "INV-DEADLINE: {overrun:?}");
+    // The client pauses a node that does not answer. Any later answer must end the pause, also an error.
+    cluster.nodes[0].pause().expect("the node is running");
+    client.pins(Some(timeout)).await.expect_err("the node is suspended");
+    cluster.nodes[0].resume().expect("the node is running");
     // After the node knows that the group has no leader, the outcome is certain and the error contains the reason.
     wait_until("the error reports the missing leader", async || {
         let error = client.unpin([1; 16], Some(timeout)).await.expect_err("there is no majority");

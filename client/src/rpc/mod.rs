@@ -161,11 +161,14 @@ impl ClientState {
                 control_peer.record_success();
                 return ControlFlow::Break(Err(refused));
             }
-            // A status with a source was created by this client: the connection failed.
-            if let CallFailure::Status(status) = failure
-                && std::error::Error::source(status).is_some()
-            {
-                control_peer.record_failure();
+            if let CallFailure::Status(status) = failure {
+                if std::error::Error::source(status).is_some() {
+                    // This client has created the status: the connection failed.
+                    control_peer.record_failure();
+                } else if status.code() == Code::Unavailable {
+                    // The node has answered, for example that it has no leader. It may still serve reads.
+                    control_peer.record_success();
+                }
             }
             ControlFlow::Continue(())
         };
