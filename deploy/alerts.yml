@@ -78,7 +78,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "Engines keep offering {{ $labels.instance }} different bytes for the same block."
+          summary: "Engines keep offering {{ $labels.instance }} blocks that it stores with another length."
           runbook_url: docs/operations/runbook.md#hearthputconflicts
       - alert: HearthPinQuotaNearlyFull
         expr: max by (job, namespace) (hearth_namespace_pinned_bytes / hearth_namespace_pin_quota_bytes) > 0.9

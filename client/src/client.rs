@@ -149,6 +149,10 @@ impl Client {
 
     /// Stores blocks of a chain. The results are in the order of `blocks`.
     ///
+    /// A block that a node already stores keeps its bytes and its node, and the result has `existed`. The put applies
+    /// [`AckLevel::Durable`](hearth_proto::AckLevel::Durable) and a retention other than the default to that stored
+    /// version. A put of a stored key with another length fails.
+    ///
     /// # Errors
     /// [`RequestError`] for an empty or oversized block or a position outside the chain; nothing was sent
     /// then. A failure of the store is a [`PutResult::NotStored`].

@@ -251,7 +251,7 @@ def test_faults_are_problems_with_fixes(used: list[ConsoleNode], visit: Callable
         "version": "99.0.0",
     }
     page.route("**/status", lambda route: route.fulfill(json=status))
-    titles = ["metadata", "disk errors", "versions", "checksum", "is full", "memory only", "no free memory", "other bytes"]
+    titles = ["metadata", "disk errors", "versions", "checksum", "is full", "memory only", "no free memory", "length"]
     expect(page.locator("#problems li")).to_have_text([re.compile(f"{title}.*Fix: .+") for title in titles])
 
 

@@ -213,7 +213,7 @@ struct hearth_job *hearth_get(const struct hearth_client *client,
 
 /**
  * Stores blocks. `options` may be NULL. The memory belongs to the job until the job ends, and is not read
- * afterwards.
+ * afterwards. A block that is already stored keeps its bytes. Its put succeeds, unless the lengths differ.
  *
  * # Safety
  * The client is open, the blocks are readable, and their memory is readable and does not change until the

@@ -52,6 +52,14 @@ def test_a_put_reports_existing_blocks(client, blocks):
     assert client.put_from(keys, put).statuses == ["existed", "stored"]
 
 
+def test_the_first_version_of_a_block_stays(client, blocks):
+    keys, put = blocks(2)
+    client.put_from(keys, put)
+    assert client.put_from(keys, [put[1], put[0][:-1]]).statuses == ["existed", "failed"]
+    got = buffers(2)
+    assert all(client.get_into(keys, got)) and got == put
+
+
 def test_demoted_blocks_stay_readable(client, blocks):
     keys, put = blocks(4)
     client.put_from(keys[:3], put[:3])

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{BlockKey, GroupId, Incarnation, LogIndex, NodeId, Tier, TraceParent, v1};
+use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
@@ -17,6 +18,9 @@ use crate::error::LookupError;
 use crate::nodes::ControlPeer;
 use crate::rpc::{CallFailure, ClientState, RetryPolicy, is_refusal};
 use crate::trace::{self, current_trace, with_trace};
+
+/// Request header of a lookup that precedes a put. Nodes leave such a lookup out of their hit rate.
+const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
 
 /// One stored replica of a block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -174,6 +178,31 @@ impl ClientState {
         with_trace(trace::current_or_new(), found).await.ok_or(error)
     }
 
+    /// Looks the blocks of a put up; `None` if no node answered.
+    pub(super) async fn lookup_for_put(
+        &self,
+        keys: Vec<BlockKey>,
+        deadline: Instant,
+    ) -> Option<LookupResult> {
+        let chain = Chain::from_keys(keys).ok()?;
+        let request = v1::LookupBlocksRequest { keys: chain.wire_keys(), freshness: None };
+        let on_result = |control_peer: &ControlPeer,
+                         result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
+            match result {
+                Ok(answer) => {
+                    if let Some(lookup) = self.accept_lookup(&chain, control_peer, answer) {
+                        return ControlFlow::Break(lookup);
+                    }
+                }
+                Err(CallFailure::Status(status)) if is_refusal(status) => control_peer.record_success(),
+                Err(CallFailure::Status(_)) => control_peer.record_failure(),
+                Err(CallFailure::Timeout) => {}
+            }
+            ControlFlow::Continue(())
+        };
+        self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result).await
+    }
+
     /// Parses a response and updates the known nodes. Returns `None` if the response comes from another
     /// cluster or has a wrong number of blocks.
     fn accept_lookup(
@@ -221,6 +250,14 @@ async fn request_lookup(
         request.metadata_mut().remove("grpc-timeout");
     }
     service.lookup_blocks(request).await
+}
+
+async fn request_put_lookup(
+    channel: Channel,
+    mut request: Request<v1::LookupBlocksRequest>,
+) -> Result<Response<v1::LookupBlocksResponse>, Status> {
+    request.metadata_mut().insert(PUT_LOOKUP_HEADER, MetadataValue::from_static("1"));
+    request_lookup(channel, request).await
 }
 
 fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult {

@@ -6,6 +6,7 @@ mod lookup;
 mod prefetch;
 mod probe;
 mod put;
+mod stored;
 
 pub use change::ChangeResult;
 pub use get::{GetOptions, GetResult, Hit, MissReason};

@@ -1,4 +1,7 @@
-//! Writes blocks to the caller's own node, or to another one if that node cannot store them.
+//! Writes new blocks to the caller's own node, or to another one if that node cannot store them.
+//!
+//! A block that is already stored stays on its node and keeps its bytes. GPUs do not repeat their rounding, so a
+//! write to a second node would give readers two versions of one key.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use hearth_fabric::{Locality, PutAck, PutItem, Transport, TransportKind};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
-use hearth_proto::{AckLevel, Generation, NodeId, Retention, TraceParent};
+use hearth_proto::{AckLevel, NodeId, Retention, TraceParent};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::chain::Chain;
@@ -19,7 +22,15 @@ use crate::error::RequestError;
 use crate::health::CallOutcome;
 use crate::nodes::{DataPeer, TransferSpec, distribute};
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
-use crate::trace;
+use crate::trace::{self, with_trace};
+
+/// The search for stored blocks takes at most 1/N of the time of a put, where N is this value. The remaining time is
+/// enough to store the blocks if a node does not answer the search.
+const SEARCH_TIME_DIVISOR: usize = 4;
+/// Time limit of the search for stored blocks in a put with a long deadline.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(1);
+/// With a single node, the search saves only the transfer, and a smaller put is not worth its round trip.
+const SINGLE_NODE_SEARCH_BYTES_MIN: usize = 4 << 20;
 
 /// One block to store.
 #[derive(Debug, Clone)]
@@ -58,9 +69,7 @@ pub enum PutResult {
     Stored {
         /// The node that stores the block.
         node: NodeId,
-        /// The generation of the block's slot on that node.
-        generation: Generation,
-        /// Whether the node had the block before.
+        /// Whether the node had the block before. The node then keeps the earlier bytes, even if they differ.
         existed: bool,
     },
     /// The block is not stored, or its state is unknown. It is safe to repeat the put (INV-IDEMPOTENT).
@@ -76,7 +85,7 @@ pub enum NotStoredReason {
     Unknown,
     /// Every node that was asked was full or overloaded.
     Full,
-    /// The node failed to write the block, or rejected it.
+    /// The node failed to write the block or rejected it, for example because the key is stored with another length.
     Failed,
 }
 
@@ -121,6 +130,10 @@ impl ClientState {
         let mut unstored: UnstoredBlocks =
             (0..blocks.len()).map(|position| (position, NotStoredReason::Unreachable)).collect();
         let targets = self.targets(chain, deadline).await;
+        let bytes: usize = blocks.iter().map(|block| block.payload.len()).sum();
+        if targets.len() > 1 || bytes >= SINGLE_NODE_SEARCH_BYTES_MIN {
+            self.put_stored_blocks(&put, &targets, &mut unstored, &mut done).await;
+        }
         let mut attempts = CALL_ATTEMPTS_MAX as usize;
         for (position, peer) in targets.iter().enumerate() {
             if attempts == 0 || unstored.is_empty() || Instant::now() >= deadline {
@@ -132,13 +145,7 @@ impl ClientState {
             }
             let tries = attempts.min(targets.len() - position);
             attempts -= 1;
-            // After an RDMA failure, the put is repeated once on the same node over TCP.
-            for _ in 0..2 {
-                let is_lost = put.send(peer, &mut unstored, tries, &mut done).await;
-                if !is_lost || unstored.is_empty() || Instant::now() >= deadline {
-                    break;
-                }
-            }
+            put.send(peer, &mut unstored, tries, &mut done).await;
         }
         if let Some((_, reason)) = unstored.first() {
             let (trace_id, blocks) = (trace::id_field(trace), unstored.len());
@@ -146,6 +153,49 @@ impl ClientState {
         }
         unstored.into_iter().for_each(|(position, why)| done(position, PutResult::NotStored(why)));
         Ok(())
+    }
+
+    /// Completes the blocks that a node already stores, and removes them from `unstored`. A block counts as new if no
+    /// node confirms it in time, because the directory may be stale.
+    async fn put_stored_blocks(
+        &self,
+        put: &PutCall<'_>,
+        targets: &[Arc<DataPeer>],
+        unstored: &mut UnstoredBlocks,
+        done: &mut impl FnMut(usize, PutResult),
+    ) {
+        let until = attempt_deadline(put.deadline, SEARCH_TIME_DIVISOR).min(Instant::now() + SEARCH_TIME_MAX);
+        let keys = put.blocks.iter().map(|block| put.chain.keys()[block.index]).collect();
+        let found = with_trace(put.trace, self.find_stored(keys, targets, until)).await;
+        let is_new = |(position, _): &(usize, NotStoredReason)| found[*position].is_none();
+        let has_other_len = |position: usize| {
+            found[position].is_some_and(|stored| stored.len != put.blocks[position].payload.len())
+        };
+        let mut to_send = vec![UnstoredBlocks::new(); targets.len()];
+        for (position, stored) in found.iter().enumerate() {
+            let Some(stored) = stored else { continue };
+            // Only a put makes the stored block durable or changes its retention. A block with another length is
+            // sent too, so that the node counts the conflict for its operator.
+            let has_defaults =
+                put.ack == AckLevel::Host && put.blocks[position].retention == Retention::default();
+            if has_defaults && !has_other_len(position) {
+                done(position, PutResult::Stored { node: targets[stored.peer_index].node, existed: true });
+            } else {
+                to_send[stored.peer_index].push((position, NotStoredReason::Unreachable));
+            }
+        }
+        unstored.retain(is_new);
+        for (peer, mut blocks) in targets.iter().zip(to_send).filter(|(_, blocks)| !blocks.is_empty()) {
+            // Half of the time remains for other nodes, in case this node is full or has no disk.
+            put.send(peer, &mut blocks, targets.len().min(2), done).await;
+            for (position, reason) in blocks {
+                if has_other_len(position) {
+                    done(position, PutResult::NotStored(NotStoredReason::Failed));
+                } else {
+                    unstored.push((position, reason));
+                }
+            }
+        }
     }
 
     /// Returns the nodes to try, the caller's own first. Runs a discovery if no node is known yet.
@@ -176,10 +226,26 @@ struct PutCall<'a> {
 type UnstoredBlocks = Vec<(usize, NotStoredReason)>;
 
 impl PutCall<'_> {
-    /// Sends the remaining blocks to one node, the first of `tries` nodes, in parallel over several RDMA
-    /// devices if it has them. Returns whether an RDMA connection failed, which does not count against the
-    /// node.
+    /// Sends the remaining blocks to one node, the first of `tries` nodes. After an RDMA failure, the put is repeated
+    /// once on the same node over TCP.
     async fn send(
+        &self,
+        peer: &Arc<DataPeer>,
+        unstored: &mut UnstoredBlocks,
+        tries: usize,
+        done: &mut impl FnMut(usize, PutResult),
+    ) {
+        for _ in 0..2 {
+            let is_lost = self.send_once(peer, unstored, tries, done).await;
+            if !is_lost || unstored.is_empty() || Instant::now() >= self.deadline {
+                break;
+            }
+        }
+    }
+
+    /// Sends the remaining blocks to one node, in parallel over several RDMA devices if it has them. Returns whether
+    /// an RDMA connection failed, which does not count against the node.
+    async fn send_once(
         &self,
         peer: &Arc<DataPeer>,
         unstored: &mut UnstoredBlocks,
@@ -205,7 +271,7 @@ impl PutCall<'_> {
         }
     }
 
-    /// Sends blocks over one connection. Acknowledgements are sent to `results` as they arrive, at most one
+    /// Sends blocks over one connection. Final results are sent to `results` as they arrive, at most one
     /// per block. The blocks without one are returned.
     async fn send_part(
         &self,
@@ -248,11 +314,17 @@ impl PutCall<'_> {
                 continue;
             };
             match completion.result {
-                Ok(PutAck { generation, existed }) => {
+                Ok(PutAck { existed, .. }) => {
                     outcome = CallOutcome::Answered;
-                    let stored = PutResult::Stored { node: peer.node, generation, existed };
+                    let stored = PutResult::Stored { node: peer.node, existed };
                     // The receiver is polled together with this future, so it still exists.
                     let _ = results.send((position, stored));
+                }
+                // The key is stored with another length, and a second node must not store another version. A durable
+                // put continues, because a node without a disk gives the same answer.
+                Err(BlockStatus::BadRequest) if self.ack == AckLevel::Host => {
+                    outcome = CallOutcome::Answered;
+                    let _ = results.send((position, PutResult::NotStored(NotStoredReason::Failed)));
                 }
                 Err(status) => {
                     outcome = outcome.max(CallOutcome::from_status(status));

@@ -17,6 +17,9 @@ use super::auth::namespace_of;
 use crate::peers::AnnouncedBlocks;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
+/// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
+const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
+
 /// Answers from this node's copy of the directory and from its store. It calls other nodes only if a lookup
 /// requires a fresher answer.
 #[derive(Clone)]
@@ -36,6 +39,7 @@ impl Directory for DirectoryService {
     ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
         let started_at = Instant::now();
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
+        let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);
         let request = request.into_inner();
         let keys = keys_of(&request.keys, 1)?;
         let freshness = freshness_of(request.freshness)?;
@@ -74,7 +78,9 @@ impl Directory for DirectoryService {
             })
             .collect();
         nodes.retain(|node| replica_nodes.contains(&node.node_id));
-        self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
+        if !precedes_put {
+            self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
+        }
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),

@@ -2,6 +2,7 @@
 //! into wire statuses.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use hearth_cluster::{Cluster, Member};
@@ -22,7 +23,7 @@ use crate::peers::Announcer;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
 use crate::telemetry;
-use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
+use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 
 /// The block service of a node for one transport.
 pub(crate) struct StoreService {
@@ -154,7 +155,7 @@ impl BlockService for StoreService {
         let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
         let put = match request.is_copy {
             true => self.put_replica(id, slot, meta, request.ack, deadline).await,
-            false => self.store.put(id, slot, meta, request.ack, deadline).await,
+            false => self.put_block(id, slot, meta, request.ack, deadline).await,
         };
         let outcome = put
             .map_err(|error| put_status(&error, request.ack))
@@ -192,6 +193,37 @@ impl BlockService for StoreService {
 }
 
 impl StoreService {
+    /// Stores a block. If the key is stored with other bytes of the same length, the first version stays and receives
+    /// the retention and the durability of this put, because GPUs do not repeat their rounding.
+    async fn put_block(
+        &self,
+        id: BlockId,
+        slot: SlotMut,
+        meta: PutMeta,
+        ack: AckLevel,
+        deadline: Instant,
+    ) -> Result<PutOutcome, PutError> {
+        let len = slot.len();
+        let conflict = match self.store.put(id, slot, meta, ack, deadline).await {
+            Err(conflict @ PutError::Conflict { .. }) => conflict,
+            other => return other,
+        };
+        // The store accepts a repeated put only with the stored bytes, so the node repeats the put with them.
+        let GetOutcome::Hit(stored) = self.store.get(&id, deadline).await? else {
+            // The first version was evicted or is corrupt. The client sends the block again, here or to another node.
+            return Err(PutError::Overloaded);
+        };
+        if stored.len() != len {
+            PUT_CONFLICTS.fetch_add(1, Ordering::Relaxed);
+            return Err(conflict);
+        }
+        let mut slot = self.store.reserve(len, deadline).await.map_err(|_| PutError::Overloaded)?;
+        slot.copy_from_slice(&stored);
+        let meta = PutMeta { crc32: stored.crc32(), ..meta };
+        drop(stored);
+        self.store.put(id, slot, meta, ack, deadline).await
+    }
+
     /// Stores a replica that another node sends. The replica is neither announced nor copied further. Once it
     /// is durable, it leaves the arena, which is reserved for blocks that engines read here.
     async fn put_replica(
@@ -203,7 +235,7 @@ impl StoreService {
         deadline: Instant,
     ) -> Result<PutOutcome, PutError> {
         self.new_blocks.expect_replica(id);
-        let put = self.store.put(id, slot, meta, ack, deadline).await;
+        let put = self.put_block(id, slot, meta, ack, deadline).await;
         if !put.as_ref().is_ok_and(|outcome| !outcome.existed) {
             self.new_blocks.cancel_replica(&id);
         } else if ack == AckLevel::Durable {

@@ -4,4 +4,5 @@ mod announcements;
 mod blocks;
 mod encryption;
 mod full_disk;
+mod repeated_puts;
 mod replicas;

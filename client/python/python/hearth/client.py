@@ -158,6 +158,9 @@ class Client:
     ) -> BlockResults:
         """Stores each block from its buffer. The blocks must be consecutive blocks of a prompt.
 
+        A block that is already stored keeps its bytes, even if the buffer has other ones, and has the status `existed`.
+        If the stored block has another length, the status is `failed`.
+
         Args:
             keys: The keys of the blocks.
             buffers: One buffer per key.

@@ -1,6 +1,7 @@
 //! The time of the latest fault of each kind, derived from counters and from the state of the cluster.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_cluster::Cluster;
@@ -9,7 +10,7 @@ use hearth_proto::v1::NodeState;
 use hearth_store::StoreStats;
 use metrics::gauge;
 
-use super::transfers::{GET_MISSES, PUT_FAILURES};
+use super::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES};
 use crate::replication::ReplicationCounters;
 
 /// The faults that a node has observed since its start.
@@ -42,7 +43,7 @@ impl FaultHistory {
             ("disk_full", stats.growth_failures),
             ("dropped_write", stats.nvme_dropped_writes),
             ("get_deadline", GET_MISSES.count(BlockStatus::DeadlineExceeded)),
-            ("put_conflict", stats.conflicts),
+            ("put_conflict", PUT_CONFLICTS.load(Ordering::Relaxed)),
             (
                 "put_refused",
                 PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded),

@@ -5,6 +5,7 @@ mod faults;
 pub(crate) mod lookups;
 pub(crate) mod transfers;
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hearth_cluster::Cluster;
@@ -113,7 +114,7 @@ impl NodeMetrics {
         counter!("hearth_nvme_written_payload_bytes_total").absolute(s.nvme_written_payload_bytes);
         gauge!("hearth_nvme_payload_bytes").set(s.nvme_payload_bytes as f64);
         counter!("hearth_nvme_rejected_blocks_total").absolute(s.nvme_rejected_blocks);
-        counter!("hearth_put_conflicts_total").absolute(s.conflicts);
+        counter!("hearth_put_conflicts_total").absolute(transfers::PUT_CONFLICTS.load(Ordering::Relaxed));
         counter!("hearth_nvme_stale_reads_total").absolute(s.stale_blocks);
         counter!("hearth_nvme_dropped_writes_total").absolute(s.nvme_dropped_writes);
         gauge!("hearth_nvme_failed_extents").set(s.failed_extents as f64);
@@ -155,7 +156,10 @@ fn describe_store() {
     describe_counter!("hearth_put_bytes_total", "Payload bytes stored on this node");
     describe_counter!("hearth_evicted_blocks_total", "Blocks evicted from a tier of this node");
     describe_counter!("hearth_corrupt_blocks_total", "Blocks that failed their checksum when they were read");
-    describe_counter!("hearth_put_conflicts_total", "Puts refused because the key already has other bytes");
+    describe_counter!(
+        "hearth_put_conflicts_total",
+        "Puts refused because the key is stored with another length"
+    );
     describe_gauge!("hearth_pinned_bytes", "Payload bytes of pinned blocks, at least 4 KiB each");
     describe_gauge!("hearth_store_index_bytes", "Memory used by the index of the block store, in bytes");
     describe_counter!("hearth_nvme_io_errors_total", "Reads and writes that an NVMe device failed");

@@ -33,6 +33,9 @@ pub(crate) static PUT_FAILURES: FailureCounts = FailureCounts::new(
         (BlockStatus::TooLarge, "too_large"),
     ],
 );
+/// Puts of a key that is stored with another length. The counter of the store also includes other bytes of the same
+/// length, which are not a fault.
+pub(crate) static PUT_CONFLICTS: AtomicU64 = AtomicU64::new(0);
 
 /// Bytes and durations of the blocks that one transport transfers.
 pub(crate) struct TransferMetrics {

@@ -33,9 +33,9 @@ const FAULT_COUNTERS = {
     command: "hearth pins",
   }),
   hearth_put_conflicts_total: (puts) => ({
-    title: `${plural(puts, "put")} had other bytes than the stored block`,
-    detail: "Two engines use the same keys for different content.",
-    fix: "Compare the weights and the settings of the engines.",
+    title: `${plural(puts, "put")} had another length than the stored block`,
+    detail: "Two engines use the same keys for blocks of different sizes.",
+    fix: "Compare the models and the settings of the engines.",
   }),
 };
 
