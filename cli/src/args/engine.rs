@@ -25,6 +25,9 @@ pub(crate) struct VllmArgs {
     /// replaced. Only engines with the same value share blocks.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) revision: Option<String>,
+    /// Name of a training run. Engines of a run share blocks while they have the same weight version.
+    #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
+    pub(crate) run: Option<String>,
     /// Name under which the engine is registered with the cluster's routers. The engine reports to them how
     /// fast it loads blocks.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
@@ -39,8 +42,19 @@ pub(crate) struct VllmArgs {
         value_name = "PORT"
     )]
     pub(crate) lmcache: Option<u16>,
+    /// Role of the engine if prefill and decode run on separate engines. NIXL transfers the blocks of a request
+    /// between them, and only prefill engines store blocks in Hearth.
+    #[arg(long, value_enum, conflicts_with_all = ["lmcache", "host_memory"], value_name = "ROLE")]
+    pub(crate) role: Option<EngineRole>,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
+}
+
+/// The phase of requests that an engine computes.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub(crate) enum EngineRole {
+    Prefill,
+    Decode,
 }
 
 #[derive(Debug, Args)]
@@ -51,6 +65,9 @@ pub(crate) struct SglangArgs {
     /// Number of tokens in a page, the unit of storage and lookup. The default of SGLang itself may be 1.
     #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..), value_name = "TOKENS")]
     pub(crate) page_size: u32,
+    /// Name of a training run. Engines of a run share blocks while they have the same weight version.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) run: Option<String>,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
 }

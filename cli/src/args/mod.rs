@@ -14,7 +14,9 @@ use hearth_client::TLS_DIR_VARIABLE;
 use hearth_proto::{AckLevel, BlockKey, ClusterId, Layout, LayoutId, PrefixHash};
 
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
-pub(crate) use engine::{EngineCommand, KvEventsArgs, LmcacheAdapter, LmcacheArgs, SglangArgs, VllmArgs};
+pub(crate) use engine::{
+    EngineCommand, EngineRole, KvEventsArgs, LmcacheAdapter, LmcacheArgs, SglangArgs, VllmArgs,
+};
 pub(crate) use router::{CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};
 pub(crate) use tenancy::{

@@ -7,7 +7,7 @@ use hearth_proto::v1::NodeState;
 use serde_json::{Map, Value, json};
 
 use crate::args::{
-    EngineCommand, KvEventsArgs, LmcacheAdapter, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs,
+    EngineCommand, EngineRole, KvEventsArgs, LmcacheAdapter, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs,
 };
 use crate::exit::ExitStatus;
 use crate::output;
@@ -78,6 +78,9 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<(String, Value)> {
     if let Some(revision) = &args.revision {
         store["revision"] = json!(revision);
     }
+    if let Some(run) = &args.run {
+        store["run"] = json!(run);
+    }
     if let Some(instance) = &args.instance {
         store["instance"] = json!(instance);
     }
@@ -98,11 +101,30 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<(String, Value)> {
         transfer["kv_connector_module_path"] = json!(VLLM_PACKAGE);
         transfer["kv_connector_extra_config"] = store;
     }
+    if let Some(role) = args.role {
+        transfer = beside_nixl(transfer, role);
+    }
     let mut events = kv_events_flag(&args.events);
     if let Some((_, events)) = &mut events {
         events["enable_kv_cache_events"] = json!(true);
     }
     std::iter::once(("kv_transfer_config".to_owned(), transfer)).chain(events).collect()
+}
+
+/// Combines the configuration of Hearth's connector with that of NIXL, for a prefill or a decode engine.
+///
+/// *Source*: `MultiConnector` and `NixlConnector` of vLLM 0.32.
+fn beside_nixl(mut hearth: Value, role: EngineRole) -> Value {
+    let (nixl_role, hearth_role) = match role {
+        EngineRole::Prefill => ("kv_producer", "kv_both"),
+        EngineRole::Decode => ("kv_consumer", "kv_consumer"),
+    };
+    hearth["kv_role"] = json!(hearth_role);
+    let nixl = json!({ "kv_connector": "NixlConnector", "kv_role": nixl_role, "kv_load_failure_policy": "recompute" });
+    json!({
+        "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": { "connectors": [nixl, hearth] },
+    })
 }
 
 /// Flags for `sglang serve`.
@@ -113,6 +135,9 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
         [("backend_name", "hearth"), ("module_path", "hearth.sglang"), ("class_name", "HearthHiCache")]
     {
         store[name] = json!(value);
+    }
+    if let Some(run) = &args.run {
+        store["run"] = json!(run);
     }
     store["interface_v1"] = json!(1);
     // The store needs the keys of the preceding pages to determine the eviction order.

@@ -316,6 +316,33 @@ async fn engine_config_prints_settings_for_every_engine() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_config_prints_roles_and_training_runs() {
+    let cluster = start_nodes(1).await;
+    let address = cluster.nodes[0].control_address();
+    let config = |flags: &[&str]| hearth(&address, &[&["engine-config"], flags, &["-o", "json"]].concat());
+    let mut connector = config(&["vllm", "--run", "r7"]).json()["kv_transfer_config"].take();
+    assert_eq!(connector["kv_connector_extra_config"]["run"], "r7");
+    for (role, nixl_role, hearth_role) in
+        [("prefill", "kv_producer", "kv_both"), ("decode", "kv_consumer", "kv_consumer")]
+    {
+        connector["kv_role"] = hearth_role.into();
+        let expected = serde_json::json!({
+            "kv_connector": "MultiConnector", "kv_role": "kv_both", "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": { "connectors": [
+                { "kv_connector": "NixlConnector", "kv_role": nixl_role, "kv_load_failure_policy": "recompute" },
+                connector,
+            ] },
+        });
+        assert_eq!(config(&["vllm", "--run", "r7", "--role", role]).json()["kv_transfer_config"], expected);
+    }
+    let sglang = config(&["sglang", "--run", "r7"]).json();
+    assert_eq!(sglang["hicache_storage_backend_extra_config"]["run"], "r7");
+    config(&["vllm", "--role", "decode", "--lmcache"]).assert_refused("cannot be used with");
+    config(&["vllm", "--role", "decode", "--host-memory", "1GiB"]).assert_refused("cannot be used with");
+    config(&["vllm", "--run", "r7", "--lmcache"]).assert_refused("cannot be used with");
+}
+
 #[test]
 fn every_command_has_an_example_and_every_shell_a_completion() {
     let help = hearth("127.0.0.1:1", &["--help"]);
