@@ -46,7 +46,7 @@ DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
 .PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
-.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-vllm-adapter test-vllm-restart test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
+.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
@@ -228,6 +228,10 @@ VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) \
 # vLLM computes on the CPU. PYTEST_FLAGS="-k tier" selects tests.
 test-vllm: vllm-environment
 	$(VLLM_TESTS) $(PYTEST_FLAGS)
+
+# Runs an engine of each kind of attention for an hour, while the nodes stall and requests are aborted.
+test-soak: vllm-environment
+	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
 
 test-vllm-adapter: vllm-environment
 	$(VLLM_TESTS) without_engine $(PYTEST_FLAGS)

@@ -60,13 +60,16 @@ ENGINES = (
     Engine(
         "SGLang",
         "sglang",
-        {"sglang": ("0.5.20", "0.5.21", "0.5.22", "0.5.23")},
+        {"sglang": ("0.5.20", "0.5.23", "1.0.1")},
         (".",),
         (
             Feature("keys and values of each kind of model", "another_engine_loads"),
             Feature("sliding windows, states, sparse attention", "two_pools"),
             Feature("other numbers of parallel ranks", "other_parallel_sizes"),
             Feature("failures of the store", "test_storage"),
+            Feature("all settings are classified", "test_settings"),
+            Feature("weights that change", "test_weights"),
+            Feature("hints and KV events", "test_metadata"),
         ),
     ),
     Engine(

@@ -27,7 +27,7 @@ Result = TypeVar("Result")
 
 def adapter_config(kind: str, addr: list[str], **params: Any) -> dict[str, Any]:
     """Returns the value of `--l2-adapter` for Hearth."""
-    params["addr"] = addr
+    params = {"addr": addr, "revision": "tests"} | params
     return {"type": kind, "module_path": "hearth.lmcache", "class_name": CLASSES[kind], "adapter_params": params}
 
 

@@ -4,12 +4,16 @@ only a miss.
 
 import time
 from threading import Thread
+from unittest.mock import MagicMock
 
 import pytest
 import torch
 from adapters import LAYOUT, SHAPE, Adapter, adapter_config, content, new_chunks, new_keys
 from lmcache.v1.distributed.api import MemoryLayoutDesc
+from lmcache.v1.distributed.storage_manager import StorageManager
 from nodes import until
+
+from hearth.lmcache.layout import RELEASE
 
 COUNT = 8
 GRACE_SECONDS = 0.5
@@ -46,6 +50,33 @@ def test_chunks_of_other_revisions_are_not_found(adapter):
     assert adapter().store(keys, new_chunks(COUNT))
     other = adapter(revision="other")
     assert not any(other.lookup(keys)) and not any(other.load(keys, new_chunks(COUNT)))
+
+
+def test_servers_without_a_revision_share_no_chunks(adapter, caplog):
+    ours, keys = adapter(revision=""), new_keys(COUNT)
+    assert ours.store(keys, new_chunks(COUNT)) and all(ours.lookup(keys))
+    assert caplog.text.count('"revision" is not set') == 1
+    assert not any(adapter(revision="").lookup(keys))
+
+
+def test_servers_of_other_patch_releases_share_no_chunks(adapter, monkeypatch):
+    keys = new_keys(COUNT)
+    assert adapter().store(keys, new_chunks(COUNT))
+    monkeypatch.setattr("hearth.lmcache.layout.RELEASE", f"{RELEASE}.1")
+    assert not any(adapter().lookup(keys))
+
+
+def test_a_cleared_server_neither_loads_nor_stores_chunks_of_its_revision(adapter, caplog):
+    ours = adapter()
+    batches = [new_keys(COUNT) for _ in range(3)]
+    for keys in batches[:2]:
+        assert ours.store(keys, new_chunks(COUNT))
+        StorageManager.clear(MagicMock())
+        assert not any(ours.lookup(keys))
+    assert ours.store(batches[2], new_chunks(COUNT))
+    other = adapter()
+    assert [any(other.lookup(keys)) for keys in batches] == [True, False, False]
+    assert "was cleared" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -171,6 +202,7 @@ def test_usage_includes_chunks_that_a_silent_store_keeps(adapter, node):
     [
         ({"load_seconds": 1}, "load_seconds"),
         ({"lookup_timeout_ms": "soon"}, "lookup_timeout_ms"),
+        ({"run": "training"}, "weight versions"),
         ({"addr": ["nowhere"]}, "nowhere"),
     ],
     ids=str,

@@ -86,7 +86,7 @@ def read_engine_config(*arguments: str) -> dict[str, Any]:
 def servers(cluster: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[list[Server]]:
     """Two independent servers."""
     monkeypatch.setenv("HEARTH_ADDR", cluster[0].addr)
-    servers = [Server(read_engine_config("lmcache"), tmp_path / f"{index}.log") for index in range(2)]
+    servers = [Server(read_engine_config("lmcache", "--revision", "tests"), tmp_path / f"{index}.log") for index in range(2)]
     try:
         until(lambda: all(server.is_ready() for server in servers), 120)
         yield servers

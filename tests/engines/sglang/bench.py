@@ -37,7 +37,7 @@ def measure_seconds(call: Callable[[], object]) -> float:
 
 def measure(addr: str, transport: str) -> int:
     """Prints the rates of one transport. Returns the number of missing or wrong pages."""
-    engine = Engine([addr], "large", load_timeout_ms=20_000, save_timeout_ms=20_000)
+    engine = Engine([addr], "large", revision="bench", load_timeout_ms=20_000, save_timeout_ms=20_000)
     storage, pool = engine.controller.storage_backend, engine.pools[PoolName.KV]
     ours, theirs = pool.alloc(PAGES * PAGE_TOKENS), pool.alloc(PAGES * PAGE_TOKENS)
     memory = pool.kv_buffer.view(torch.uint8).numpy()

@@ -1,13 +1,17 @@
 """Fixtures: three nodes, and SGLang caches that use them."""
 
 import os
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 from engine import Engine
+from models import write_checkpoint
 from nodes import Node, three_nodes
+
+from hearth.sglang import weight_changes
 
 CAPACITIES = "512MiB", "1GiB"
 """Capacity for all block sizes of the tests, each of which needs its own extents."""
@@ -17,6 +21,7 @@ CAPACITIES = "512MiB", "1GiB"
 def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The hearthd binary at the path in `HEARTHD`."""
     os.environ["HEARTH_SOCKET_DIR"] = str(tmp_path_factory.mktemp("sockets"))
+    os.environ["XDG_CACHE_HOME"] = str(tmp_path_factory.mktemp("cache"))
     return Path(os.environ["HEARTHD"]).resolve()
 
 
@@ -36,11 +41,16 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
 
 
 @pytest.fixture
-def engine(cluster: list[Node]) -> Iterator[Callable[..., Engine]]:
-    """Returns a function that creates engines. By default they use the shared cluster."""
+def engine(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., Engine]]:
+    """Returns a function that creates engines. By default they use the shared cluster and the same checkpoint."""
     engines: list[Engine] = []
+    model = write_checkpoint(tmp_path / "model")
 
     def make(*kind: str, addr: list[str] | None = None, **options: Any) -> Engine:
+        # Each engine stands for a new process. Only the last one may receive requests, because SGLang's settings are global.
+        weight_changes.STARTED_NS = options.pop("started_ns", time.time_ns())
+        weight_changes._observers.clear()
+        options.setdefault("model", model)
         engines.append(Engine(addr or [node.addr for node in cluster], *kind, **options))
         return engines[-1]
 

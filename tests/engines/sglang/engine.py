@@ -4,6 +4,7 @@ The tests write pages directly to host memory, because SGLang copies only from G
 """
 
 import json
+import random
 import time
 from array import array
 from collections.abc import Mapping
@@ -15,14 +16,15 @@ import torch
 from models import PAGE_TOKENS, WINDOW_TOKENS, cache_of
 from sglang.srt.mem_cache.base_prefix_cache import CacheRequestHandle, MatchPrefixParams
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer
-from sglang.srt.mem_cache.pool_host import common
+from sglang.srt.mem_cache.pool_host import base, common
 from sglang.srt.mem_cache.radix_cache import RadixKey
 from sglang.srt.mem_cache.unified_radix_cache import UnifiedRadixCache
 from sglang.srt.mem_cache.utils import get_storage_hash_str
-from sglang.srt.runtime_context import get_parallel
+from sglang.srt.runtime_context import get_context, get_parallel
 from sglang.srt.server_args import ServerArgs, set_global_server_args_for_scheduler
 
 TIMEOUT_S = 30
+PROMPT_TOKENS = 8 * PAGE_TOKENS
 LAST_PAGES = {PoolName.SWA: WINDOW_TOKENS // PAGE_TOKENS, PoolName.MAMBA: 1}
 """Number of pages at the end of a prompt that are in pools with a window."""
 
@@ -33,6 +35,8 @@ Pages = dict[tuple[str, str], bytes]
 common.ALLOC_MEMORY_FUNCS["cpu"] = lambda dims, **options: common.alloc_with_host_register(
     dims, **options | {"pin_memory": False}
 )
+# SGLang refuses any pool on a host with less than 10 GiB of free memory.
+base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0
 _requests = count()
 
 
@@ -49,6 +53,7 @@ class Engine:
         has_metrics: bool = False,
         served: Mapping[str, Any] | None = None,
         heads: int = 2,
+        model: str | None = None,
         **extra: Any,
     ) -> None:
         backend_config = {
@@ -72,6 +77,8 @@ class Engine:
         # SGLang reads this from the model's configuration, which does not exist here.
         arguments._mamba_cache_chunk_size = 4 * PAGE_TOKENS
         set_global_server_args_for_scheduler(arguments)
+        # With any other path in its arguments, SGLang needs a real model.
+        get_context().override("test", model_path=model or "dummy")
         parameters = cache_of(kind, dtype, heads, enable_metrics=has_metrics)
         with _of_rank(*rank):
             self.cache = UnifiedRadixCache(params=parameters)
@@ -100,10 +107,10 @@ class Engine:
         self.pools[PoolName.KV].free(indices)
         return pages, saved
 
-    def load(self, prompt: list[int]) -> tuple[Pages, int]:
+    def load(self, prompt: list[int], **options: Any) -> tuple[Pages, int]:
         """Loads a prompt as for a new request. Returns the pages of the tree's last node and the tokens found."""
         request, key = CacheRequestHandle(str(next(_requests)), 0), array("q", prompt)
-        self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key)
+        self.cache.prefetch_from_storage(request, self.cache.root_node_handle(), key, **options)
         end = time.monotonic() + TIMEOUT_S
         while not self.cache.check_prefetch_progress(request):
             assert time.monotonic() < end, "the prefetch did not end in time"
@@ -143,6 +150,11 @@ class Engine:
             (str(name), key): page.contiguous().view(torch.uint8).numpy().tobytes()
             for key, page in zip(hashes, pages, strict=True)
         }
+
+
+def prompt(tokens: int = PROMPT_TOKENS) -> list[int]:
+    """Returns a new random prompt."""
+    return random.choices(range(100_000), k=tokens)
 
 
 def hashes_of(prompt: list[int]) -> list[str]:

@@ -1,8 +1,10 @@
 """Parameters of SGLang's cache for several kinds of models, without weights and with unused device caches."""
 
+from pathlib import Path
 from typing import Any
 
 import torch
+from safetensors.torch import save_file
 from sglang.srt.configs.mamba_utils import Mamba2CacheParams, Mamba2StateShape
 from sglang.srt.mem_cache.allocator import TokenToKVPoolAllocator
 from sglang.srt.mem_cache.allocator.swa import SWATokenToKVPoolAllocator
@@ -25,6 +27,17 @@ WINDOW_TOKENS = 2 * PAGE_TOKENS
 REQUESTS = 4
 SMALL = {"head_num": 2, "head_dim": 64}
 LARGE = {"head_num": 8, "head_dim": 128}
+HAS_TREE_SLOTS = hasattr(CacheInitParams, "tree_slots")
+"""Whether the cache has the parameters of SGLang 1.0."""
+
+
+def write_checkpoint(folder: Path, value: int = 0) -> str:
+    """Writes a checkpoint, and returns its path. Checkpoints with different values differ in one byte."""
+    folder.mkdir(exist_ok=True)
+    tensor = torch.zeros(1 << 20, dtype=torch.uint8)
+    tensor[333_333] = value
+    save_file({"weight": tensor}, folder / "model.safetensors")
+    return str(folder)
 
 
 def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, **options: Any) -> CacheInitParams:
@@ -62,9 +75,28 @@ def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, **options: Any) -> C
         token_to_kv_pool_allocator=allocator,
         page_size=PAGE_TOKENS,
         disable=False,
-        tree_components=(ComponentType.FULL, *others),
+        **_tree_of(requests, allocator, others),
         **options,
     )
+
+
+def _tree_of(requests: ReqToTokenPool, allocator: Any, others: tuple[ComponentType, ...]) -> dict[str, Any]:
+    """Returns the parameter with the components of the radix tree, which SGLang derives from the pools since 1.0."""
+    if not HAS_TREE_SLOTS:
+        return {"tree_components": (ComponentType.FULL, *others)}
+    from sglang.srt.mem_cache.static_kv_storage import StaticPoolShape, kv_storage_of
+
+    has_window, has_state = ComponentType.SWA in others, ComponentType.MAMBA in others
+    if has_state:
+        allocator.state = requests.state
+    shape = StaticPoolShape(
+        has_window=has_window,
+        has_state=has_state,
+        token_capacity=TOKENS,
+        window=WINDOW_TOKENS if has_window else None,
+        checkpoint_interval=4 * PAGE_TOKENS if has_state else None,
+    )
+    return {"tree_slots": tuple(kv_storage_of(requests, allocator, shape=shape).tree_slots())}
 
 
 def _requests_with_states() -> HybridReqToTokenPool:
@@ -81,7 +113,7 @@ def _requests_with_states() -> HybridReqToTokenPool:
         size=REQUESTS,
         mamba_size=5 * REQUESTS,
         mamba_spec_state_size=REQUESTS,
-        max_context_len=TOKENS,
+        **{"row_width" if HAS_TREE_SLOTS else "max_context_len": TOKENS},
         device="cpu",
         enable_memory_saver=False,
         cache_params=Mamba2CacheParams(shape=shape, layers=[0, 2]),

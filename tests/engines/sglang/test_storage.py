@@ -3,29 +3,21 @@ the store is only a miss.
 """
 
 import logging
-import random
 import time
-from threading import Thread
+from threading import Thread, Timer
 from typing import Any
 
 import pytest
 import torch
-from engine import hashes_of
+from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import PAGE_TOKENS
 from nodes import until
 from prometheus_client import REGISTRY
-from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.runtime_context import get_context
 
-PROMPT_TOKENS = 8 * PAGE_TOKENS
 HEADS = 2
 GRACE_SECONDS = 0.5
-
-
-def prompt(tokens: int = PROMPT_TOKENS) -> list[int]:
-    return random.choices(range(100_000), k=tokens)
 
 
 @pytest.mark.parametrize(
@@ -101,21 +93,6 @@ def test_pages_of_other_layouts_are_not_found(engine, other):
     assert engine(**ours).load(tokens) == stored
 
 
-def test_pages_of_other_adapters_or_scales_are_not_found(engine, tmp_path):
-    adapter, scales = tmp_path / "adapter_model.safetensors", tmp_path / "scales.json"
-    for file in (adapter, scales):
-        file.write_bytes(b"old")
-    served = {"lora_paths": [LoRARef(lora_name="a", lora_path=str(tmp_path))], "quantization_param_path": str(scales)}
-    tokens = prompt()
-    stored = engine(served=served).save(tokens)
-    assert engine(served=served).load(tokens) == stored
-    for file in (adapter, scales):
-        file.write_bytes(b"new")
-        assert engine(served=served).load(tokens) == ({}, 0)
-        file.write_bytes(b"old")
-    assert engine(served=served).load(tokens) == stored
-
-
 def test_engines_that_share_no_pages_log_the_reason(engine, node, caplog):
     engine(addr=[node.addr])
     engine(addr=[node.addr], revision="other")
@@ -178,6 +155,18 @@ def test_a_silent_store_is_a_miss_on_time(engine, node, caplog):
     until(lambda: ours.load(tokens) == stored)
 
 
+def test_pages_are_saved_after_a_short_stall(engine, node):
+    ours, tokens = engine(addr=[node.addr]), prompt()
+    ours.save(prompt())
+    storage = ours.controller.storage_backend
+    node.pause()
+    try:
+        until(lambda: storage.exists("a page") or storage._client.is_unavailable)
+    finally:
+        Timer(0.2, node.resume).start()
+    assert ours.save(tokens)[1] == PROMPT_TOKENS
+
+
 def test_an_engine_starts_and_serves_without_a_store(engine):
     ours = engine(addr=["127.0.0.1:1"], save_timeout_ms=500)
     assert ours.load(prompt()) == ({}, 0)
@@ -237,6 +226,7 @@ def test_sglang_reports_its_metrics(engine):
         ({"load_seconds": 1}, "load_seconds"),
         ({"lookup_timeout_ms": "soon"}, "lookup_timeout_ms"),
         ({"save_timeout_ms": 0}, "save_timeout_ms"),
+        ({"kv_events": "no"}, "kv_events"),
         ({"addr": ["nowhere"]}, "nowhere"),
     ],
     ids=str,
@@ -244,27 +234,6 @@ def test_sglang_reports_its_metrics(engine):
 def test_invalid_settings_are_named_in_the_error(engine, settings, message):
     with pytest.raises(ValueError, match=message):
         engine(**settings)
-
-
-@pytest.mark.parametrize(
-    "replace",
-    [lambda ours: ours.cache.reset(), lambda ours: get_context().override("test", weight_version="other")],
-    ids=["flushed", "version"],
-)
-@pytest.mark.parametrize("kind", ["mha", "swa"])
-def test_pages_of_other_weights_are_not_found(engine, replace, kind, caplog):
-    before, after = prompt(), prompt()
-    ours = engine(kind)
-    ours.save(before)
-    replace(ours)
-    assert ours.load(before) == ({}, 0)
-    assert "may be others now" in caplog.text
-    ours.save(after)
-    assert ours.load(after)[1] == PROMPT_TOKENS
-    # Create this engine last, because all engines of a process share SGLang's settings.
-    other = engine(kind)
-    assert other.load(after) == ({}, 0)
-    assert other.load(before)[1] == PROMPT_TOKENS
 
 
 def test_an_engine_cannot_clear_the_shared_store(engine, caplog):

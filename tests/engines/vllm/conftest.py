@@ -20,12 +20,13 @@ END_SECONDS_MAX = 300
 
 
 class Engine:
-    """A vLLM engine in a separate process, which logs to `log`."""
+    """A vLLM engine in a separate process, which logs to `log`. The option `variables` has its further environment."""
 
     def __init__(
         self, folder: Path, model: str, log: Path, flags: dict[str, Any], options: dict[str, Any]
     ) -> None:
         options = options | flags
+        variables = options.pop("variables", {})
         environment = os.environ | {
             "HF_HUB_OFFLINE": "1",
             "LOADING_FILE": str(log.with_suffix(".loading")),
@@ -42,7 +43,7 @@ class Engine:
         with log.open("wb") as file:
             self._process = subprocess.Popen(
                 [sys.executable, str(ENGINE), str(folder), model, json.dumps(options)],
-                env=environment,
+                env=environment | variables,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=file,
@@ -58,7 +59,7 @@ class Engine:
         """Waits until the engine is ready."""
         assert self._answer() == "ready"
 
-    def ask(self, prompt: list[int]) -> None:
+    def ask(self, prompt: list[int] | dict[str, Any]) -> None:
         """Starts a request with a prompt."""
         self._process.stdin.write(json.dumps(prompt) + "\n")
         self._process.stdin.flush()
@@ -71,6 +72,12 @@ class Engine:
         """Serves a prompt and returns the result."""
         self.ask(prompt)
         return self.answer()
+
+    def ask_batch(
+        self, prompts: list[list[int]], aborts: dict[int, int] | None = None, new_tokens: int = 16, salt: str | None = None
+    ) -> None:
+        """Starts requests at the same time. `serve_batch` in `engine.py` describes the arguments and the answer."""
+        self.ask({"prompts": prompts, "aborts": aborts or {}, "new_tokens": new_tokens, "salt": salt})
 
     def clear_cache(self) -> None:
         """Clears the engine's own cache."""
@@ -122,12 +129,16 @@ def engine(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Ite
     engines: list[Engine] = []
 
     def make(
-        with_hearth: bool = True, settings: dict[str, Any] | None = None, model: str = "llama", **options: Any
+        with_hearth: bool = True,
+        settings: dict[str, Any] | None = None,
+        model: str = "llama",
+        role: str = "kv_both",
+        **options: Any,
     ) -> Engine:
         flags = json.loads(print_engine_flags(cluster, "-o", "json")) if with_hearth else {}
         if with_hearth:
             transfer = flags["kv_transfer_config"]
-            transfer |= {"kv_connector": "WatchedConnector", "kv_connector_module_path": "watched"}
+            transfer |= {"kv_connector": "WatchedConnector", "kv_connector_module_path": "watched", "kv_role": role}
             transfer["kv_connector_extra_config"] |= settings or {}
         log = folder / f"engine-{len(engines)}.log"
         engines.append(Engine(folder / "models", model, log, flags, options))

@@ -1,7 +1,8 @@
 """A program with one vLLM engine and a tiny model, whose generated weights are the same in every run.
 
 Usage: engine.py MODELS_FOLDER MODEL ENGINE_OPTIONS. `models.py` has the models. Each line of stdin is a list of token
-ids, for which the program prints a line with the result. An empty list clears the engine's own cache.
+ids, for which the program prints a line with the result. An empty list clears the engine's own cache. An object is a batch
+for `serve_batch`. With the option `model_folder`, the engine serves that checkpoint instead of generated weights.
 """
 
 import json
@@ -15,6 +16,8 @@ from models import configuration
 
 NEW_TOKENS = 16
 WEIGHTS_FACTOR = 100
+BATCH_SECONDS_MAX = 240
+"""An engine that has not answered a batch after this time hangs."""
 
 
 def make_answers_telling() -> None:
@@ -47,15 +50,57 @@ def make_answers_telling() -> None:
 def write_model(folder: Path, name: str) -> str:
     """Writes the configuration of a model. Returns its path."""
     (folder / name).mkdir(parents=True, exist_ok=True)
-    (folder / name / "config.json").write_text(json.dumps(configuration(name)))
+    # Another engine may be reading the file.
+    written = folder / name / f".{os.getpid()}"
+    written.write_text(json.dumps(configuration(name)))
+    written.replace(folder / name / "config.json")
     return str(folder / name)
+
+
+def counters_of(engine: Any) -> dict[str, float]:
+    """Returns the counters of Hearth and of the engine's own cache."""
+    metrics = (metric for metric in engine.get_metrics() if hasattr(metric, "value"))
+    return {metric.name: metric.value for metric in metrics if "hearth" in metric.name or "prefix" in metric.name}
+
+
+def serve_batch(
+    engine: Any, prompts: list[list[int]], aborts: dict[str, int], new_tokens: int, salt: str | None
+) -> dict[str, Any]:
+    """Serves prompts at the same time. `aborts` has the step at which a request is aborted, by its index. Requests with a
+    new `salt` find no block anywhere.
+
+    Returns the tokens of each answer, the number of unanswered requests, and the pages that are in use afterwards.
+    """
+    from vllm import SamplingParams
+
+    sampling = SamplingParams(temperature=0, max_tokens=new_tokens, ignore_eos=True, detokenize=False)
+    front, core = engine.llm_engine, engine.llm_engine.engine_core.engine_core
+    for index, prompt in enumerate(prompts):
+        front.add_request(str(index), {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {}), sampling)
+    tokens: list[list[int] | None] = [None] * len(prompts)
+    end, steps = time.monotonic() + BATCH_SECONDS_MAX, 0
+    while core.scheduler.has_requests() and time.monotonic() < end:
+        if aborted := [index for index, step in aborts.items() if step == steps]:
+            front.abort_request(aborted)
+        for output in front.step():
+            if output.finished:
+                tokens[int(output.request_id)] = list(output.outputs[0].token_ids)
+        steps += 1
+    pool = core.scheduler.kv_cache_manager.block_pool
+    return {
+        "tokens": tokens,
+        "unanswered": sum(answer is None and str(index) not in aborts for index, answer in enumerate(tokens)),
+        "used_pages": pool.num_gpu_blocks - 1 - pool.get_num_free_blocks(),
+        "counters": counters_of(engine),
+    }
 
 
 def main(folder: Path, name: str, options: dict[str, Any]) -> None:
     # Redirect vLLM's own output, so that stdout has only the results.
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)
-    model = write_model(folder, name)
+    checkpoint = options.pop("model_folder", None)
+    model = checkpoint or write_model(folder, name)
     speculative = options.get("speculative_config", {})
     if "model" in speculative:
         speculative["model"] = write_model(folder, speculative["model"])
@@ -63,15 +108,9 @@ def main(folder: Path, name: str, options: dict[str, Any]) -> None:
     from vllm import LLM, SamplingParams
 
     make_answers_telling()
-    engine = LLM(
-        model,
-        load_format="dummy",
-        skip_tokenizer_init=True,
-        enforce_eager=True,
-        disable_log_stats=False,
-        max_num_seqs=8,
-        **{"block_size": 32, "max_model_len": 4096, "dtype": "float32"} | options,
-    )
+    defaults = {"block_size": 32, "max_model_len": 4096, "dtype": "float32", "max_num_seqs": 8, "enforce_eager": True}
+    load_format = "auto" if checkpoint else "dummy"
+    engine = LLM(model, load_format=load_format, skip_tokenizer_init=True, disable_log_stats=False, **defaults | options)
     sampling = SamplingParams(temperature=0, max_tokens=NEW_TOKENS, ignore_eos=True, detokenize=False)
     answers.write(json.dumps("ready") + "\n")
     for line in sys.stdin:
@@ -79,13 +118,15 @@ def main(folder: Path, name: str, options: dict[str, Any]) -> None:
         if not prompt:
             answers.write(json.dumps(engine.reset_prefix_cache()) + "\n")
             continue
+        if isinstance(prompt, dict):
+            answers.write(json.dumps(serve_batch(engine, **prompt)) + "\n")
+            continue
         (output,) = engine.generate({"prompt_token_ids": prompt}, sampling, use_tqdm=False)
-        counters = {metric.name: metric.value for metric in engine.get_metrics() if hasattr(metric, "value")}
         answer = {
             "tokens": list(output.outputs[0].token_ids),
             "cached": output.num_cached_tokens,
             "seconds": time.monotonic() - began,
-            "counters": {name: value for name, value in counters.items() if "hearth" in name or "prefix" in name},
+            "counters": counters_of(engine),
         }
         answers.write(json.dumps(answer) + "\n")
     engine.llm_engine.engine_core.shutdown()

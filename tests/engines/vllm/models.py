@@ -1,5 +1,7 @@
 """Configurations of tiny models, one for each kind of cache in vLLM."""
 
+import json
+from pathlib import Path
 from typing import Any
 
 COMMON = {
@@ -38,6 +40,22 @@ MODELS: dict[str, dict[str, Any]] = {
         "query_pre_attn_scalar": 64,
         "sliding_window": 128,
         "sliding_window_pattern": 2,
+    },
+    "phi-3": {
+        "architectures": ["Phi3ForCausalLM"],
+        "model_type": "phi3",
+        "num_hidden_layers": 2,
+        "num_key_value_heads": 4,
+        "pad_token_id": 0,
+        "original_max_position_embeddings": 2048,
+        "rope_scaling": {"type": "longrope", "short_factor": [1.0] * 32, "long_factor": [4.0] * 32},
+    },
+    "small-llama": {
+        "architectures": ["LlamaForCausalLM"],
+        "model_type": "llama",
+        "num_hidden_layers": 2,
+        "num_key_value_heads": 2,
+        "head_dim": 64,
     },
     "deepseek-v3": {
         "architectures": ["DeepseekV3ForCausalLM"],
@@ -120,3 +138,27 @@ MODELS: dict[str, dict[str, Any]] = {
 def configuration(name: str) -> dict[str, Any]:
     """Returns the content of a model's `config.json`."""
     return COMMON | MODELS[name]
+
+
+def write_checkpoint(folder: Path, seed: int, changed_tokens: range = range(0)) -> str:
+    """Writes `small-llama` with random weights, and returns its path. `changed_tokens` get other embeddings."""
+    import torch
+    from safetensors.torch import save_file
+
+    config, generator = configuration("small-llama"), torch.Generator().manual_seed(seed)
+    hidden, inner, heads = config["hidden_size"], config["intermediate_size"], config["num_key_value_heads"] * 64
+    shapes = dict.fromkeys(("model.embed_tokens", "lm_head"), (config["vocab_size"], hidden)) | {"model.norm": (hidden,)}
+    for layer in range(config["num_hidden_layers"]):
+        parts = {"input_layernorm": (hidden,), "post_attention_layernorm": (hidden,), "mlp.down_proj": (hidden, inner)}
+        parts |= {f"self_attn.{name}_proj": (heads if name in "kv" else hidden, hidden) for name in "qkvo"}
+        parts |= {f"mlp.{name}_proj": (inner, hidden) for name in ("gate", "up")}
+        shapes |= {f"model.layers.{layer}.{name}": shape for name, shape in parts.items()}
+    weights = {
+        f"{name}.weight": 0.1 * torch.randn(shape, generator=generator) if len(shape) > 1 else torch.ones(shape)
+        for name, shape in shapes.items()
+    }
+    weights["model.embed_tokens.weight"][list(changed_tokens)] *= -1
+    folder.mkdir(parents=True, exist_ok=True)
+    (folder / "config.json").write_text(json.dumps(config))
+    save_file(weights, folder / "model.safetensors", {"format": "pt"})
+    return str(folder)

@@ -140,9 +140,6 @@ def test_a_full_staging_buffer_saves_the_start_of_a_prompt(later):
 def test_engines_compute_a_new_prompt_once(later: LaterEngines):
     # The first one has enough staging memory to store the whole prompt.
     engines, asked = (later.other, later.restarted), prompt(12, 3_000)
-    for seed, engine in enumerate(engines, 13):
-        # It measures its speed.
-        engine.serve(prompt(seed, 500))
     before = sum(count_tokens(engine.serve([3, 4, 5]), "loaded") for engine in engines)
     for engine in engines:
         engine.ask(asked)
@@ -275,7 +272,6 @@ def test_a_load_from_a_stalled_store_ends_by_its_timeout(later, cluster: list[No
 
 
 def test_a_load_from_a_killed_store_ends_by_its_timeout(plain, later, cluster: list[Node]):
-    # The other engine has just measured a store that stalls, and loads nothing for some time.
     engine = later.other
     engine.clear_cache()
     answer = answer_without_store(engine, LONG, lambda: [node.kill() for node in cluster])

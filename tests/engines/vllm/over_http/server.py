@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 import time
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,16 @@ from PIL import Image
 
 START_SECONDS_MAX = 600
 ANSWER_TOKENS = 12
+
+
+@dataclass
+class Completion:
+    """The answer to a prompt."""
+
+    tokens: list[int]
+    cached_tokens: int
+    transfer: dict[str, Any] | None
+    """The parameters with which a decode engine receives the prompt's blocks."""
 
 
 class Server:
@@ -67,14 +78,32 @@ class Server:
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
         return answer.json()["choices"][0]["message"]["content"], cached / usage["prompt_tokens"]
 
+    def post(self, path: str, **body: Any) -> Any:
+        """Sends a request that must succeed, and returns the JSON of its response, if it has any."""
+        answer = httpx.post(f"http://127.0.0.1:{self.port}/{path}", json=body, timeout=START_SECONDS_MAX)
+        assert answer.is_success, answer.text
+        return answer.json() if answer.content else None
+
+    def complete(self, prompt: list[int], **options: Any) -> Completion:
+        """Continues a prompt of token ids."""
+        request = {"max_tokens": ANSWER_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True} | options
+        answer = self.post("v1/completions", prompt=prompt, **request)
+        cached = (answer["usage"].get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+        return Completion(answer["choices"][0]["token_ids"], cached, answer.get("kv_transfer_params"))
+
+    def counter(self, name: str) -> float:
+        """Returns the sum of a metric over its labels."""
+        metrics = httpx.get(f"http://127.0.0.1:{self.port}/metrics").text.splitlines()
+        return sum(float(line.split()[-1]) for line in metrics if line.startswith(f"vllm:{name}{{"))
+
     def wait_until_saved(self) -> None:
         """Waits until the number of saved blocks does not change any more."""
         before, saved = -1, 0
         while saved != before:
             time.sleep(1)
-            metrics = httpx.get(f"http://127.0.0.1:{self.port}/metrics").text.splitlines()
-            counters = [line for line in metrics if line.startswith("vllm:hearth_saved_blocks_total")]
-            before, saved = saved, sum(float(line.split()[-1]) for line in counters)
+            # An idle engine reports its saves in its next step.
+            self.complete([3, 4, 5], max_tokens=2)
+            before, saved = saved, self.counter("hearth_saved_blocks_total")
         assert saved, self.log.read_text()[-4_000:]
 
     def end(self) -> None:

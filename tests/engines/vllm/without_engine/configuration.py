@@ -1,29 +1,31 @@
-"""The configuration of an engine, as far as the integration reads it."""
+"""Configurations of engines that are never started."""
 
-from collections.abc import Sequence
-from types import SimpleNamespace
+import json
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
 
-from huggingface_hub import ResolvedRevision
-from transformers import LlamaConfig
+from models import configuration
+from vllm.config import KVTransferConfig, VllmConfig
+from vllm.engine.arg_utils import EngineArgs
 
-COMMIT = "a" * 40
+MODELS = TemporaryDirectory(prefix="hearth-models-")
 
 
-def served(
-    dtype: str = "bfloat16",
-    model: str = "hub/tiny",
-    commit: str | None = COMMIT,
-    hashing: str = "sha256",
-    skipped: Sequence[str] = (),
-) -> SimpleNamespace:
-    """Returns the parts of an engine's configuration that the tier reads."""
-    revision = ResolvedRevision(commit) if commit else None
-    names = {"model": model, "model_weights": "", "revision": revision, "served_model_name": model}
-    return SimpleNamespace(
-        model_config=SimpleNamespace(**names, quantization=None, dtype=dtype, hf_config=LlamaConfig()),
-        cache_config=SimpleNamespace(
-            cache_dtype="auto", kv_cache_dtype_skip_layers=skipped, prefix_caching_hash_algo=hashing
-        ),
-        load_config=SimpleNamespace(load_format="auto", download_dir=None),
-        speculative_config=None,
+def write_model(name: str, weights: bytes = b"weights") -> Path:
+    """Writes a model whose file of weights has this content, unless the model exists. Returns its folder."""
+    folder = Path(MODELS.name, name)
+    if not folder.exists():
+        folder.mkdir()
+        (folder / "config.json").write_text(json.dumps(configuration("small-llama")))
+        (folder / "model.safetensors").write_bytes(weights)
+    return folder
+
+
+def served(model: Path | None = None, role: str = "kv_both", **flags: Any) -> VllmConfig:
+    """Returns the configuration of an engine with Hearth. `flags` are those of `vllm serve`."""
+    transfer = KVTransferConfig(
+        kv_connector="HearthConnector", kv_connector_module_path="hearth.vllm", kv_role=role, kv_load_failure_policy="recompute"
     )
+    defaults = {"skip_tokenizer_init": True, "enforce_eager": True, "dtype": "bfloat16", "kv_transfer_config": transfer}
+    return EngineArgs(model=str(model or write_model("tiny")), **defaults | flags).create_engine_config()

@@ -2,10 +2,11 @@
 
 import pytest
 
-from hearth.vllm.connector.load_cost import RETRY_SECONDS, ComputeSpeed, LoadCost, count_pairs, has_fallen_behind
+from hearth.vllm.connector.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs, has_fallen_behind
 
 BLOCK_TOKENS, BLOCKS = 16, 200
 TOKEN_SECONDS, PAIR_SECONDS = 1e-4, 1e-7
+NOW = 1_000
 
 
 def compute_seconds(first: int, last: int) -> float:
@@ -34,47 +35,74 @@ def test_equal_steps_give_the_time_of_a_token():
     assert speed.seconds(0, 500) == pytest.approx(1)
 
 
-def test_everything_is_loaded_until_a_load_was_slow(cost):
+def record(cost: LoadCost, tier: str, blocks: int, seconds: float, now: float) -> None:
+    cost.record_load(tier, blocks, seconds, compute_seconds(0, BLOCKS * BLOCK_TOKENS) / BLOCKS, now)
+
+
+def make_slow(cost: LoadCost, tier: str) -> None:
+    """Records two slow loads, one after the other, and lets a request try the tier again at the time `NOW`."""
+    for end in (NOW - 20, NOW):
+        record(cost, tier, 10, 10, end)
+    assert chosen(cost, [tier] * BLOCKS) == BLOCKS // 10
+
+
+def chosen(cost: LoadCost, tiers: list[str], now: float = NOW) -> int:
+    return cost.worthwhile(0, tiers, [True] * len(tiers), now)
+
+
+def test_everything_is_loaded_until_loads_were_slow(cost):
     tiers = ["host"] * BLOCKS
-    assert LoadCost(BLOCK_TOKENS).worthwhile(0, tiers, 0) == cost.worthwhile(0, tiers, 0) == BLOCKS
-    cost.record_load("host", 100, 0.01, 0)
-    assert cost.worthwhile(0, tiers, 0) == BLOCKS
-    cost.record_load("nvme", 1, 10, 0)
-    assert cost.worthwhile(0, tiers, 0) == BLOCKS, "only that tier is slow"
+    assert chosen(LoadCost(BLOCK_TOKENS), tiers) == chosen(cost, tiers) == BLOCKS
+    record(cost, "host", 100, 0.01, 0)
+    assert chosen(cost, tiers) == BLOCKS
+    make_slow(cost, "nvme")
+    assert chosen(cost, tiers) == BLOCKS, "only that tier is slow"
+
+
+def test_the_loads_of_one_stall_do_not_make_a_tier_slow(cost):
+    for load in range(8):
+        record(cost, "host", 0, 4, NOW + load / 10)
+    assert [chosen(cost, ["host"] * BLOCKS, NOW + 1) for _ in range(2)] == [BLOCKS, BLOCKS]
 
 
 def test_small_loads_do_not_hide_the_speed_of_a_tier(cost):
     """An engine notices the end of a load after a step, which is longer than a small load takes."""
-    tiers = ["host"] * BLOCKS
     for blocks, seconds in [(500, 0.05), (2, 0.05), (0, 0.05), (1, 0.05)]:
-        cost.record_load("host", blocks, seconds, 0)
-        assert cost.worthwhile(0, tiers, 0) == BLOCKS
+        record(cost, "host", blocks, seconds, 0)
+        assert chosen(cost, ["host"] * BLOCKS) == BLOCKS
 
 
 def test_blocks_on_a_slow_tier_are_computed(cost):
-    cost.record_load("nvme", 10, 10, 0)
-    assert cost.worthwhile(0, ["host"] * 50 + ["nvme"] * 150, 0) == 50
-    assert cost.worthwhile(0, ["nvme"] * BLOCKS, 0) == 0
+    make_slow(cost, "nvme")
+    assert chosen(cost, ["host"] * 50 + ["nvme"] * 150) == 50
+    assert chosen(cost, ["nvme"] * BLOCKS) == 0
     # A fast tier behind a slow one does not help if the slow one costs more than both save.
-    assert cost.worthwhile(0, ["nvme"] * 100 + ["host"], 0) == 0
+    assert chosen(cost, ["nvme"] * 100 + ["host"]) == 0
 
 
-def test_a_slow_tier_is_tried_again_with_few_blocks_by_one_request(cost):
-    cost.record_load("host", 10, 10, 0)
-    tiers, later = ["host"] * BLOCKS, RETRY_SECONDS + 1
-    assert [cost.worthwhile(0, tiers, later) for _ in range(3)] == [BLOCKS // 10, 0, 0]
-    for _ in range(10):
-        cost.record_load("host", 20, 0.001, later)
-    assert cost.worthwhile(0, tiers, later) == BLOCKS, "the store is fast again"
+def test_a_slow_tier_is_tried_again_with_few_blocks_and_ever_less_often(cost):
+    make_slow(cost, "host")
+    tiers = ["host"] * BLOCKS
+    tries = [quarter / 4 for quarter in range(400) if chosen(cost, tiers, NOW + quarter / 4)]
+    assert tries == [0.25, 0.75, 1.75, 3.75, 7.75, 15.75, 31.75, 61.75, 91.75]
+    record(cost, "host", 20, 0.001, NOW + 100)
+    assert chosen(cost, tiers, NOW + 100) == BLOCKS, "one fast load is enough"
 
 
-def test_a_slow_store_is_not_asked_for_some_time(cost):
-    seconds = compute_seconds(0, BLOCKS * BLOCK_TOKENS)
-    for share in (0.1, 0.02, 0.1):
-        cost.record_lookup(share * seconds, 0, BLOCKS, 0)
-    assert cost.lookups_from == 0, "a single one may have been noticed late"
-    cost.record_lookup(0.1 * seconds, 0, BLOCKS, 5)
-    assert cost.lookups_from == 5 + RETRY_SECONDS
+def test_a_model_with_states_tries_a_slow_tier_up_to_the_next_state(cost):
+    make_slow(cost, "host")
+    ends = [count in (BLOCKS // 2, BLOCKS) for count in range(1, BLOCKS + 1)]
+    assert [cost.worthwhile(0, ["host"] * BLOCKS, ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
+
+
+def test_after_slow_lookups_requests_wait_only_for_a_part_of_their_own_time(cost):
+    short, seconds = 4, compute_seconds(0, BLOCKS * BLOCK_TOKENS)
+    cost.record_lookup(0.08, 0, short, NOW)
+    assert not cost.is_lookup_late(0.05, 0, short, NOW), "a single one may have been noticed late"
+    cost.record_lookup(0.08, 0, short, NOW)
+    assert cost.is_lookup_late(0.005, 0, short, NOW) and cost.is_lookup_late(0.1 * seconds, 0, BLOCKS, NOW)
+    assert not cost.is_lookup_late(0.02 * seconds, 0, BLOCKS, NOW)
+    assert not cost.is_lookup_late(0.05, 0, short, NOW + BACKOFF_SECONDS_MIN), "a short stall has a short effect"
 
 
 def test_a_load_ends_when_computing_would_be_faster():

@@ -77,6 +77,7 @@ def test_a_partial_load_within_a_window_fails(has_window: bool, failed: set[str]
     worker._cache = SimpleNamespace(kv_cache_groups=[layers(has_window)])
     transfer = BlockTransfer("request", [b""] * 6, [[0, 0, 5, 6, 7, 8]])
     worker._loaders, worker._loading, worker._failed, worker._invalid = [Mock()], {}, set(), set()
+    worker._needs_registration = False
     worker.load(TransferPlan([transfer], []))
     worker._loaders[0].take_finished.return_value = [(transfer, 4)]
     assert worker.finished_loads() == ({"request"}, failed)

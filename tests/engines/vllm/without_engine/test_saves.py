@@ -13,7 +13,7 @@ from nodes import Node, until
 import hearth
 from hearth.vllm import HearthConnector, Settings
 from hearth.vllm.connector.metrics import HearthStats
-from hearth.vllm.connector.plan import BlockTransfer, StagingReport, TransferPlan
+from hearth.vllm.connector.plan import BlockTransfer, TransferPlan, WorkerReport
 from hearth.vllm.connector.save_queue import SaveQueue
 from hearth.vllm.connector.staging import CachePages, StagingBuffer
 from hearth.vllm.connector.transfer import BlockSaver
@@ -33,6 +33,12 @@ def move(keys: list[bytes], first: int, last: int) -> BlockTransfer:
     return BlockTransfer("request", keys[first:last], [list(range(first + 1, last + 1))], first)
 
 
+def mock_client() -> Mock:
+    client = Mock(layout=hearth.Layout("saves"))
+    client.with_trace.return_value = client.with_layout.return_value = client
+    return client
+
+
 def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
     layers = caches()
     pages, offers, room = CachePages([layers], [1]), SaveQueue(0), 0
@@ -40,7 +46,7 @@ def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
     client = hearth.Client([node.addr for node in cluster], layout=hearth.Layout("saves"), deadline_ms=10_000)
     saves = BlockSaver(client, pages, SETTINGS, HearthStats(), ROOM)
 
-    def step() -> StagingReport | None:
+    def step() -> WorkerReport | None:
         """Runs one step of the worker."""
         nonlocal room
         saves.save([move(keys, *run) for run in offers.take(BLOCKS, room)])
@@ -51,7 +57,7 @@ def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
                 offers.put_back(first, end)
         return crowded
 
-    assert step() == StagingReport({("request", BLOCKS): ROOM}, 0)
+    assert step() == WorkerReport({("request", BLOCKS): ROOM}, 0)
     until(lambda: not step() and client.lookup(keys).prefix == BLOCKS)
     got = torch.zeros((BLOCKS, pages.block_bytes), dtype=torch.uint8)
     assert client.get_into(keys, got).prefix == BLOCKS
@@ -62,10 +68,10 @@ def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
 
 def test_a_worker_reports_that_its_staging_buffer_is_full():
     """Otherwise the scheduler would use the free space of other workers, which would store blocks repeatedly."""
-    saves = BlockSaver(Mock(), CachePages([caches()], [1]), SETTINGS, HearthStats(), ROOM)
+    saves = BlockSaver(mock_client(), CachePages([caches()], [1]), SETTINGS, HearthStats(), ROOM)
     assert saves.take_staging_report() is None
     saves.save([move([os.urandom(32) for _ in range(ROOM)], 0, ROOM)])
-    assert [saves.take_staging_report() for _ in range(3)] == [StagingReport({}, 0)] * 3
+    assert [saves.take_staging_report() for _ in range(3)] == [WorkerReport({}, 0)] * 3
     saves.drain()
 
 
@@ -75,8 +81,8 @@ def test_a_block_for_which_others_wait_is_stored_last():
     def put(batch: list[bytes], *_: object, **__: object) -> Mock:
         return Mock(wait=lambda _: stored.extend(key for key in batch if key not in stored))
 
-    client = Mock(submit_put=Mock(side_effect=put))
-    client.with_trace.return_value = client
+    client = mock_client()
+    client.submit_put.side_effect = put
     saves = BlockSaver(client, CachePages([caches()], [1]), SETTINGS, HearthStats(), BLOCKS)
     saves.save([replace(move(keys, 0, BLOCKS), is_awaited=True)])
     saves._sender.shutdown()
@@ -85,8 +91,8 @@ def test_a_block_for_which_others_wait_is_stored_last():
 
 
 def test_workers_skip_blocks_that_one_of_them_cannot_stage():
-    one, other = StagingReport({("a", 8): 5}, 3), StagingReport({("a", 8): 2, ("b", 4): 0}, 7)
-    assert one.aggregate(other) == StagingReport({("a", 8): 2, ("b", 4): 0}, 3)
+    one, other = WorkerReport({("a", 8): 5}, 3), WorkerReport({("a", 8): 2, ("b", 4): 0}, 7)
+    assert one.aggregate(other) == WorkerReport({("a", 8): 2, ("b", 4): 0}, 3)
 
 
 @contextmanager
@@ -100,8 +106,7 @@ def step_context(connector: HearthConnector) -> Iterator[None]:
 
 def test_pages_are_read_after_the_whole_step_is_computed():
     """In a step with microbatches, vLLM reports a layer as computed after the first microbatch."""
-    layers, client = caches(), Mock()
-    client.with_trace.return_value = client
+    layers, client = caches(), mock_client()
     connector, worker = object.__new__(HearthConnector), object.__new__(Worker)
     connector._part = worker
     worker._savers = [BlockSaver(client, CachePages([layers], [1]), SETTINGS, HearthStats(), BLOCKS)]

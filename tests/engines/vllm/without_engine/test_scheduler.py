@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import MagicMock
 
 import pytest
 from configuration import served
 from nodes import Node, until
 from vllm import SamplingParams
+from vllm.config import VllmConfig
 from vllm.lora.request import LoRARequest
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
@@ -19,31 +21,54 @@ from vllm.v1.request import Request
 import hearth
 from hearth.client import KEYS_MAX
 from hearth.vllm import Settings
-from hearth.vllm.connector.plan import BlockTransfer, StagingReport
+from hearth.vllm.adapters import adapter_of, forget_unknown_adapters, record_added_adapter
+from hearth.vllm.connector.plan import BlockTransfer, LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import Scheduler
-from hearth.vllm.kv_events import StoredBlocks
-from hearth.vllm.layout import WorkerRegistration, _adapter_digest, adapter_of
+from hearth.vllm.layout import WorkerRegistration, with_weights
 from hearth.vllm.lookup import ATTEMPTS_MAX
+from hearth.vllm.weight_changes import EngineWeights
 
 BLOCK_TOKENS, BLOCKS, BATCH = 4, 12, 2
 STEP_TOKENS = 4 * BLOCK_TOKENS
 PROMPT = list(range(BLOCKS * BLOCK_TOKENS + 1))
 WORKERS = [hearth.Layout("scheduler", tensor_parallel=(rank, 2)) for rank in range(2)]
+REGISTRATIONS = [WorkerRegistration(layout, {}, BATCH, rank=(rank,)) for rank, layout in enumerate(WORKERS)]
+PAGES = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
 
 
-def make_scheduler(node: Node, lookup_timeout_ms: int) -> Scheduler:
-    """Creates a scheduler with two workers that publishes the stored blocks."""
-    group = SimpleNamespace(kv_cache_spec=SimpleNamespace(block_size=BLOCK_TOKENS))
-    cache = SimpleNamespace(prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=BLOCK_TOKENS)
-    config = SimpleNamespace(
-        **vars(served()),
-        kv_events_config=SimpleNamespace(enable_kv_cache_events=True),
-        scheduler_config=SimpleNamespace(max_num_batched_tokens=STEP_TOKENS),
+def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False) -> SimpleNamespace:
+    """Returns a cache with one group of layers, in a form that all releases of vLLM accept."""
+    spec = SimpleNamespace(block_size=BLOCK_TOKENS, dcp_sharded=is_divided)
+    group = SimpleNamespace(kv_cache_spec=spec, max_allocated_blocks_per_request=lambda _: 1 << 20)
+    hash_tokens = BLOCK_TOKENS * (config.parallel_config.decode_context_parallel_size if is_divided else 1)
+    return SimpleNamespace(
+        prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=hash_tokens, num_blocks=pages
     )
+
+
+def make_scheduler(
+    node: Node, lookup_timeout_ms: int, config: VllmConfig | None = None, is_registered: bool = True, **cache: Any
+) -> Scheduler:
+    """Creates a scheduler with two workers that publishes the stored blocks."""
+    config = config or served()
+    config.kv_events_config = SimpleNamespace(enable_kv_cache_events=True)
+    config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms, "enable_kv_events": True}
-    scheduler = Scheduler(config, cache, Settings.read(options))
-    scheduler.register([WorkerRegistration(layout, {}, BATCH) for layout in WORKERS])
+    scheduler = Scheduler(config, make_cache(config, **cache), Settings.read(options))
+    if is_registered:
+        report(scheduler, registrations=REGISTRATIONS)
     return scheduler
+
+
+def report(scheduler: Scheduler, **content: Any) -> None:
+    """Passes a report of workers with free staging memory to the scheduler."""
+    scheduler.take_output(KVConnectorOutput(kv_connector_worker_meta=WorkerReport({}, BLOCKS, **content)))
+
+
+def layouts() -> list[hearth.Layout]:
+    """Returns the layouts of both workers with the weights of the tests."""
+    weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None)
+    return [with_weights(layout, weights.name) for layout in WORKERS]
 
 
 @pytest.fixture
@@ -59,10 +84,10 @@ def asked() -> Request:
     return Request("request", PROMPT, SamplingParams(), None, block_hasher=lambda _: keys)
 
 
-def loadable(scheduler: Scheduler, request: Request) -> int:
+def loadable(scheduler: Scheduler, request: Request, cached_tokens: int = 0) -> int:
     """Returns the number of blocks that the request can load."""
-    until(lambda: scheduler.loadable_tokens(request, 0) is not None)
-    return scheduler.loadable_tokens(request, 0) // BLOCK_TOKENS
+    until(lambda: scheduler.loadable_tokens(request, cached_tokens) is not None)
+    return scheduler.loadable_tokens(request, cached_tokens) // BLOCK_TOKENS
 
 
 def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> list[BlockTransfer]:
@@ -79,7 +104,7 @@ def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> 
 
 def store(node: Node, request: Request) -> None:
     """Stores the blocks of a request for both workers."""
-    for layout in WORKERS:
+    for layout in layouts():
         with hearth.Client(node.addr, layout=layout, deadline_ms=10_000) as client:
             client.put_from(request.block_hashes, [bytes(4_096)] * BLOCKS)
             until(lambda: client.lookup(request.block_hashes).prefix == BLOCKS)
@@ -89,8 +114,7 @@ def test_blocks_that_one_worker_failed_to_load_are_not_retried(cluster, schedule
     """One worker reports the failure at once, while the other one is still loading."""
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
-    pages = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
-    scheduler.plan_load(asked, pages, BLOCKS * BLOCK_TOKENS)
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
     scheduler.take_output(KVConnectorOutput(invalid_block_ids={1}))
     scheduler.take_output(KVConnectorOutput(finished_recving={asked.request_id}))
     assert loadable(scheduler, asked) == 0
@@ -100,8 +124,7 @@ def test_loads_belong_to_the_trace_of_their_request(cluster, scheduler, asked):
     asked.trace_headers = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01"}
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
-    pages = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
-    scheduler.plan_load(asked, pages, BLOCKS * BLOCK_TOKENS)
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
     assert [load.traceparent for load in scheduler._loads] == [asked.trace_headers["traceparent"]]
 
 
@@ -115,8 +138,7 @@ def test_the_priority_of_a_request_applies_to_its_loads(cluster, scheduler, aske
     action = {"action_type": "hearth.load", "action_version": "1.0", "payload": {"urgency": hint}}
     asked.kv_transfer_params = {"kv_hints": {"actions": [action]}} if hint else None
     assert loadable(scheduler, asked) == BLOCKS
-    pages = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
-    scheduler.plan_load(asked, pages, BLOCKS * BLOCK_TOKENS)
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
     assert {load.urgency for load in scheduler._loads} == {urgency}
 
 
@@ -129,14 +151,14 @@ def test_after_a_reset_nothing_older_is_loaded(cluster, scheduler, asked):
     assert loadable(scheduler, asked) == 0
     (after,) = step(scheduler, asked, 0, len(PROMPT))
     assert (before.depth, len(before.keys)) == (after.depth, len(after.keys)) == (0, BLOCKS)
-    assert before.keys == asked.block_hashes and not {*before.keys} & {*after.keys}
-    assert [key[-8:] for key in before.keys] == [key[-8:] for key in after.keys], "routers use these bytes"
+    assert before.weights != after.weights
+    assert before.keys == after.keys == asked.block_hashes, "routers use these bytes"
 
 
 def test_skipped_blocks_do_not_lengthen_a_short_step(scheduler, asked):
     loadable(scheduler, asked)
     step(scheduler, asked, 0, len(PROMPT))
-    crowded = StagingReport({("request", BLOCKS): 0}, BLOCKS)
+    crowded = WorkerReport({("request", BLOCKS): 0}, BLOCKS)
     scheduler.take_output(KVConnectorOutput(kv_connector_worker_meta=crowded))
     again = step(scheduler, asked, len(PROMPT), 1)
     assert [(move.depth, len(move.keys)) for move in again] == [(0, BATCH)]
@@ -147,11 +169,83 @@ def test_a_block_is_published_once_every_worker_has_stored_it(scheduler, asked):
     (move,) = step(scheduler, asked, 0, len(PROMPT))
 
     def count_published_after(worker: hearth.Layout) -> int:
-        stored = StoredBlocks([(worker.id, key) for key in move.keys])
-        scheduler.take_output(KVConnectorOutput(kv_cache_events=stored))
+        report(scheduler, stored=[(with_weights(worker, move.weights).id, key) for key in move.keys])
         return len(scheduler.take_events())
 
     assert [count_published_after(worker) for worker in (WORKERS[0], WORKERS[0], WORKERS[1])] == [0, 0, BLOCKS]
+
+
+def test_requests_wait_until_the_workers_have_registered(cluster, asked):
+    store(cluster[0], asked)
+    scheduler = make_scheduler(cluster[0], 10_000, is_registered=False)
+    for registration in reversed(REGISTRATIONS):
+        assert scheduler.loadable_tokens(asked, 0) is None
+        report(scheduler, registrations=[registration])
+    assert loadable(scheduler, asked) == BLOCKS
+    scheduler.close()
+
+
+def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
+    scheduler = make_scheduler(cluster[0], 10_000, served(role="kv_consumer"))
+    assert loadable(scheduler, asked) == 0
+    assert step(scheduler, asked, 0, len(PROMPT)) == []
+    assert scheduler._requests[asked.request_id].turn is None
+    scheduler.forget(asked)
+    store(cluster[0], asked)
+    assert loadable(scheduler, asked) == BLOCKS
+    scheduler.close()
+
+
+def test_cached_blocks_that_the_store_lacks_are_saved_once(cluster, scheduler, asked):
+    """The store has evicted the first blocks, which only the engine's own cache has served for a long time."""
+    store(cluster[0], asked)
+    for layout in layouts():
+        with hearth.Client(cluster[0].addr, layout=layout, deadline_ms=10_000) as client:
+            client.remove(asked.block_hashes[:BATCH])
+            until(lambda: not any(client.exists(asked.block_hashes[:BATCH])))
+    other = Request("other", PROMPT, SamplingParams(), None, block_hasher=lambda _: asked.block_hashes)
+    cached = BLOCKS * BLOCK_TOKENS
+    for request in (asked, other):
+        assert loadable(scheduler, request, cached) == 0
+        until(scheduler._requests[request.request_id].cached_lookup.is_finished)
+    saves = step(scheduler, asked, cached, 1) + step(scheduler, other, cached, 1)
+    assert [(move.request, move.keys) for move in saves] == [("request", asked.block_hashes[:BATCH])]
+
+
+def test_a_late_load_on_eight_ranks_counts_once(cluster, scheduler, asked):
+    store(cluster[0], asked)
+    scheduler._cost.compute.record(1_000, 1, 1)
+    assert loadable(scheduler, asked) == BLOCKS
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
+    scheduler._cost.record_load = record = MagicMock()
+    for rank in range(8):
+        report(scheduler, loads=[LoadMeasurement(asked.request_id, BLOCKS - rank, rank)])
+    scheduler.take_output(KVConnectorOutput(finished_recving={asked.request_id}))
+    assert [call.args[1:3] for call in record.call_args_list] == [(BLOCKS - 7, 7)]
+
+
+def test_a_load_waits_until_all_loads_could_be_computed_instead(cluster, asked):
+    store(cluster[0], asked)
+    scheduler = make_scheduler(cluster[0], 10_000, pages=2 * (BLOCKS + 1))
+    other = Request("other", PROMPT, SamplingParams(), None, block_hasher=lambda _: asked.block_hashes)
+    assert loadable(scheduler, other) == loadable(scheduler, asked) == BLOCKS
+    # The load of a sliding window needs few pages.
+    scheduler.plan_load(asked, SimpleNamespace(get_block_ids=lambda: ([0] * (BLOCKS - 2) + [1, 2],)), BLOCKS * BLOCK_TOKENS)
+    assert scheduler.loadable_tokens(other, 0) is None
+    step(scheduler, asked, BLOCKS * BLOCK_TOKENS, 1)
+    assert loadable(scheduler, other) == BLOCKS
+    scheduler.close()
+
+
+def test_with_context_parallelism_a_page_number_covers_the_tokens_of_all_ranks(cluster):
+    config, keys = served(), [os.urandom(32) for _ in range(BLOCKS // 2)]
+    config.parallel_config.decode_context_parallel_size = 2
+    scheduler = make_scheduler(cluster[0], 10_000, config, is_divided=True)
+    request = Request("request", PROMPT, SamplingParams(), None, block_hasher=lambda _: keys)
+    loadable(scheduler, request)
+    (move,) = step(scheduler, request, 0, len(PROMPT) - 2)
+    assert (move.keys, move.pages) == (keys[:-1], [[1, 2, 3, 4, 5]])
+    scheduler.close()
 
 
 @dataclass
@@ -220,13 +314,32 @@ def test_a_retrained_adapter_has_blocks_of_its_own(scheduler, tmp_path: Path):
     assert not {*new} & {*keys(5)}
 
 
+def test_a_request_stores_nothing_after_its_adapter_was_replaced(scheduler, asked, tmp_path: Path):
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / "adapter_model.safetensors").write_text(name)
+    asked.lora_request = LoRARequest("adapter", 101, str(tmp_path / "old"))
+    loadable(scheduler, asked)
+    assert step(scheduler, asked, 0, STEP_TOKENS)
+    record_added_adapter(LoRARequest("adapter", 101, str(tmp_path / "new"), load_inplace=True))
+    assert not step(scheduler, asked, STEP_TOKENS, STEP_TOKENS)
+
+
+@pytest.mark.parametrize("is_trained", [False, True])
+def test_blocks_after_those_of_another_connector_are_stored_only_if_weights_never_change(scheduler, asked, is_trained):
+    if is_trained:
+        scheduler.reset()
+    assert loadable(scheduler, asked) == 0
+    scheduler.plan_load(asked, PAGES, 0)
+    assert bool(step(scheduler, asked, STEP_TOKENS, STEP_TOKENS)) != is_trained
+
+
 def test_blocks_of_an_unknown_adapter_are_not_shared(tmp_path: Path):
     def adapter() -> bytes:
-        lora = LoRARequest("adapter", 1, str(tmp_path / "gone"))
+        lora = LoRARequest("adapter", 100, str(tmp_path / "gone"))
         return adapter_of(Request("request", PROMPT, SamplingParams(), None, lora_request=lora))
 
     ours = adapter()
     assert adapter() == ours
-    # Simulates another process.
-    _adapter_digest.cache_clear()
+    forget_unknown_adapters()
     assert adapter() != ours

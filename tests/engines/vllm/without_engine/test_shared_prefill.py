@@ -71,3 +71,12 @@ def test_a_short_prompt_is_computed_at_once(engine, asked: Request):
     assert loadable(fast, asked) == 0
     tracked = fast._requests[asked.request_id]
     assert tracked.turn and not tracked.turn.is_claimant
+
+
+def test_an_engine_that_has_just_started_claims_a_long_prompt(cluster):
+    keys = [os.urandom(32) for _ in range(500)]
+    request = Request("request", [7] * 2_001, SamplingParams(), None, block_hasher=lambda _: keys)
+    first = make_scheduler(cluster[0], TIMEOUT_MS)
+    assert loadable(first, request) == 0
+    assert first._requests[request.request_id].turn.is_claimant
+    first.close()

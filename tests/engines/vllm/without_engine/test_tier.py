@@ -6,18 +6,17 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, replace
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 
 pytest.importorskip("vllm.v1.kv_offload.tiering.backpressure", reason="HearthTier needs vLLM 0.31")
 
-from configuration import COMMIT, served
+from configuration import served, write_model
 from follower import Follower
 from nodes import Node, until
 from vllm import SamplingParams
-from vllm.config import get_current_vllm_config_or_none, set_current_vllm_config
+from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.lora.request import LoRARequest
@@ -52,7 +51,6 @@ from hearth.vllm.tier import chunk_runs
 
 CHUNK_BYTES, BLOCK_TOKENS = 64 << 10, 16
 CHUNKS = 8
-OTHER_COMMIT = "b" * 40
 STORE_OPTIONS = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
 """Arguments that exist since vLLM 0.35."""
 
@@ -71,7 +69,7 @@ class Memory:
     def __init__(
         self,
         addr: list[str],
-        engine: SimpleNamespace | None = None,
+        engine: VllmConfig | None = None,
         *,
         publishes: bool = False,
         ranks: int = 1,
@@ -130,7 +128,7 @@ class Memory:
 def memory(cluster) -> Iterator[Callable[..., Memory]]:
     memories: list[Memory] = []
 
-    def make(engine: SimpleNamespace | None = None, **settings: object) -> Memory:
+    def make(engine: VllmConfig | None = None, **settings: object) -> Memory:
         memories.append(Memory([node.addr for node in cluster], engine, **settings))
         return memories[-1]
 
@@ -180,16 +178,17 @@ def test_engines_with_other_parallel_sizes_share_only_canonical_chunks(memory, i
 @pytest.mark.parametrize(
     ("difference", "reason"),
     [
-        ({"dtype": "float16"}, "'float16, cache auto'"),
-        ({"skipped": ["0"]}, "'bfloat16, cache auto but for 0'"),
-        ({"hashing": "xxhash"}, "block hashes: "),
-        ({"commit": OTHER_COMMIT}, "weights: "),
+        ({"dtype": "float16"}, "model_config.dtype: 'torch.float16' here"),
+        ({"kv_cache_dtype_skip_layers": ["0"]}, "kv_cache_dtype_skip_layers: "),
+        ({"prefix_caching_hash_algo": "xxhash"}, "prefix_caching_hash_algo: 'xxhash' here"),
+        ({"model": write_model("other", b"other weights")}, "weights: "),
     ],
-    ids=["dtype", "layers", "hashes", "commit"],
+    ids=["dtype", "layers", "hashes", "weights"],
 )
 def test_an_engine_that_differs_loads_nothing_and_logs_why(memory, difference, reason, caplog):
     # No other test has engines of this model, whose differences might be logged instead.
-    model = {"model": f"hub/{os.urandom(8).hex()}", "commit": os.urandom(20).hex()}
+    name = os.urandom(8).hex()
+    model = {"model": write_model(name, name.encode()), "served_model_name": name}
     stored = chunks(2)
     memory(served(**model)).store(ReqContext("first"), stored)
     other, request = memory(served(**model | difference)), ReqContext("second")
@@ -198,15 +197,12 @@ def test_an_engine_that_differs_loads_nothing_and_logs_why(memory, difference, r
     until(lambda: reason in caplog.text)
 
 
-def test_a_model_is_the_same_under_any_name(memory, tmp_path):
+def test_a_model_is_the_same_under_any_name(memory):
     stored = chunks(2)
     memory().store(ReqContext("first"), stored)
-    # The model's name in vLLM's offline mode.
-    folder = tmp_path / "snapshots" / COMMIT
-    folder.mkdir(parents=True)
-    offline, request = memory(served(model=str(folder), commit=None)), ReqContext("second")
-    offline.manager.on_new_request(request)
-    assert offline.lookup(request, list(stored)) == [LookupResult.HIT] * 2
+    renamed, request = memory(served(write_model("renamed"))), ReqContext("second")
+    renamed.manager.on_new_request(request)
+    assert renamed.lookup(request, list(stored)) == [LookupResult.HIT] * 2
 
 
 @pytest.mark.parametrize(
@@ -264,14 +260,14 @@ def test_a_retrained_adapter_loads_no_old_chunks(memory, tmp_path):
     hashes = [key[:-4] for key in stored]
 
     def found(number: int) -> set[LookupResult]:
-        request, other = asked(tokens, hashes, LoRARequest("adapter", number, str(tmp_path))), memory()
+        request, other = asked(tokens, hashes, LoRARequest("adapter", 200 + number, str(tmp_path))), memory()
         other.manager.on_new_request(request)
         return set(other.lookup(request, list(stored)))
 
     (tmp_path / "adapter_model.safetensors").write_bytes(b"weights")
     settings = tmp_path / "adapter_config.json"
     settings.write_text('{"lora_alpha": 8}')
-    memory().store(asked(tokens, hashes, LoRARequest("adapter", 1, str(tmp_path))), stored)
+    memory().store(asked(tokens, hashes, LoRARequest("adapter", 201, str(tmp_path))), stored)
     assert found(1) == {LookupResult.HIT}
     settings.write_text('{"lora_alpha": 16}')
     assert found(2) == {LookupResult.MISS}
@@ -304,6 +300,29 @@ def test_after_a_reset_nothing_older_is_loaded(memory):
     assert other.lookup(request, list(stored)) == [LookupResult.HIT] * 2
     for row, chunk in zip(other.manager.prepare_load(list(stored), request).chunk_ids, stored.values(), strict=True):
         assert (other.rows[row] == chunk).all()
+
+
+def test_requests_that_may_have_chunks_of_earlier_weights_store_nothing(memory):
+    """vLLM keeps the chunks of earlier weights in its own memory until its external caches are reset."""
+    ours, tokens, hashes = memory(run="run"), [1] * 4 * BLOCK_TOKENS, [os.urandom(32) for _ in range(4)]
+    (tier,) = ours.manager.secondary_tiers
+    ours.store(asked(tokens, hashes), chunks(2, hashes[:2]))
+    tier._weights._set_version(lambda _: None, "1")
+    continued, new = chunks(2, hashes[2:]), chunks(2)
+    ours.store(asked(tokens, hashes), continued)
+    ours.store(asked(tokens, [key[:-4] for key in new]), new)
+    keys = tier._salted_keys([*continued, *new], ReqContext("plain"))
+    until(lambda: tier._client.exists(keys) == [False, False, True, True])
+
+
+def test_a_request_that_is_kept_during_an_update_stores_again_after_the_reset(memory):
+    ours, hashes = memory(run="run"), [os.urandom(32) for _ in range(2)]
+    (tier,), kept = ours.manager.secondary_tiers, asked([1] * 2 * BLOCK_TOKENS, hashes)
+    ours.manager.on_new_request(kept)
+    tier._weights._set_version(lambda _: None, "1")
+    assert not tier._is_current(kept)
+    ours.manager.reset_cache()
+    assert tier._is_current(kept)
 
 
 def test_a_silent_store_is_a_miss_on_time(memory, cluster):

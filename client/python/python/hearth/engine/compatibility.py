@@ -20,7 +20,7 @@ from ..layout import Layout
 
 log = logging.getLogger("hearth")
 
-NOTICE_BYTES = 8 << 10
+NOTICE_BYTES = 64 << 10
 PAGE_ORDER = "notices of engines, version 1"
 PRIORITY = 100
 """Notices have the highest priority, so that they are evicted last."""
@@ -92,12 +92,9 @@ def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
     """Logs a warning if a release of an engine is not among the tested ones, which may lack their last parts."""
     if not any(f"{version}.".startswith(f"{release}.") for release in tested):
         log.warning(
-            "%s %s has not been tested with Hearth; the tested releases are %s", engine, version, ", ".join(tested)
+            "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases "
+            "are %s",
+            engine,
+            version,
+            ", ".join(tested),
         )
-
-
-def minor_version(version: str) -> str:
-    """Returns the version without its patch level. Other minor versions of an engine may arrange the same values
-    differently.
-    """
-    return ".".join(version.split(".")[:2])

@@ -1,7 +1,7 @@
 """Settings of Hearth that all engine integrations share."""
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar, Self
 
@@ -23,8 +23,14 @@ class EngineSettings:
     save_timeout_ms: int = 10_000
     """How long the storage of a block may take. No request waits for it."""
     revision: str = ""
-    """Separates engines that Hearth cannot distinguish, such as after the weights at an address were replaced. Only
-    engines with the same value share blocks."""
+    """Only engines with the same value share blocks. It also names weights whose files Hearth cannot read, such as those
+    in a bucket: give it a new value whenever they are replaced."""
+    run: str = ""
+    """Name of a training run, unique in the namespace. Engines of a run share blocks while they have the same weight
+    version. Without it, versions are not compared, because unrelated runs use the same ones."""
+    harmless: Sequence[str] = ()
+    """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry
+    causes wrong answers."""
     tls_dir: str | None = None
     """Folder with the certificates, for a cluster with TLS."""
 
@@ -44,6 +50,10 @@ class EngineSettings:
         for name, value in options.items():
             if type(known[name].default) is int and (type(value) is not int or value < 1):
                 raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a whole number above 0")
+            if type(known[name].default) is str and type(value) is not str:
+                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a string")
+            if name == "harmless" and not (isinstance(value, list) and all(type(each) is str for each in value)):
+                raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a list of names")
             if name.endswith("_ms") and value > DEADLINE_MS_MAX:
                 raise ConfigError(f"{name} in {cls.config_name} is {value}; use at most {DEADLINE_MS_MAX}")
         addr = options.get("addr") or list(filter(None, os.environ.get("HEARTH_ADDR", "").split(",")))

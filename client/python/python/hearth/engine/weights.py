@@ -1,103 +1,235 @@
-"""Identification of model weights and LoRA adapters by their content, independent of names and paths."""
+"""Identification of checkpoints and LoRA adapters by all their bytes, independent of names and paths.
 
+The digest of each file is remembered on disk, so only the first start on a host reads a checkpoint. This module leaves
+the changes of a running engine to `weight_versions`.
+"""
+
+import fcntl
 import hashlib
 import json
+import os
 import re
-from math import ceil
+import stat
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass
+from fnmatch import fnmatchcase
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any
 
-SAMPLE_BYTES, SAMPLES = 4_096, 1_024
-"""Number and size of the samples over all files: enough to detect that one layer was retrained, or a tenth of each
-layer. For safetensors the start of every tensor is sampled too, because a tensor of four bytes may scale the keys of a
-whole layer."""
-WEIGHTS = "*.safetensors", "*.bin", "*.gguf", "*.pt", "*.pth", "*.ckpt"
-COMMIT = re.compile("[0-9a-f]{40}")
+WEIGHT_FILES = "*.safetensors", "*.bin", "*.gguf", "*.pt", "*.pth", "*.ckpt", "*.index.json"
+"""The files that an engine reads again when it reloads its weights."""
+HARMLESS_FILES = (
+    # Documentation, and the metadata of tools.
+    *(".*", "*.md", "LICENSE*", "NOTICE*", "*.png", "*.jpg", "*.pdf", "*.log", "*.lock"),
+    # These files determine the tokens, which are part of every key.
+    *("tokenizer*", "vocab.*", "merges.txt", "*_tokens*.json", "chat_template*", "generation_config.json"),
+    # Trainers write these next to the weights.
+    *("optimizer.bin", "optimizer.pt", "rng_state*", "scaler.pt", "scheduler.pt", "train*.json", "training_args.bin"),
+    # Copies of the weights for other programs.
+    *("*.h5", "*.msgpack", "*.tflite", "*.ot"),
+)
+"""The files of a checkpoint that have no effect on the bytes of a block. All others are part of its id."""
+HARMLESS_FOLDERS = ".*", "__pycache__", "checkpoint-*", "global_step*", "metal", "onnx", "original", "runs"
+"""The folders of a checkpoint that an engine does not read: other checkpoints, logs, and copies for other programs."""
+FILE_KEYS = {"_name_or_path", "_commit_hash", "transformers_version"}
+"""Keys of a model's configuration that describe its file and not the model."""
+FILES_MAX = 16_384
+"""Limit of files in a checkpoint. A larger folder is not the folder of one model."""
+THREADS_MAX = 16
+"""Limit of files that are read at the same time. One thread hashes 1 to 2 GB/s."""
+SETTLED_NS = 2_000_000_000
+"""The digest of a younger file is not remembered, because a further write may leave its timestamps unchanged."""
+HEADER_BYTES_MAX = 100 << 20
+"""Limit of the header of a safetensors file, as in that library."""
+SHA256 = re.compile("[0-9a-f]{64}")
 
 
-def weights_id(model: str, revision: str | None, download_dir: str | None = None) -> str:
-    """Returns an id of the weights that an engine serves, independent of their name and path.
+class UnknownWeightsError(Exception):
+    """The bytes of a checkpoint cannot be determined. The message gives the reason, and never contains a URL."""
 
-    The id is the commit of a Hugging Face model, or a digest of the files in a folder. For other sources it is the
-    model's name and revision. `download_dir` is the engine's download folder.
+
+@dataclass(frozen=True)
+class Checkpoint:
+    """The identity of a model's files."""
+
+    weights: str
+    """Digest of the files with tensors."""
+    other_files: str
+    """Digest of the files that an engine reads only at its start, such as configurations and code."""
+    tensors: frozenset[str] = frozenset()
+    """The names of the tensors in safetensors files."""
+
+
+def identify_checkpoint(
+    model: str, revision: str | None = None, download_dir: str | None = None, *, read_since_ns: int | None = None
+) -> Checkpoint:
+    """Returns the identity of the checkpoint that an engine has loaded. Blocks while it reads files that it does not know.
+
+    Args:
+        model: A folder, a file, or the name of a Hugging Face model that has been downloaded.
+        revision: The revision of a Hugging Face model.
+        download_dir: The engine's folder for downloads.
+        read_since_ns: The `time.time_ns()` at which the engine began to read the checkpoint.
+
+    Raises:
+        UnknownWeightsError: The checkpoint is not on this host, cannot be read, or has changed since `read_since_ns`.
     """
-    return _content_id(model, revision, download_dir) or f"{model} {revision or ''}".strip()
+    try:
+        root = _local_path(model, revision, download_dir)
+        files = {"": root} if root.is_file() else dict(_files_below(root))
+        weights = [name for name in files if not name or _matches(name, WEIGHT_FILES)]
+        if not weights:
+            raise UnknownWeightsError("its folder has no files with weights")
+        with ThreadPoolExecutor(THREADS_MAX, "hearth-digests") as threads:
+            digests = dict(zip(files, threads.map(_file_digest, files.values()), strict=True))
+        tensors = frozenset(tensor for name in weights for tensor in _tensor_names(files[name]))
+        # Checked last, so that a change during the hashing is noticed too.
+        paths = [files[name] for name in weights if not _hub_digest(files[name])]
+        # An engine downloads the index with the weights, and the hub does not name small files by their SHA-256.
+        paths = [path for path in paths if path.suffix != ".json" or path.resolve().parent.name != "blobs"]
+        if read_since_ns is not None and any(_is_replaced(path, read_since_ns) for path in (*paths, root, *root.parents)):
+            raise UnknownWeightsError("its files have changed since the engine began to read them")
+    except OSError as error:
+        raise UnknownWeightsError(f"a file cannot be read: {error.strerror}") from error
+    of_weights = {name: digests.pop(name) for name in weights}
+    return Checkpoint(digest_of(of_weights), digest_of(digests), tensors)
 
 
 def adapter_id(path: str) -> str | None:
-    """Returns an id of the LoRA adapter at a path, by its content; `None` if it cannot be determined.
-
-    Raises:
-        OSError: A file cannot be read.
-        ValueError: A file is malformed.
-    """
-    folder = Path(path).expanduser()
-    content_id = _content_id(str(folder), None)
-    if content_id is None:
+    """Returns a digest of the files of the LoRA adapter at a path, in hexadecimal digits; `None` if they are unknown."""
+    try:
+        adapter = identify_checkpoint(path)
+    except UnknownWeightsError:
         return None
-    # The configuration has the scale of the weights.
-    adapter_config = folder / "adapter_config.json"
-    config = adapter_config.read_bytes() if adapter_config.is_file() else b""
-    return hashlib.sha256(content_id.encode() + config).hexdigest()
+    return digest_of([adapter.weights, adapter.other_files])
 
 
-def _content_id(model: str, revision: str | None, download_dir: str | None = None) -> str | None:
-    """Returns an id based on the content of the weights, if their files or commit are known."""
-    return _hub_commit(model, revision, download_dir) or _sample_digest(Path(model))
+def digest_of(value: object) -> str:
+    """Returns a digest of 128 bits of a value that JSON can represent, in hexadecimal digits."""
+    return hashlib.sha256(json.dumps(value, sort_keys=True).encode()).hexdigest()[:32]
 
 
-def _hub_commit(model: str, revision: str | None, download_dir: str | None) -> str | None:
-    """Returns the commit of a Hugging Face model."""
-    if resolved := getattr(revision, "resolved", None):
-        # The engine has already resolved the revision on the hub.
-        return str(resolved)
-    folder = Path(model)
-    if folder.exists():
-        return folder.name if folder.parent.name == "snapshots" and COMMIT.fullmatch(folder.name) else None
-    # Engines search this folder first.
-    if download_dir and (commit := _cached_commit(Path(download_dir), model, revision)):
-        return commit
-    from huggingface_hub.constants import HF_HUB_CACHE
-
-    return _cached_commit(Path(HF_HUB_CACHE), model, revision)
+def without_file_keys(config: Any) -> Any:
+    """Returns a model's configuration without the keys that depend on where and by which program it was saved."""
+    if not isinstance(config, dict):
+        return config
+    return {key: without_file_keys(value) for key, value in config.items() if key not in FILE_KEYS}
 
 
-def _cached_commit(cache: Path, model: str, revision: str | None) -> str | None:
-    """Returns the commit of a model in a cache folder of the Hugging Face client."""
-    folder = cache / "--".join(["models", *model.split("/")])
-    ref = folder / "refs" / (revision or "main")
-    commit = ref.read_text().strip() if ref.is_file() else revision
-    return commit if commit and (folder / "snapshots" / commit).is_dir() else None
+def _local_path(model: str, revision: str | None, download_dir: str | None) -> Path:
+    """Returns the path of a local model, or the snapshot of a Hugging Face model in a cache of that client."""
+    path = Path(os.path.expanduser(model)).absolute()
+    if os.path.exists(path):
+        return path
+    # The engine may have resolved the revision on the hub.
+    revision = str(getattr(revision, "resolved", None) or revision or "main")
+    for cache in _hub_caches(download_dir):
+        folder = Path(cache, "--".join(["models", *model.split("/")]))
+        ref = folder / "refs" / revision
+        snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.is_file() else revision)
+        if snapshot.is_dir():
+            return snapshot
+    raise UnknownWeightsError("its files are not on this host")
 
 
-def _sample_digest(model: Path) -> str | None:
-    """Returns a digest of samples of a model's files, if there are any. The path is not enough, because the files at it
-    may be replaced.
+def _hub_caches(download_dir: str | None) -> Iterator[str]:
+    if download_dir:
+        yield download_dir
+    with suppress(ImportError):
+        from huggingface_hub.constants import HF_HUB_CACHE
+
+        yield HF_HUB_CACHE
+
+
+def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
+    """Returns the files of a checkpoint that may affect blocks, with their relative names."""
+    folders, count = [root], 0
+    while folders:
+        for path in folders.pop().iterdir():
+            if (count := count + 1) > FILES_MAX:
+                raise UnknownWeightsError(f"its folder has more than {FILES_MAX} files")
+            if path.is_dir() and not _matches(path.name, HARMLESS_FOLDERS):
+                folders.append(path)
+            elif path.is_file() and not _matches(path.name, HARMLESS_FILES):
+                yield str(path.relative_to(root)), path
+
+
+def _matches(name: str, patterns: tuple[str, ...]) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def _is_replaced(path: Path, since_ns: int) -> bool:
+    """Returns whether a file, a link or a folder was changed or moved to its path after a time, by the time of its last
+    status change, which programs cannot set.
     """
-    files = [model] if model.is_file() else sorted(path for kind in WEIGHTS for path in model.glob(kind))
-    if not files:
-        return None
-    digest, samples = hashlib.sha256(), ceil(SAMPLES / len(files))
-    for path in [*files, *model.glob("config.json")]:
-        size = path.stat().st_size
-        digest.update(f"{'' if path == model else path.name} {size}".encode())
-        with path.open("rb") as file:
-            starts = _tensor_offsets(file, size) if path.suffix == ".safetensors" else []
-            for start in [*(size * sample // samples for sample in range(samples)), *starts]:
-                file.seek(start)
-                digest.update(file.read(SAMPLE_BYTES))
-    return digest.hexdigest()
+    status = path.lstat()
+    if stat.S_ISDIR(status.st_mode):
+        # A new entry, such as a log, changes both times.
+        return status.st_ctime_ns > max(since_ns, status.st_mtime_ns)
+    return max(status.st_ctime_ns, path.stat().st_ctime_ns if path.is_file() else 0) > since_ns
 
 
-def _tensor_offsets(file: BinaryIO, size: int) -> list[int]:
-    """Returns the offsets of the tensors in a file; an empty list if it is not a safetensors file.
+def _file_digest(path: Path) -> str:
+    """Returns the SHA-256 of a file, or a digest of the content of a model's configuration."""
+    if path.name == "config.json":
+        with suppress(ValueError):
+            return digest_of(without_file_keys(json.loads(path.read_bytes())))
+    return _hub_digest(path) or _remembered_digest(path)
+
+
+def _hub_digest(path: Path) -> str | None:
+    """Returns the SHA-256 of a large file in a cache of the Hugging Face client, which names such files by it.
+
+    The client creates the link after the file, so a file that is newer than its link has been edited.
+    """
+    target = path.resolve()
+    is_blob = path.is_symlink() and target.parent.name == "blobs" and SHA256.fullmatch(target.name)
+    return target.name if is_blob and target.stat().st_mtime_ns <= path.lstat().st_mtime_ns else None
+
+
+def _remembered_digest(path: Path) -> str:
+    """Returns the SHA-256 of a file. Reads the file only if this host has no record of its present version."""
+    folder = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"), "hearth", "weight-digests")
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        record = (folder / digest_of(str(path.resolve()))).open("a+b", buffering=0)
+    except OSError:
+        return _read_digest(path)
+    with record:
+        # The other processes of an engine wait here while the first one reads the file.
+        with suppress(OSError):
+            fcntl.flock(record, fcntl.LOCK_EX)
+        status = path.stat()
+        version = f"{status.st_ino} {status.st_size} {status.st_mtime_ns} {status.st_ctime_ns}"
+        record.seek(0)
+        recorded_version, _, digest = record.read().decode(errors="replace").rpartition(" ")
+        if recorded_version == version and SHA256.fullmatch(digest):
+            return digest
+        is_settled = time.time_ns() - status.st_ctime_ns > SETTLED_NS
+        digest = _read_digest(path)
+        if is_settled:
+            with suppress(OSError):
+                record.truncate(0)
+                record.write(f"{version} {digest}".encode())
+        return digest
+
+
+def _read_digest(path: Path) -> str:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _tensor_names(path: Path) -> list[str]:
+    """Returns the names of the tensors in a file; none if it is not a safetensors file.
 
     *Source*: section "Format" of the safetensors documentation: the length of the JSON header, the header, and the
     tensors.
     """
-    first = 8 + int.from_bytes(file.read(8), "little")
-    try:
-        header = json.loads(file.read(first - 8)) if first <= size else {}
-        return [first + int(tensor["data_offsets"][0]) for name, tensor in header.items() if name != "__metadata__"]
-    except (AttributeError, LookupError, TypeError, ValueError):
-        return []
+    with path.open("rb") as file, suppress(TypeError, ValueError):
+        size = int.from_bytes(file.read(8), "little")
+        if path.suffix == ".safetensors" and size <= HEADER_BYTES_MAX:
+            return [name for name in json.loads(file.read(size)) if name != "__metadata__"]
+    return []

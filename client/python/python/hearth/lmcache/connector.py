@@ -1,6 +1,7 @@
 """Client with the interface that LMCache's adapters for native clients expect."""
 
 import logging
+import os
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -8,10 +9,13 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from typing import Any
+from weakref import WeakSet
 
 from .. import Client, CompletionQueue, Error, Job
 from ..client import key_batches
 from ..engine.compatibility import check_compatibility, report_untested
+from ..engine.weight_versions import UsedBlocks
+from ..errors import ConfigError
 from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, key_of, layout_of, traits_of
 from .settings import Settings
 
@@ -22,6 +26,8 @@ Completion = tuple[int, bool, str, list[bool]]
 
 REMOVED_STATUSES = "removed", "not_stored"
 """Statuses of blocks that are not stored after a removal."""
+
+_connectors: "WeakSet[HearthConnector]" = WeakSet()
 
 
 @dataclass
@@ -52,12 +58,19 @@ class HearthConnector:
         """Creates a connector. It connects on first use, so that LMCache starts without waiting for the store.
 
         Raises:
-            ConfigError: See `Settings.read`.
+            ConfigError: See `Settings.read`, or `run` is set.
         """
         self._settings = Settings.read(options)
+        if self._settings.run:
+            raise ConfigError('LMCache does not report weight versions; remove "run" from adapter_params')
         report_untested("LMCache", RELEASE, TESTED)
-        layout = layout_of(self._settings.revision)
+        layout = layout_of(f"revision {self._settings.revision}")
         self._client = Client(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
+        self._used = UsedBlocks()
+        self._is_shared = True
+        if not self._settings.revision:
+            self.stop_sharing('LMCache does not report the weights and settings of its engines, and "revision" is not set')
+        _observe_clears(self)
         self._queue = CompletionQueue()
         self._numbers = count(1)
         self._in_flight: dict[Job, tuple[ConnectorCall, int]] = {}
@@ -70,6 +83,17 @@ class HearthConnector:
     def is_unavailable(self) -> bool:
         """Whether the store is unavailable, so that every chunk is a miss."""
         return self._client.is_unavailable
+
+    def stop_sharing(self, cause: str) -> None:
+        """Changes to a random layout, in which no earlier chunk and no chunk of another server is found. `cause` is a
+        clause for the log.
+        """
+        self._used.demote([self._client])
+        self._client = self._client.with_layout(layout_of(f"unknown {os.urandom(16).hex()}"))
+        if self._is_shared:
+            self._is_shared = False
+            fix = 'start the server with a "revision" that names the weights and settings of its engines'
+            log.warning("%s; this server shares no chunks with others: %s", cause, fix)
 
     @contextmanager
     def with_formats(self, formats: Sequence[str]) -> Iterator[None]:
@@ -100,12 +124,14 @@ class HearthConnector:
     def submit_batch_get(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
         """Loads each chunk into its buffer."""
         keys = self._keys(names)
+        self._used.add(keys)
         submit = partial(self._client.submit_get, deadline_ms=self._settings.load_timeout_ms)
         return self._submit(len(names), len(keys), lambda part: submit(keys[part], buffers[part]))
 
     def submit_batch_set(self, names: Sequence[str], buffers: Sequence[memoryview]) -> int:
         """Stores each chunk from its buffer."""
         keys = self._keys(names)
+        self._used.add(keys)
         submit = partial(self._client.submit_put, deadline_ms=self._settings.save_timeout_ms)
         return self._submit(len(names), len(keys), lambda part: submit(keys[part], buffers[part]), is_atomic=True)
 
@@ -138,6 +164,7 @@ class HearthConnector:
         """Waits until no call uses LMCache's memory, which is the case after the last deadline, and closes the
         connections.
         """
+        _connectors.discard(self)
         for job in list(self._in_flight):
             job.wait()
         self._client.close()
@@ -188,3 +215,21 @@ class HearthConnector:
     def _finished_job(self) -> Job:
         """Returns a completed job, with which a call without blocks ends like any other."""
         return self._client.submit_lookup([])
+
+
+def _observe_clears(connector: HearthConnector) -> None:
+    """Ends the sharing of a connector when LMCache clears its memory, which LMCache does not report to adapters.
+
+    An engine clears the server after its weights were replaced, and would otherwise load its former chunks from Hearth.
+    """
+    # Imported late, because that module imports the adapters.
+    from lmcache.v1.distributed.storage_manager import StorageManager
+
+    def stop_sharing_and_clear(storage: Any, *args: Any, **kwargs: Any) -> None:
+        for each in list(_connectors):
+            each.stop_sharing("LMCache was cleared, possibly because the weights of an engine were replaced")
+        StorageManager.hearth_clear(storage, *args, **kwargs)
+
+    if not hasattr(StorageManager, "hearth_clear"):
+        StorageManager.hearth_clear, StorageManager.clear = StorageManager.clear, stop_sharing_and_clear
+    _connectors.add(connector)

@@ -1,8 +1,9 @@
 """Keys and layout of LMCache chunks, which determine whose chunks are interchangeable.
 
 LMCache's name of a chunk has the model, the rank, the group of layers, and a hash of all tokens up to the end of the
-chunk, which depends on the chunk size. This module adds the other properties that determine the bytes. The texts here
-are part of the keys: changing them makes stored chunks unreachable.
+chunk, which depends on the chunk size. This module adds the release and the format. A server sees neither the
+weights nor the settings of its engines, so the operator names them with `revision`. The texts here are part of the keys:
+changing them makes stored chunks unreachable.
 """
 
 from collections.abc import Sequence
@@ -13,13 +14,12 @@ from typing import Any
 import torch
 from lmcache.v1.distributed import api
 
-from ..engine.compatibility import format_traits, minor_version
+from ..engine.compatibility import format_traits
 from ..layout import Layout
 
 UNKNOWN_FORMAT = ""
 """The format of chunks without a known one, such as those that LMCache has serialized."""
 RELEASE = version("lmcache")
-VERSION = minor_version(RELEASE)
 TESTED = ("0.5.4", "0.5.5", "0.5.6", "0.5.7.post1")
 """The releases with which the tests pass, as in `docs/integrations/compatibility.md`."""
 SEPARATOR = "@"
@@ -34,15 +34,15 @@ def memory_tags() -> dict[str, Any]:
     return {"memory_tags": api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)}
 
 
-def layout_of(revision: str) -> Layout:
-    """Returns the layout of all chunks of a server."""
-    return Layout("chunks of LMCache", revision, page_order=format_traits({"LMCache": VERSION}))
+def layout_of(weights: str) -> Layout:
+    """Returns the layout of all chunks of a server. `weights` is the id of its engines' weights and settings."""
+    return Layout("chunks of LMCache", weights, page_order=format_traits({"LMCache": RELEASE}))
 
 
 def traits_of(name: str, chunk_format: str, revision: str) -> tuple[str, str, dict[str, str]]:
     """Returns the model of a chunk, its kind, and the traits that servers must have in common to share it."""
     model, ranks, group, *_ = [*name.split(SEPARATOR), "", ""]
-    traits = {"revision": revision, "LMCache": VERSION, "ranks": ranks[:2], "chunks": chunk_format}
+    traits = {"revision": revision, "LMCache": RELEASE, "ranks": ranks[:2], "chunks": chunk_format}
     kind = "native" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
     return model, f"hearth.lmcache, {kind}", traits
 

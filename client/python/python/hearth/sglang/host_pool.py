@@ -12,6 +12,7 @@ from sglang.srt.mem_cache.pool_host import HostKVCache
 from .. import Client
 from ..client import BLOCK_BYTES_MAX
 from ..errors import ConfigError
+from .releases import indices_per_page
 
 BLOCKS_MAX = 2
 """Limit of blocks per page. K and V are one block each, and are sent without a copy. A page with more parts, such as
@@ -83,13 +84,17 @@ class PagePool:
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
     """Returns the sizes of the parts of each page. Empty if the pool has no memory of its own."""
-    meta = host_pool.get_page_buffer_meta(torch.zeros(host_pool.page_size, dtype=torch.int64))
+    meta = host_pool.get_page_buffer_meta(torch.arange(indices_per_page(host_pool)))
     return tuple(meta[1]) if meta else ()
 
 
 def key_of(name: str) -> bytes:
-    """Returns SGLang's hash of a page as bytes, or a digest of any other name."""
-    return bytes.fromhex(name) if PAGE_HASH.fullmatch(name) else sha256(name.encode()).digest()
+    """Returns SGLang's hash of a page as bytes, or a digest of any other name.
+
+    The first eight bytes of a hash are moved to the end. SGLang's KV events name a page by the first eight bytes of its
+    hash, and Hearth's by the last eight of its key.
+    """
+    return bytes.fromhex(name[16:] + name[:16]) if PAGE_HASH.fullmatch(name) else sha256(name.encode()).digest()
 
 
 def _memory(address: int, size: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:

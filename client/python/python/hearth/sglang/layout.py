@@ -1,59 +1,68 @@
 """Layouts of SGLang's pages, which determine whose pages are interchangeable.
 
-A layout includes every setting that may change the bytes of a page, so engines that differ in one never find each
-other's pages. The texts here are part of the keys: changing them makes stored pages unreachable.
+A layout includes every server argument and environment variable of SGLang that `classification.toml` does not list as
+harmless. The texts here are part of the keys: changing them makes stored pages unreachable.
 """
 
-import hashlib
+import os
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import sglang
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
-from sglang.srt.runtime_context import get_exec, get_lora, get_model, get_spec
+from sglang.srt.runtime_context import get_context, get_lora, get_spec
 
-from ..engine.compatibility import format_traits, minor_version
-from ..engine.weights import adapter_id, weights_id
+from ..engine.classification import Classification
+from ..engine.compatibility import format_traits
+from ..engine.weight_versions import WeightVersions
+from ..engine.weights import digest_of
 from ..layout import Layout
-from .releases import storage_format
+from .releases import decode_context_rank, has_equal_ranks, storage_format
+from .settings import Settings
+from .weight_changes import identify_at_start
+
+CLASSIFICATION = Path(__file__).with_name("classification.toml")
+FILE_ARGUMENTS = (
+    *("decrypted_config_file", "decrypted_draft_config_file", "kt_weight_path", "modelopt_checkpoint_restore_path"),
+    *("quantization_param_path", "speculative_draft_model_path", "uno_lora_path"),
+)
+"""The server arguments with paths of further weights. The layout has the digests of the files in place of the paths."""
 
 
-def traits_of(config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, revision: str) -> dict[str, str]:
-    """Returns the traits that all ranks of a pipeline stage have in common. `pool` is the pool of keys and values, and
-    `revision` the setting of the same name.
+def traits_of(
+    config: HiCacheStorageConfig, pool: HostKVCache, transfer_mode: str, settings: Settings
+) -> dict[str, str]:
+    """Returns the traits that all ranks of a pipeline stage have in common, except those of the model's own files. `pool`
+    is the pool of keys and values.
     """
-    model, kernel, draft = get_model(), get_exec().kernel, get_spec()
-    if model.load_format == "dummy":
-        weights = f"made up for {model.model_path}"
-    else:
-        weights = weights_id(model.model_path, model.revision, model.download_dir)
+    classes = Classification(CLASSIFICATION, settings.harmless)
+    arguments = get_context().resolved_server_args_dict()
     return {
-        "revision": revision,
-        "weights": weights,
-        "overrides": str(model.json_model_override_args),
-        "quantization": str(model.quantization),
-        "dtype": f"{model.dtype}, cache {model.kv_cache_dtype} as {pool.dtype}",
-        "scales": _scales(model.quantization_param_path),
-        # For adapters that are loaded at the start, SGLang's hashes distinguish only the name and the path.
-        "adapters": ", ".join(
-            sorted(f"{lora.lora_name} {adapter_id(lora.lora_path)}" for lora in get_lora().lora_paths or ())
-        ),
-        "draft": f"{draft.speculative_algorithm} {draft.speculative_draft_model_path}",
-        "attention": str(kernel.prefill_attention_backend or kernel.attention_backend),
+        "revision": settings.revision,
+        "SGLang": sglang.__version__,
+        "type of the cache": str(pool.dtype),
         "tokens of a page": str(pool.page_size),
         "arrangement": f"{pool.layout}, {transfer_mode}",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
-        "tensor parallel ranks": "any" if config.is_mla_model else str(config.tp_lcm_size or config.tp_size),
+        "tensor parallel ranks": "any" if has_equal_ranks(config) else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
-        "SGLang": minor_version(sglang.__version__),
+        **dict(_file_traits({name: arguments[name] for name in FILE_ARGUMENTS if arguments.get(name)}, settings)),
+        **classes.traits((arguments | classes.variables(os.environ, "SGLANG_", "SGL_")).items()),
     }
 
 
-def _scales(file: str | None) -> str:
-    """Returns a digest of the file with the scales of keys and values. SGLang passes the file only if it is needed."""
-    return hashlib.sha256(Path(file).read_bytes()).hexdigest() if file and Path(file).is_file() else "of the model"
+def _file_traits(paths: dict[str, str], settings: Settings) -> Iterator[tuple[str, str]]:
+    """Returns the digests of the files at `paths` and of the adapters with which the engine has started."""
+    # For these adapters, SGLang's hashes distinguish only the name and the path.
+    adapters = {f"adapter {digest_of(lora.lora_name)}": lora.lora_path for lora in get_lora().lora_paths or ()}
+    for name, path in sorted((paths | adapters).items()):
+        revision = get_spec().speculative_draft_model_revision if name == "speculative_draft_model_path" else None
+        files = WeightVersions(settings, partial(identify_at_start, path, revision))
+        yield name, digest_of([files.id, files.other_files or path])
 
 
 def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | None:
@@ -62,7 +71,7 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
     With `tp_lcm_size`, a common multiple of the numbers of ranks, SGLang guarantees that each group has the same bytes
     with all of them, in the layout `page_head`.
     """
-    if config.is_mla_model or not config.tp_lcm_size or pool.layout != "page_head":
+    if has_equal_ranks(config) or not config.tp_lcm_size or pool.layout != "page_head":
         return None
     groups = config.tp_lcm_size // config.tp_size
     return range(config.tp_rank * groups, (config.tp_rank + 1) * groups)
@@ -80,10 +89,10 @@ def layout_of(
     a group of heads if the page `has_groups`.
     """
     # If all ranks have the same bytes, one of them stores the pages for all.
-    is_replicated = config.is_mla_model and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
+    is_replicated = has_equal_ranks(config) and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
     traits = traits | {
         "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {storage_format(pool)}",
-        "context parallel rank": str(config.attn_cp_rank),
+        "context parallel rank": f"{config.attn_cp_rank}, in decoding {decode_context_rank(config)}",
         "groups of heads": str(config.tp_lcm_size if has_groups else 1),
     }
     return Layout(

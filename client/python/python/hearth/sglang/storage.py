@@ -4,6 +4,8 @@ import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
+from pathlib import PurePath
+from threading import Lock
 from typing import Any
 
 import torch
@@ -17,19 +19,27 @@ from sglang.srt.mem_cache.hicache_storage import (
 )
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
-from sglang.srt.runtime_context import get_model
+from sglang.srt.runtime_context import get_model, get_serving
 
 from .. import Client, Job
 from ..client import key_batches
 from ..engine.compatibility import check_compatibility
+from ..engine.hints import FinishedHints
+from ..engine.weight_versions import UsedBlocks
+from ..engine.weights import digest_of
 from .host_pool import PagePool, part_bytes_of
 from .layout import head_groups_of, layout_of, traits_of
 from .prefix_hits import loadable_prefixes, prefix_length
 from .releases import check_release
+from .request_metadata import hints_of, name_pages
 from .settings import Settings
-from .weight_changes import WeightsSalt
+from .weight_changes import WeightChanges
 
 log = logging.getLogger("hearth")
+
+RETRY_SECONDS_MAX = 5
+"""Limit of the retries between two successful saves. SGLang cannot evict the pages of waiting saves."""
+RETRY_PAUSE_SECONDS = 0.1
 
 
 class HearthHiCache(HiCacheStorage):
@@ -42,6 +52,9 @@ class HearthHiCache(HiCacheStorage):
     to tensors and back, and uses `batch_set` and `batch_get`. An engine only finds pages that were stored in the same
     mode.
     """
+
+    rank_keyed_mha_drafts = True
+    """Makes every rank store its pages of a draft model with MHA, even if one rank stores those of the main model."""
 
     def __init__(self, storage_config: HiCacheStorageConfig, options: Mapping[str, Any] | None = None) -> None:
         """Creates a backend. It connects on first use, so that SGLang starts without waiting for the store.
@@ -58,8 +71,19 @@ class HearthHiCache(HiCacheStorage):
             log.warning('SGLang copies every page twice; set "interface_v1": 1 in %s to avoid this', config_name)
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
         self._pools: dict[str, PagePool] = {}
-        self._salt = ""
+        self._pools_lock = Lock()
+        self._used = UsedBlocks()
+        self._hints = FinishedHints(self._settings.save_timeout_ms)
+        self._retry_until: float | None = None
+        self._is_first_rank = (storage_config.tp_rank, storage_config.attn_cp_rank) == (0, 0)
+        # SGLang passes the tokens of pages only to the shard 0 of a backend that publishes events.
+        self.publishes_kv_events = self._settings.kv_events
+        self.kv_event_shard = 0 if self._is_first_rank else 1
         self._stats = StorageMetrics()
+
+    def consumes_kv_hints(self) -> bool:
+        """Makes SGLang pass the hints of a request to lookups and loads."""
+        return not self._is_copied
 
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
         """Registers the pool of keys and values.
@@ -69,27 +93,28 @@ class HearthHiCache(HiCacheStorage):
         """
         super().register_mem_pool_host(mem_pool_host)
         transfer_mode = "copied" if self._is_copied else "in place"
-        self._traits = traits_of(self._config, mem_pool_host, transfer_mode, self._settings.revision)
-        self._weights_salt = WeightsSalt.for_pool(mem_pool_host)
+        self._weights = WeightChanges.for_pool(mem_pool_host, self._settings)
+        self._traits = {
+            "weights": self._weights.weights_id() or "",
+            "other files of the model": digest_of(self._weights.other_files),
+            **traits_of(self._config, mem_pool_host, transfer_mode, self._settings),
+        }
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
-        if (self._config.tp_rank, self._config.pp_rank, self._config.attn_cp_rank) == (0, 0, 0):
+        if self._is_first_rank and self._config.pp_rank == 0:
             check_release()
-            check_compatibility(self._client, "hearth.sglang", get_model().model_path, self._traits)
+            # The other parts of a URL may contain a secret.
+            model = PurePath(get_model().model_path.partition("?")[0]).name.rpartition("@")[2]
+            check_compatibility(self._client, "hearth.sglang", model, self._traits)
 
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
         """Registers any pool, like `register_mem_pool_host`."""
-        super().register_mem_host_pool_v2(host_pool, host_pool_name)
-        part_bytes, head_groups = part_bytes_of(host_pool), None
-        if self._is_copied and part_bytes and host_pool_name == PoolName.KV:
-            part_bytes = (sum(part_bytes),)
-        elif head_groups := head_groups_of(self._config, host_pool):
-            part_bytes = tuple(size // len(head_groups) for size in part_bytes)
-        layout = layout_of(self._config, self._traits, host_pool_name, host_pool, part_bytes, bool(head_groups))
-        self._pools[host_pool_name] = PagePool(self._client.with_layout(layout), host_pool, part_bytes, head_groups)
+        with self._pools_lock:
+            super().register_mem_host_pool_v2(host_pool, host_pool_name)
+            self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
 
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
         """Returns the number of consecutive stored pages, starting with the first one."""
-        return prefix_length(self._find({PoolName.KV: keys})[PoolName.KV])
+        return prefix_length(self._find({PoolName.KV: keys}, extra_info)[PoolName.KV])
 
     def batch_exists_v2(
         self,
@@ -99,14 +124,14 @@ class HearthHiCache(HiCacheStorage):
     ) -> PoolTransferResult:
         """Returns the loadable prefixes. `pool_transfers` specify which pages the other pools must have."""
         transfers = pool_transfers or []
-        found = self._find({PoolName.KV: keys} | {transfer.name: keys for transfer in transfers})
+        found = self._find({PoolName.KV: keys} | {transfer.name: keys for transfer in transfers}, extra_info)
         return loadable_prefixes(found, transfers)
 
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
         """Loads pages to `host_indices`, and returns whether each was loaded."""
-        return self.batch_get_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)])[PoolName.KV]
+        return self.batch_get_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)], extra_info)[PoolName.KV]
 
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
@@ -118,14 +143,13 @@ class HearthHiCache(HiCacheStorage):
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Loads pages of several pools, like `batch_get_v1`."""
-        return self._load(*self._memory(transfers))
+        return self._load(*self._memory(transfers), extra_info)
 
     def batch_set_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Stores pages of several pools, like `batch_set_v1`."""
-        prefix_keys = extra_info.prefix_keys if extra_info else None
-        return self._save(*self._memory(transfers), depth=len(prefix_keys or ()))
+        return self._save(*self._memory(transfers), extra_info)
 
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
@@ -149,7 +173,7 @@ class HearthHiCache(HiCacheStorage):
         target_sizes: Any = None,
     ) -> bool:
         """Stores pages from tensors, and returns whether all are stored."""
-        return all(self._save({PoolName.KV: keys}, {PoolName.KV: values or []}, depth=0)[PoolName.KV])
+        return all(self._save({PoolName.KV: keys}, {PoolName.KV: values or []})[PoolName.KV])
 
     def set(
         self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None
@@ -172,6 +196,7 @@ class HearthHiCache(HiCacheStorage):
 
     def close(self) -> None:
         """Closes the connections."""
+        self._hints.close()
         self._client.close()
 
     def _memory(self, transfers: list[PoolTransfer]) -> tuple[dict[str, list[str]], dict[str, list[Any]]]:
@@ -180,62 +205,103 @@ class HearthHiCache(HiCacheStorage):
         memory = {transfer.name: self._pools[transfer.name].memory(transfer.host_indices) for transfer in transfers}
         return pages, memory
 
-    def _find(self, pages: Mapping[str, list[str]]) -> dict[str, list[bool]]:
-        deadline_ms = self._settings.lookup_timeout_ms
-        return self._run(pages, lambda client, name, keys, part: client.submit_lookup(keys, deadline_ms=deadline_ms))
+    def _find(self, pages: Mapping[str, list[str]], extra_info: HiCacheStorageExtraInfo | None) -> dict[str, list[bool]]:
+        pools, deadline_ms = self._current_pools(), self._settings.lookup_timeout_ms
+        if pools and extra_info and (hints := hints_of(extra_info)) and self._config.is_storage_writer:
+            pool = pools[PoolName.KV]
+            keys = pool.keys([*(extra_info.prefix_keys or ()), *pages[PoolName.KV]])
+            for block in range(pool.blocks):
+                page_tokens = pool.client.layout.block_tokens
+                self._hints.execute(hints, [pool.client], keys[block :: pool.blocks], page_tokens)
+        return _run(pools, pages, lambda client, name, keys, part: client.submit_lookup(keys, deadline_ms=deadline_ms))
 
-    def _load(self, pages: Mapping[str, list[str]], memory: Mapping[str, Sequence[Any]]) -> dict[str, list[bool]]:
+    def _load(
+        self,
+        pages: Mapping[str, list[str]],
+        memory: Mapping[str, Sequence[Any]],
+        extra_info: HiCacheStorageExtraInfo | None = None,
+    ) -> dict[str, list[bool]]:
+        # SGLang does not pass the priority of the request.
+        urgency, deadline_ms = hints_of(extra_info).urgency(0), self._settings.load_timeout_ms
+
         def submit(client: Client, name: str, keys: list[bytes], part: slice) -> Job:
-            return client.submit_get(keys, memory[name][part], deadline_ms=self._settings.load_timeout_ms)
+            self._used.add(keys)
+            return client.submit_get(keys, memory[name][part], deadline_ms=deadline_ms, urgency=urgency)
 
-        began = time.monotonic()
-        results = self._run(pages, submit)
+        pools, began = self._current_pools(), time.monotonic()
+        results = _run(pools, pages, submit)
         self._record_stats(results, time.monotonic() - began, self._stats.prefetch_pgs, self._stats.prefetch_bandwidth)
+        self._name_pages(pools, pages, results, extra_info)
         return results
 
     def _save(
-        self, pages: Mapping[str, list[str]], memory: Mapping[str, Sequence[Any]], depth: int
+        self,
+        pages: Mapping[str, list[str]],
+        memory: Mapping[str, Sequence[Any]],
+        extra_info: HiCacheStorageExtraInfo | None = None,
     ) -> dict[str, list[bool]]:
-        """Stores pages. `depth` is the number of pages before them in their prompt."""
+        depth = len(extra_info.prefix_keys or ()) if extra_info else 0
 
         def submit(client: Client, name: str, keys: list[bytes], part: slice) -> Job:
+            self._used.add(keys)
             first = depth * self._pools[name].blocks + part.start
             return client.submit_put(keys, memory[name][part], deadline_ms=self._settings.save_timeout_ms, depth=first)
 
-        began = time.monotonic()
-        results = self._run(pages, submit)
+        pools, began = self._current_pools(is_save=True), time.monotonic()
+        if pools is None:
+            # SGLang would log a warning for every failed save. A later lookup finds that the pages are missing.
+            return {name: [True] * len(hashes) for name, hashes in pages.items()}
+        results = self._retry(lambda: _run(pools, pages, submit))
         self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
+        self._name_pages(pools, pages, results, extra_info)
         return results
 
-    def _run(
-        self, pages: Mapping[str, list[str]], submit: Callable[[Client, str, list[bytes], slice], Job]
-    ) -> dict[str, list[bool]]:
-        """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely.
+    def _retry(self, save: Callable[[], dict[str, list[bool]]]) -> dict[str, list[bool]]:
+        """Repeats a save during a short stall of the store. SGLang does not repeat it, and the later pages of a prompt
+        are useless without the earlier ones.
         """
-        self._apply_weights_salt()
-        jobs: dict[str, list[Job]] = {name: [] for name in pages}
-        try:
-            for name, hashes in pages.items():
-                keys = self._pools[name].keys(hashes)
-                for part in key_batches(len(keys)):
-                    jobs[name].append(submit(self._pools[name].client, name, keys[part], part))
-        except BaseException:
-            # Running jobs must not write to pages that SGLang reuses after the exception.
-            for job in chain.from_iterable(jobs.values()):
-                job.cancel()
-            raise
-        outcomes = {name: [is_done for job in jobs[name] for is_done in job.result()] for name in pages}
-        return {name: self._pools[name].pages(outcomes[name], len(hashes)) for name, hashes in pages.items()}
+        seconds = min(RETRY_SECONDS_MAX, self._settings.save_timeout_ms / 1_000)
+        self._retry_until = self._retry_until or time.monotonic() + seconds
+        while not all(map(all, (results := save()).values())):
+            if time.monotonic() > self._retry_until:
+                return results
+            time.sleep(RETRY_PAUSE_SECONDS)
+        self._retry_until = None
+        return results
 
-    def _apply_weights_salt(self) -> None:
-        """Changes the layouts if the weights may have been replaced, so that pages of the old weights are not found."""
-        salt = self._weights_salt.salt()
-        if salt != self._salt:
-            self._traits = self._traits | {"weights": f"replaced, {salt}"}
-            for name, host_pool in list(self.registered_pools.items()):
-                self.register_mem_host_pool_v2(host_pool, name)
-            # Assigned last, because SGLang's other threads check it.
-            self._salt = salt
+    def _current_pools(self, *, is_save: bool = False) -> dict[str, PagePool] | None:
+        """Returns the pools with the layouts of the current weights; `None` if `WeightChanges.weights_id` has no id."""
+        with self._pools_lock:
+            weights = self._weights.weights_id(is_save=is_save)
+            if weights is None:
+                return None
+            if weights != self._traits["weights"]:
+                self._used.demote([pool.client for pool in self._pools.values()])
+                self._traits = self._traits | {"weights": weights}
+                # A new dictionary, because running calls keep the former layouts.
+                self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
+            return self._pools
+
+    def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
+        part_bytes, head_groups = part_bytes_of(host_pool), None
+        if self._is_copied and part_bytes and name == PoolName.KV:
+            part_bytes = (sum(part_bytes),)
+        elif head_groups := head_groups_of(self._config, host_pool):
+            part_bytes = tuple(size // len(head_groups) for size in part_bytes)
+        layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, bool(head_groups))
+        return PagePool(self._client.with_layout(layout), host_pool, part_bytes, head_groups)
+
+    def _name_pages(
+        self,
+        pools: Mapping[str, PagePool] | None,
+        pages: Mapping[str, list[str]],
+        results: Mapping[str, list[bool]],
+        extra_info: HiCacheStorageExtraInfo | None,
+    ) -> None:
+        """Names the transferred pages for KV events. Loaded pages are included, because a restarted node has no names."""
+        if pools and PoolName.KV in pages and self.publishes_kv_events:
+            stored = pages[PoolName.KV][: prefix_length(results[PoolName.KV])]
+            name_pages(pools[PoolName.KV], get_serving().served_model_name, stored, extra_info)
 
     def _record_stats(
         self, results: Mapping[str, list[bool]], seconds: float, pages: list[int], bandwidth: list[float]
@@ -246,3 +312,28 @@ class HearthHiCache(HiCacheStorage):
             moved_bytes = sum(count * self._pools[name].page_bytes for name, count in moved_pages.items())
             pages.append(max(moved_pages.values()))
             bandwidth.append(moved_bytes / seconds / (1 << 30))
+
+
+def _run(
+    pools: Mapping[str, PagePool] | None,
+    pages: Mapping[str, list[str]],
+    submit: Callable[[Client, str, list[bytes], slice], Job],
+) -> dict[str, list[bool]]:
+    """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely.
+    Without `pools`, every page is a miss.
+    """
+    if pools is None:
+        return {name: [False] * len(hashes) for name, hashes in pages.items()}
+    jobs: dict[str, list[Job]] = {name: [] for name in pages}
+    try:
+        for name, hashes in pages.items():
+            keys = pools[name].keys(hashes)
+            for part in key_batches(len(keys)):
+                jobs[name].append(submit(pools[name].client, name, keys[part], part))
+    except BaseException:
+        # Running jobs must not write to pages that SGLang reuses after the exception.
+        for job in chain.from_iterable(jobs.values()):
+            job.cancel()
+        raise
+    outcomes = {name: [is_done for job in jobs[name] for is_done in job.result()] for name in pages}
+    return {name: pools[name].pages(outcomes[name], len(hashes)) for name, hashes in pages.items()}

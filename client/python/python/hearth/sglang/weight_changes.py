@@ -1,57 +1,216 @@
-"""Detection of replaced weights, which SGLang does not report to storage backends."""
+"""Detection of replaced weights, which SGLang does not report to storage backends (INV-SAME).
+
+The backend runs in the process of SGLang's scheduler, which receives every request through one dispatcher. This module
+observes that dispatcher and the flushes of the host pool. A request counts as a change unless it is known to be none.
+"""
 
 import logging
-import os
-from typing import Self
+import time
+import traceback
+from collections.abc import Callable
+from functools import partial
+from threading import Lock
+from typing import Any, Self
+from weakref import WeakSet
 
+import psutil  # type: ignore[import-untyped]
 from sglang.srt.mem_cache.pool_host import HostKVCache
-from sglang.srt.runtime_context import get_serving
+from sglang.srt.runtime_context import get_exec, get_model, get_serving
+
+from ..engine.weight_versions import WeightVersions
+from ..engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
+from .settings import Settings
 
 log = logging.getLogger("hearth")
 
-SALT_BYTES = 16
+COMPUTING_REQUESTS = frozenset(
+    """BatchTokenizedEmbeddingReqInput BatchTokenizedGenerateReqInput ContinueGenerationReqInput CheckpointReqInput
+    TokenizedEmbeddingReqInput TokenizedGenerateReqInput""".split()
+)
+"""Requests that leave the weights unchanged, and after which the caches may have new pages."""
+PASSIVE_REQUESTS = frozenset(
+    """AbortReq AddExternalCorpusReqInput AttachHiCacheStorageReqInput ClearHiCacheReqInput CloseSessionReqInput
+    ConfigureLoggingReq DestroyWeightsUpdateGroupReqInput DetachHiCacheStorageReqInput ExpertDistributionReq
+    FlushCacheReqInput FreezeGCReq GetInternalStateReq GetWeightsByNameReqInput InitWeightsUpdateGroupReqInput
+    InitWeightsSendGroupForRemoteInstanceReqInput ListExternalCorporaReqInput LoadLoRAAdapterFromTensorsReqInput
+    LoadLoRAAdapterReqInput OpenSessionReqInput PauseGenerationReqInput PdRoleSwitchReqInput ProfileReq
+    ReleaseUocrDocReqInput RemoveExternalCorpusReqInput ResumeMemoryOccupationReqInput ScaleElasticEPReqInput
+    SendWeightsToRemoteInstanceReqInput SetInternalStateReq ShutdownReq SlowDownReqInput UnloadLoRAAdapterReqInput
+    GetHiCacheL3LayoutReq UpdateCacheLinkerReqInput""".split()
+)
+"""Requests that neither change weights nor compute pages. A LoRA adapter that is loaded at run time gets a new random
+id, which is part of the hashes of its pages."""
+FILE_FORMATS = frozenset(
+    "auto bitsandbytes fastsafetensors gguf instanttensor layered mistral npcache pt runai_streamer safetensors "
+    "sharded_state".split()
+)
+"""The values of `--load-format` with which SGLang reads the weights from the model's files."""
+STARTED_NS = int(psutil.Process().create_time() * 1e9)
+"""The start of this process, before which it cannot have read any weights."""
+
+_observers: "WeakSet[WeightChanges]" = WeakSet()
 
 
-class WeightsSalt:
-    """A salt that separates an engine's pages once its weights may have been replaced, because the new weights are
-    unknown.
+class WeightChanges:
+    """The id of the weights of one scheduler, and whether the pages in its caches were computed with them."""
 
-    SGLang clears its host pool when weights are replaced, and may change their version. Either event replaces the salt,
-    even if the weights have not changed. Events before the first backend was attached are not detected.
-    """
-
-    def __init__(self, host_pool: HostKVCache) -> None:
+    def __init__(self, host_pool: HostKVCache, settings: Settings) -> None:
+        model = get_model()
+        self._settings = settings
+        self._lock = Lock()
+        self._versions = WeightVersions(settings, _identify_model)
+        self.other_files = self._versions.other_files or model.model_path
+        """Identifies the model's configuration and code. Without readable files it is the path, which may be secret."""
         self._version = get_serving().weight_version
-        self._salt = ""
+        # An update may consist of many requests, so the change and its version are recorded when the id is next needed.
+        self._new_change: str | None = None
+        self._new_version: str | None = None
+        self._recorded_version: str | None = None
+        self._is_updating = self._is_in_session = self._awaits_version = False
+        self._has_pages = self._has_old_pages = self._has_warned = False
+        if _observe_dispatcher():
+            self._new_change = "Hearth was attached to a running engine, whose weights may have been replaced"
+            self._has_pages = self._has_old_pages = True
+        _observers.add(self)
         clear = host_pool.clear
 
-        def clear_and_replace_salt() -> None:
-            self._replace_salt()
+        def clear_and_record() -> None:
+            # SGLang has emptied its tree and stopped the threads that call the backend.
             clear()
+            self._has_pages = self._has_old_pages = False
 
-        # This is the only call during a replacement that a storage backend can intercept. No page is transferred at
-        # that time.
-        host_pool.clear = clear_and_replace_salt
+        host_pool.clear = clear_and_record
 
     @classmethod
-    def for_pool(cls, host_pool: HostKVCache) -> Self:
-        """Returns the salt of a pool. It is kept when a backend is detached and another one attached."""
-        if not hasattr(host_pool, "hearth_weights_salt"):
-            host_pool.hearth_weights_salt = cls(host_pool)
-        return host_pool.hearth_weights_salt
+    def for_pool(cls, host_pool: HostKVCache, settings: Settings) -> Self:
+        """Returns the observer of a pool. It is kept when a backend is detached and another one attached."""
+        if not hasattr(host_pool, "hearth_weight_changes"):
+            host_pool.hearth_weight_changes = cls(host_pool, settings)
+        return host_pool.hearth_weight_changes
 
-    def salt(self) -> str:
-        """Returns the current salt: empty at first, and a new random one after each event."""
-        version = get_serving().weight_version
-        if version != self._version:
-            self._replace_salt()
-            self._version = version
-        return self._salt
+    def weights_id(self, *, is_save: bool = False) -> str | None:
+        """Returns the id under which pages are loaded, or saved if `is_save`. Thread-safe.
 
-    def _replace_salt(self) -> None:
-        if not self._salt:
-            log.warning(
-                "SGLang has flushed its cache or changed the version of its weights, which may be others now; until it "
-                "restarts, it does not share pages with other engines, and loads only pages that it stores from now on"
-            )
-        self._salt = os.urandom(SALT_BYTES).hex()
+        The result is `None` during an update. For a save it is also `None` while the caches may have pages of earlier
+        weights, because SGLang computes new pages from those.
+        """
+        with self._lock:
+            self._has_pages |= is_save
+            if self._is_updating or self._is_in_session:
+                return None
+            if is_save and self._has_old_pages:
+                if not self._has_warned:
+                    self._has_warned = True
+                    log.warning("SGLang's cache may have pages of earlier weights; none is stored until /flush_cache")
+                return None
+            self._record_update()
+            return self._versions.id
+
+    def observe(self, request: Any, handle: Callable[[], Any]) -> Any:
+        """Calls SGLang's handler of a request, records the request's effect, and returns the handler's reply."""
+        kind = type(request).__name__
+        if kind in COMPUTING_REQUESTS:
+            self._has_pages = True
+            return handle()
+        if kind in PASSIVE_REQUESTS or self._keeps_weights(kind, request):
+            return handle()
+        if kind == "UpdateWeightVersionReqInput" and self._awaits_version:
+            with self._lock:
+                self._set_version(request.new_version)
+            return handle()
+        with self._lock:
+            self._is_updating = True
+            self._has_old_pages |= self._has_pages
+        began_ns, reply, has_succeeded = time.time_ns(), None, False
+        try:
+            reply = handle()
+            has_succeeded = getattr(reply, "success", True)
+            return reply
+        finally:
+            self._end_update(kind, request, began_ns, has_succeeded)
+
+    def _keeps_weights(self, kind: str, request: Any) -> bool:
+        """Returns whether a request of a kind that can change weights does not do so."""
+        if kind == "ReleaseMemoryOccupationReqInput":
+            features = get_exec().features
+            is_discarded = features.enable_memory_saver and not features.enable_weights_cpu_backup
+            return not is_discarded or (bool(request.tags) and "weights" not in request.tags)
+        if kind == "CheckWeightsReqInput":
+            return request.action in ("checksum", "compare", "snapshot")
+        if kind == "RpcReqInput":
+            return request.method in ("save_remote_model", "save_sharded_model", *self._settings.harmless)
+        if kind == "UpdateWeightVersionReqInput":
+            return request.new_version == self._version and not self._awaits_version
+        return kind in self._settings.harmless
+
+    def _end_update(self, kind: str, request: Any, began_ns: int, has_succeeded: bool) -> None:
+        version = getattr(request, "weight_version", None) or getattr(request, "new_version", None)
+        is_checkpoint = kind == "UpdateWeightFromDiskReqInput" and has_succeeded and not (version and self._settings.run)
+        if is_checkpoint:
+            # The backend's threads do not use the id during an update, so they need not wait for the digests.
+            self._record_update()
+            self._versions.record_checkpoint(partial(_identify_update, request, began_ns))
+        with self._lock:
+            if not is_checkpoint:
+                self._new_change = f"the weights may have been changed by {kind}"
+            if has_succeeded and version:
+                self._set_version(version)
+            elif not (has_succeeded and self._is_in_session and self._new_version):
+                self._new_version, self._awaits_version = None, True
+            self._is_in_session |= kind == "BeginWeightUpdateReqInput" and has_succeeded
+            self._is_in_session &= kind != "EndWeightUpdateReqInput"
+            self._is_updating = False
+
+    def _set_version(self, version: str) -> None:
+        self._version = self._new_version = version
+        self._awaits_version = False
+
+    def _record_update(self) -> None:
+        if self._settings.run and self._new_version and self._new_version != self._recorded_version:
+            self._versions.record_version(self._new_version)
+            self._recorded_version = self._new_version
+        elif self._new_change:
+            self._versions.record_change(self._new_change)
+        self._new_change = self._new_version = None
+
+
+def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
+    """Returns the identity of files that SGLang has read at its start.
+
+    Raises:
+        UnknownWeightsError: See `identify_checkpoint`.
+    """
+    return identify_checkpoint(path, revision, get_model().download_dir, read_since_ns=STARTED_NS)
+
+
+def _identify_model() -> Checkpoint:
+    model = get_model()
+    if model.load_format not in FILE_FORMATS or getattr(model, "weight_cache_mode", None) == "client":
+        raise UnknownWeightsError("SGLang does not read the weights from the model's files")
+    return identify_at_start(model.model_path, model.revision)
+
+
+def _identify_update(request: Any, began_ns: int) -> Checkpoint:
+    model = get_model()
+    # The format selects among the files of a folder.
+    if request.load_format not in (None, model.load_format) or getattr(request, "manifest", None):
+        raise UnknownWeightsError("the request has its own load format or a manifest")
+    return identify_checkpoint(request.model_path, model.revision, read_since_ns=began_ns)
+
+
+def _observe_dispatcher() -> bool:
+    """Passes all later requests to the observers. Returns whether the scheduler is already handling requests."""
+    # Imported late, because the scheduler's module imports the cache.
+    from sglang.srt.managers.scheduler import TypeBasedDispatcher
+
+    if not hasattr(TypeBasedDispatcher, "hearth_dispatch"):
+        TypeBasedDispatcher.hearth_dispatch = TypeBasedDispatcher.__call__
+        TypeBasedDispatcher.__call__ = _dispatch
+    return any(frame.f_code is TypeBasedDispatcher.hearth_dispatch.__code__ for frame, _ in traceback.walk_stack(None))
+
+
+def _dispatch(dispatcher: Any, request: Any) -> Any:
+    handle = partial(dispatcher.hearth_dispatch, request)
+    for observer in list(_observers):
+        handle = partial(observer.observe, request, handle)
+    return handle()

@@ -9,7 +9,7 @@ from itertools import pairwise
 from typing import TYPE_CHECKING
 
 import msgspec
-from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent, KVConnectorKVEvents
+from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
 
@@ -27,31 +27,6 @@ BlockPart = tuple[bytes, bytes]
 """The part of a block that one worker stores: the id of the worker's layout, and the block's key."""
 PUBLISHED_CHUNKS_MAX = 1 << 20
 """Limit of chunks whose removal is published. For older ones, routers learn of the removal later."""
-
-
-class StoredBlocks(KVConnectorKVEvents):
-    """Block parts that workers have stored, as a message to the scheduler."""
-
-    def __init__(self, parts: list[BlockPart]) -> None:
-        self._parts = parts
-
-    def add_events(self, events: list[BlockPart]) -> None:
-        self._parts.extend(events)
-
-    def aggregate(self) -> "StoredBlocks":
-        return self
-
-    def increment_workers(self, count: int = 1) -> None:
-        """Does nothing, because the workers of each block are counted separately: they store it in different steps."""
-
-    def get_all_events(self) -> list[BlockPart]:
-        return self._parts
-
-    def get_number_of_workers(self) -> int:
-        return 1
-
-    def clear_events(self) -> None:
-        self._parts = []
 
 
 class StoredBlockEvents:

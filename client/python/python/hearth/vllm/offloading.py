@@ -13,7 +13,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import ReqContext
 from vllm.v1.request import Request
 
-from .layout import adapter_of
+from .adapters import adapter_of
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -39,6 +39,8 @@ class RequestOrigin:
         self.request = request
         self.adapter = adapter_of(request)
         """Id of its LoRA adapter."""
+        self.is_stale = False
+        """Whether its chunks may depend on earlier weights."""
 
 
 _current_origin: ContextVar[RequestOrigin | None] = ContextVar("current_origin", default=None)

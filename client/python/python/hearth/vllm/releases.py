@@ -1,5 +1,6 @@
 """All differences between the releases of vLLM that the integration supports."""
 
+from math import ceil
 from typing import TYPE_CHECKING, Any
 
 import vllm
@@ -39,10 +40,28 @@ def cached_groups(cache: KVCacheConfig) -> tuple[int, ...]:
     return getattr(cache, "prefix_cacheable_group_ids", tuple(range(len(cache.kv_cache_groups))))
 
 
-def page_tokens(cache: KVCacheConfig, group: int) -> int:
-    """Returns the number of tokens per page of a group of layers."""
-    layers = cache.kv_cache_groups[group]
-    return layers.kv_cache_spec.block_size if hasattr(layers, "kv_cache_spec") else layers.block_size
+def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
+    """Returns the number of tokens that a page number stands for in a group of layers. With decode context parallelism,
+    each rank has a part of these tokens in its page of that number.
+    """
+    layers, ranks = cache.kv_cache_groups[group], config.parallel_config.decode_context_parallel_size
+    tokens = layers.kv_cache_spec.block_size if hasattr(layers, "kv_cache_spec") else layers.block_size
+    return tokens * ranks if ranks > 1 and _specs(cache, group)[0].dcp_sharded else tokens
+
+
+def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
+    """Returns the greatest number of pages that one request needs in a group of layers while it is computed."""
+    if pages_of := getattr(cache.kv_cache_groups[group], "max_allocated_blocks_per_request", None):
+        # Since 0.35.
+        return pages_of(config)
+    return max(ceil(spec.max_memory_usage_bytes(config) / spec.page_size_bytes) for spec in _specs(cache, group))
+
+
+def knows_context_parallel_pages(cache: KVCacheConfig) -> bool:
+    """Returns whether this release states which groups of layers are divided between context parallel ranks, as all
+    do since 0.31.
+    """
+    return all(hasattr(spec, "dcp_sharded") for group in cached_groups(cache) for spec in _specs(cache, group))
 
 
 def has_state(cache: KVCacheConfig, group: int) -> bool:

@@ -30,13 +30,16 @@ from .. import Client, CompletionQueue, Job
 from ..client import BLOCK_BYTES_MAX, key_batches
 from ..engine.hints import FinishedHints, Hints, Urgency
 from ..engine.traces import FailedLoads, traceparent_of
+from ..engine.weight_versions import UsedBlocks
 from ..errors import ConfigError
+from .adapters import adapter_of, has_adapter
 from .kv_events import BlockNamer, PublishedChunks
-from .layout import adapter_salt, check_compatibility, new_salt, tier_registration
+from .layout import check_compatibility, tier_registration, with_weights
 from .lookup import RetryingLookup
 from .offloading import RequestOrigin, attach_origin
 from .releases import hints_of
 from .settings import Settings
+from .weight_changes import EngineWeights
 
 
 @dataclass
@@ -84,16 +87,20 @@ class HearthTier(SecondaryTierManager):
                 'HearthTier cannot identify the weights of the engine; set "kv_connector_module_path": "hearth.vllm" '
                 'next to "kv_connector": "OffloadingConnector"'
             )
-        registration = tier_registration(offloading_spec, config, self._settings.revision, self.block_size_bytes)
+        registration = tier_registration(offloading_spec, config, self._settings, self.block_size_bytes)
+        self._layout = registration.layout
+        self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
+        self._used_blocks = UsedBlocks()
+        self._origins: dict[str, RequestOrigin] = {}
+        # The number of the engine's resets when the requests in progress last ran.
+        self._resets = 0
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir).with_layout(
-            registration.layout, block_bytes=self.block_size_bytes
+            with_weights(self._layout, self._weights.name), block_bytes=self.block_size_bytes
         )
-        check_compatibility(self._client, "hearth.vllm.HearthTier", config, registration)
+        check_compatibility(self._client, "hearth.vllm.HearthTier", config, registration.traits | self._weights.traits())
         if instance := self._settings.instance:
             rank = offloading_spec.config.parallel.data_parallel_index
             self._client.report_bandwidth(config.model_config.served_model_name, instance, rank)
-        # Prefix of all keys.
-        self._salt = b""
         cache, groups = offloading_spec.config.cache, offloading_spec.config.groups
         self._finished_hints = FinishedHints(self._settings.save_timeout_ms)
         self._tokens_per_hash = cache.tokens_per_hash
@@ -105,7 +112,7 @@ class HearthTier(SecondaryTierManager):
             (tokens,) = self._chunk_tokens.values()
             self._hashes_per_chunk = tokens // cache.tokens_per_hash
             self._namer = BlockNamer(self._client, config.model_config.served_model_name, tokens)
-            self._namer.layouts = [registration.layout.id]
+            self._namer.layouts = [self._client.layout.id]
         self._chunks = np.asarray(primary_kv_view)
         self._queue = CompletionQueue()
         self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
@@ -124,10 +131,16 @@ class HearthTier(SecondaryTierManager):
     def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
         req_context.set_state(Hints(hints_of(req_context)))
         attach_origin(req_context)
+        if origin := req_context.get_state(RequestOrigin):
+            self._restart_after_reset()
+            origin.is_stale = self._weights.is_stale(origin.request, is_cached=True)
+            self._origins[req_context.req_id] = origin
         # Since 0.35, vLLM has a class of its own for this.
         return super().on_new_request(req_context) or RequestOffloadingContext()
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        if not self._is_current(req_context):
+            return LookupResult.MISS
         results = self._lookup_results.setdefault(req_context.req_id, {})
         if key not in results:
             results[key] = None
@@ -139,6 +152,7 @@ class HearthTier(SecondaryTierManager):
 
     def on_schedule_end(self, context: ScheduleEndContext) -> None:
         """Starts the lookups that this step has requested, and processes completed jobs."""
+        self._restart_after_reset()
         self._process_completions()
         requested_keys, self._requested_keys = self._requested_keys, {}
         for request, (context, keys_of_request) in requested_keys.items():
@@ -158,6 +172,9 @@ class HearthTier(SecondaryTierManager):
             self._transfers[job] = transfer, run.keys
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        if not self._is_current(job_metadata.req_context):
+            self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
+            return
         hints = job_metadata.req_context.get_state(Hints) or Hints(None)
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         for run, keys, chunks in self._prepare(job_metadata):
@@ -189,32 +206,58 @@ class HearthTier(SecondaryTierManager):
 
     def on_request_finished(self, req_context: ReqContext) -> None:
         hints, origin = req_context.get_state(Hints), req_context.get_state(RequestOrigin)
-        if hints and origin:
+        if self._is_current(req_context) and hints and origin:
             for group, tokens in self._chunk_tokens.items():
                 hashes = origin.request.block_hashes[tokens // self._tokens_per_hash - 1 :: tokens // self._tokens_per_hash]
                 # The last token is never computed.
                 chunks = [make_offload_key(each, group) for each in hashes[: (origin.request.num_tokens - 1) // tokens]]
                 keys = self._salted_keys(chunks, req_context)
                 self._finished_hints.execute(hints, [self._client], keys, tokens, group)
+        self._origins.pop(req_context.req_id, None)
         self._lookup_results.pop(req_context.req_id, None)
         self._requested_keys.pop(req_context.req_id, None)
 
     def drain_jobs(self) -> None:
-        """Waits until no job uses the host memory, and stops the use of all chunks stored so far: vLLM calls this
-        method only for a reset, such as before weights are replaced.
-        """
+        """Waits until no job uses the host memory. vLLM calls this method only for a reset of external caches."""
         self._drain()
-        self._salt = new_salt(self._salt)
+        self._weights.record_external_reset()
         self._lookup_results.clear()
         if self._published_chunks:
             self._published_chunks.clear()
 
     def shutdown(self) -> None:
         self._drain()
+        self._weights.close()
         self._finished_hints.close()
         self._client.close()
         # vLLM frees the memory after this call.
         del self._chunks
+
+    def _use_new_weights(self) -> None:
+        """Switches to the layout of the current weights. The requests in progress may have chunks of the former ones."""
+        self._used_blocks.demote([self._client])
+        layout = with_weights(self._layout, self._weights.name)
+        self._client = self._client.with_layout(layout, block_bytes=self.block_size_bytes)
+        if self._namer:
+            self._namer.layouts = [layout.id]
+        for origin in self._origins.values() if self._resets == self._weights.resets else ():
+            origin.is_stale = True
+            self._weights.record_prompt(origin.request, is_stale=True)
+
+    def _restart_after_reset(self) -> None:
+        """Records that the requests in progress are computed from the start, if the engine has emptied its caches."""
+        if self._resets != self._weights.resets:
+            self._resets = self._weights.resets
+            for origin in self._origins.values():
+                origin.is_stale, origin.adapter = False, adapter_of(origin.request)
+
+    def _is_current(self, context: ReqContext) -> bool:
+        """Returns whether all chunks of a request are of the current weights, and records its prompt as cached."""
+        self._restart_after_reset()
+        if (origin := context.get_state(RequestOrigin)) is None:
+            return True
+        self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
+        return not origin.is_stale and has_adapter(origin.request, origin.adapter)
 
     def _drain(self) -> None:
         """Waits until no job uses the host memory, which is the case after the last deadline."""
@@ -232,7 +275,7 @@ class HearthTier(SecondaryTierManager):
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
         """Returns the keys in Hearth. They end with the hash by which routers identify a block."""
         origin = context.get_state(RequestOrigin)
-        salt = adapter_salt(self._salt, origin.adapter) if origin else self._salt
+        salt = origin.adapter if origin else b""
         hashes = [get_offload_block_hash(key) for key in keys]
         return [salt + key[len(block) :] + block for key, block in zip(keys, hashes, strict=True)]
 
@@ -242,6 +285,7 @@ class HearthTier(SecondaryTierManager):
         """
         for run in chunk_runs(job, self._chunk_tokens):
             keys = self._salted_keys(run.keys, job.req_context)
+            self._used_blocks.add(keys)
             if self._namer and (origin := job.req_context.get_state(RequestOrigin)):
                 self._name_chunks(self._namer, origin.request, run, keys)
             yield run, keys, [self._chunks[row] for row in run.rows]

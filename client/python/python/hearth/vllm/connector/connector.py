@@ -1,15 +1,16 @@
 """The class `HearthConnector`, of which vLLM creates one instance in the scheduler and one in each worker."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
 import vllm
-from vllm.config import VllmConfig
+from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed.kv_events import KVCacheEvent
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
-    KVConnectorHandshakeMetadata,
     KVConnectorMetadata,
     KVConnectorRole,
     SupportsHMA,
@@ -20,11 +21,18 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
 from ...errors import ConfigError
-from ..kv_events import StoredBlocks
-from ..releases import IS_RESTART_POSSIBLE, check_release, has_all_pages, stores_states, transfer_results
+from ..releases import (
+    IS_RESTART_POSSIBLE,
+    check_release,
+    has_all_pages,
+    knows_context_parallel_pages,
+    stores_states,
+    transfer_results,
+)
 from ..settings import Settings
+from ..weight_changes import running_core
 from .metrics import HearthPromMetrics, HearthStats
-from .plan import StagingReport, TransferPlan
+from .plan import TransferPlan, WorkerReport
 from .scheduler import Scheduler
 from .worker import Worker
 
@@ -44,6 +52,9 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     their pages can be reused at once. The copies are made after a step and not per layer, so that CUDA graphs of the
     whole model work.
 
+    With the `kv_role` `kv_consumer`, the engine only loads blocks. The connector can be one of several in a
+    `MultiConnector`, in any position.
+
     Raises:
         ConfigError: The settings are invalid, or the engine has an unsupported kind of cache.
     """
@@ -55,9 +66,17 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._part: Scheduler | Worker
         if role == KVConnectorRole.SCHEDULER:
             check_release()
+            # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
+            core = running_core()
+            transfer = (core.vllm_config if core else vllm_config).kv_transfer_config
+            check_transfer_config(transfer)
+            self._has_neighbours = transfer.kv_connector == "MultiConnector"
             self._part = Scheduler(vllm_config, kv_cache_config, settings)
         else:
             self._part = Worker(vllm_config, kv_cache_config, settings)
+
+    def __init_subclass__(cls) -> None:
+        _register(cls)
 
     @property
     def requires_kv_delivery(self) -> bool:
@@ -69,13 +88,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     # Methods in the scheduler.
 
-    def set_xfer_handshake_metadata_pp_aware(
-        self, metadata: dict[tuple[int, int], KVConnectorHandshakeMetadata]
-    ) -> None:
-        self._scheduler.register([metadata[rank] for rank in sorted(metadata)])
-
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
-        tokens = self._scheduler.loadable_tokens(request, num_computed_tokens)
+        # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
+        is_remote = self._has_neighbours and bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
+        tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
         return tokens, bool(tokens)
 
     def update_state_after_alloc(
@@ -90,7 +106,6 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._scheduler.take_output(connector_output)
 
     def reset_cache(self) -> bool:
-        """Stops the use of all blocks stored so far. vLLM calls this before weights are replaced."""
         self._scheduler.reset()
         return True
 
@@ -110,9 +125,6 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         self._worker.register(kv_caches)
-
-    def get_handshake_metadata(self) -> KVConnectorHandshakeMetadata:
-        return self._worker.registration
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
         self._worker.load(self._plan)
@@ -138,12 +150,8 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def get_block_ids_with_load_errors(self) -> set[int]:
         return self._worker.take_invalid_pages()
 
-    def get_kv_connector_kv_cache_events(self) -> StoredBlocks | None:
-        stored = self._worker.take_stored()
-        return StoredBlocks(stored) if stored else None
-
-    def build_connector_worker_meta(self) -> StagingReport | None:
-        return self._worker.take_staging_report()
+    def build_connector_worker_meta(self) -> WorkerReport | None:
+        return self._worker.take_report()
 
     # Metrics.
 
@@ -194,11 +202,37 @@ def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
             not config.cache_config.enable_prefix_caching,
         ),
         (
-            "context parallelism",
-            parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1,
+            f"context parallelism in vLLM {vllm.__version__}",
+            parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1
+            and not knows_context_parallel_pages(cache),
+        ),
+        (
+            "several ranks with --distributed-executor-backend external_launcher, whose schedulers would decide differently,",
+            parallel.distributed_executor_backend == "external_launcher"
+            and parallel.tensor_parallel_size * parallel.pipeline_parallel_size > 1,
         ),
     )
     if named := [what for what, is_used in unsupported if is_used]:
         raise ConfigError(f"HearthConnector does not support {' and '.join(named)} yet")
-    if config.kv_transfer_config.kv_load_failure_policy != "recompute":
-        raise ConfigError('HearthConnector needs "kv_load_failure_policy": "recompute"; a miss fails the request otherwise')
+
+
+def check_transfer_config(transfer: KVTransferConfig) -> None:
+    """Rejects a `--kv-transfer-config` with which a miss would fail a request, or with which blocks are saved twice."""
+    if transfer.kv_load_failure_policy != "recompute":
+        raise ConfigError(
+            'HearthConnector needs "kv_load_failure_policy": "recompute" at the top level of --kv-transfer-config; a miss '
+            "fails the request otherwise"
+        )
+    connectors = transfer.kv_connector_extra_config.get("connectors", ())
+    if sum(each.get("kv_connector_module_path") == "hearth.vllm" for each in connectors) > 1:
+        raise ConfigError("a MultiConnector can have only one connector of hearth.vllm; remove the others")
+
+
+def _register(connector: type) -> None:
+    """Registers a connector under its name, by which a `MultiConnector` finds the class of its metrics."""
+    # The name is taken if the module is imported a second time.
+    with suppress(ValueError):
+        KVConnectorFactory.register_connector(connector.__name__, connector.__module__, connector.__name__)
+
+
+_register(HearthConnector)

@@ -6,6 +6,7 @@ load a block depends on the slowest tier that has a part of the load.
 
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 STEP_TOKENS_MIN = 64
 """Steps with fewer tokens only generate, and say little about prompts."""
@@ -14,7 +15,8 @@ MEMORY = 0.9
 SLACK = 0.25
 """Part of the time to compute a prompt that a load without result may cost."""
 LOOKUP_SHARE = 0.03
-"""Part of the time to compute a prompt that its lookup may take. After two longer ones, the store is not used for some time."""
+"""Part of the time to compute a prompt that its lookup may take. After two longer ones in a row, requests wait no longer
+than this for some time."""
 LOOKUP_SECONDS_MIN = 0.02
 """Lookups of this duration are normal."""
 RETRY_SHARE = 0.1
@@ -23,8 +25,24 @@ LOAD_MEMORY = 0.45
 """Weight of the earlier loads after a new one."""
 LOAD_BLOCKS_MIN = 64
 """The end of a load is noticed after a step of the engine. Smaller loads measure that step, and count as this many blocks."""
-RETRY_SECONDS = 30
-"""Time after which such a tier is tried again."""
+BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.25, 30
+"""The first and the longest time for which an engine avoids an operation that was too slow."""
+
+
+@dataclass
+class Backoff:
+    """The time for which an engine avoids an operation. It doubles as long as the operation keeps failing."""
+
+    until: float = 0
+    """End of the current pause."""
+    _seconds: float = 0
+
+    def record_failure(self, now: float) -> None:
+        """Starts a pause. Failures during a pause have the same cause as the one before it, and are ignored."""
+        if now >= self.until:
+            is_repeated = now < self.until + BACKOFF_SECONDS_MAX
+            self._seconds = min(BACKOFF_SECONDS_MAX, max(BACKOFF_SECONDS_MIN, 2 * self._seconds * is_repeated))
+            self.until = now + self._seconds
 
 
 @dataclass
@@ -74,12 +92,14 @@ class TierSpeed:
 
     seconds: float = 0
     blocks: float = 0
-    measured_at: float = 0
+    late_at: float | None = None
+    """End of the first load in a row that was slower than computing."""
+    retries: Backoff = field(default_factory=Backoff)
 
     @property
     def block_seconds(self) -> float:
-        """The time for a block."""
-        return self.seconds / self.blocks
+        """The time for a block; 0 if it is unknown."""
+        return self.seconds / self.blocks if self.blocks else 0
 
 
 @dataclass
@@ -88,42 +108,66 @@ class LoadCost:
 
     block_tokens: int
     compute: ComputeSpeed = field(default_factory=ComputeSpeed)
-    lookups_from: float = 0
-    """When to look up blocks again, after two lookups took too long."""
+    _slow_lookups: Backoff = field(default_factory=Backoff)
     _was_lookup_slow: bool = False
     _tiers: dict[str, TierSpeed] = field(default_factory=dict)
 
-    def record_load(self, tier: str, blocks: int, seconds: float, now: float) -> None:
-        """Records a load of `blocks` blocks, of which `tier` is the slowest tier."""
-        speed = self._tiers.setdefault(tier, TierSpeed())
+    def record_load(self, tier: str, blocks: int, seconds: float, compute_block_seconds: float | None, now: float) -> None:
+        """Records a load that has delivered `blocks` blocks, of which `tier` is the slowest tier. `compute_block_seconds`
+        is the time to compute one of them, if it is known.
+
+        Loads that are slower than computing count only from the second bad moment in a row, and are forgotten after the
+        next fast one.
+        """
+        speed, blocks = self._tiers.setdefault(tier, TierSpeed()), max(blocks, LOAD_BLOCKS_MIN)
+        if compute_block_seconds is None or seconds > compute_block_seconds * blocks:
+            if speed.late_at is None:
+                speed.late_at = now
+            if now - seconds <= speed.late_at:
+                return
+        elif speed.late_at is not None:
+            speed.seconds, speed.blocks, speed.late_at = 0, 0, None
         speed.seconds = LOAD_MEMORY * speed.seconds + seconds
-        speed.blocks = LOAD_MEMORY * speed.blocks + max(blocks, LOAD_BLOCKS_MIN)
-        speed.measured_at = now
+        speed.blocks = LOAD_MEMORY * speed.blocks + blocks
 
     def record_lookup(self, seconds: float, first: int, last: int, now: float) -> None:
         """Records the time that a request waited for the lookup of the blocks from `first` to `last`."""
-        computed = self.compute.seconds(first * self.block_tokens, last * self.block_tokens)
-        is_slow = computed is not None and seconds > max(LOOKUP_SECONDS_MIN, LOOKUP_SHARE * computed)
-        if is_slow and self._was_lookup_slow:
-            self.lookups_from = now + RETRY_SECONDS
+        is_slow = seconds > max(LOOKUP_SECONDS_MIN, self._lookup_seconds_max(first, last))
+        if not is_slow:
+            self._slow_lookups = Backoff()
+        elif self._was_lookup_slow:
+            self._slow_lookups.record_failure(now)
         self._was_lookup_slow = is_slow
 
-    def worthwhile(self, first: int, tiers: Sequence[str], now: float) -> int:
-        """Returns how many blocks to load, of those from `first` on that are stored in these tiers."""
+    def is_lookup_late(self, seconds: float, first: int, last: int, now: float) -> bool:
+        """Returns whether a request should compute the blocks from `first` to `last`, rather than wait `seconds` in total
+        for their lookup.
+        """
+        return now < self._slow_lookups.until and seconds > self._lookup_seconds_max(first, last)
+
+    def _lookup_seconds_max(self, first: int, last: int) -> float:
+        computed = self.compute.seconds(first * self.block_tokens, last * self.block_tokens)
+        return inf if computed is None else LOOKUP_SHARE * computed
+
+    def worthwhile(self, first: int, tiers: Sequence[str], ends: Sequence[bool], now: float) -> int:
+        """Returns how many blocks to load, of those from `first` on that are stored in these tiers. `ends` has for each
+        block whether a request can continue after it, which is true for the last one.
+        """
         best, most_saved, load_seconds = 0, 0.0, 0.0
-        for index, tier in enumerate(tiers):
+        for count, (tier, is_end) in enumerate(zip(tiers, ends, strict=True), 1):
             known = self._tiers.get(tier)
             load_seconds += known.block_seconds if known else 0
-            start, end = first * self.block_tokens, (first + index + 1) * self.block_tokens
-            computed = self.compute.seconds(start, end)
+            computed = self.compute.seconds(first * self.block_tokens, (first + count) * self.block_tokens)
             if computed is None:
                 return len(tiers)
-            if computed - load_seconds >= most_saved:
-                best, most_saved = index + 1, computed - load_seconds
-        if best < len(tiers) and (slow := self._tiers.get(tiers[best])) and now - slow.measured_at > RETRY_SECONDS:
-            # The next request waits for another such time.
-            slow.measured_at = now
-            return min(len(tiers), best + max(1, int(RETRY_SHARE * (len(tiers) - best))))
+            if is_end and computed - load_seconds >= most_saved:
+                best, most_saved = count, computed - load_seconds
+        speeds = (self._tiers[tier] for tier in set(tiers[best:]) if tier in self._tiers)
+        slow = max(speeds, key=lambda speed: speed.block_seconds, default=None)
+        if slow and now >= slow.retries.until:
+            slow.retries.record_failure(now)
+            least = best + max(1, int(RETRY_SHARE * (len(tiers) - best)))
+            return next(count for count in range(least, len(tiers) + 1) if ends[count - 1])
         return best
 
     def is_store_faster(self, first: int, blocks: int) -> bool:

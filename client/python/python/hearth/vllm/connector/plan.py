@@ -7,6 +7,8 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadat
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ...engine.hints import Retention
+from ..kv_events import BlockPart
+from ..layout import WorkerRegistration
 from ..releases import cached_groups, has_state
 
 
@@ -39,8 +41,8 @@ class BlockTransfer:
     retention: Retention = field(default_factory=Retention)
     layout: int = 0
     """The layout of the worker: 0 for blocks, and one for each group of layers with a state."""
-    tier: str = ""
-    """The slowest tier that has a block of a load."""
+    weights: str = ""
+    """Name of the weights with which the blocks are computed."""
     is_awaited: bool = False
     """Whether other engines wait for the first block. It is stored last, so that they find all others."""
     compute_seconds: float | None = None
@@ -63,34 +65,41 @@ class TransferPlan(KVConnectorMetadata):
 
     loads: list[BlockTransfer]
     saves: list[BlockTransfer]
+    needs_registrations: bool = False
+    """Whether the workers are to report their layouts. vLLM's handshake cannot carry them, because only one connector of
+    an engine can use it, and NIXL does."""
 
 
 @dataclass(frozen=True)
 class LoadMeasurement:
-    """The duration of a load."""
+    """The duration of a load in one worker."""
 
-    tier: str
-    """The slowest tier that had a block."""
+    request: str
     blocks: int
     seconds: float
 
 
 @dataclass
-class StagingReport(KVConnectorWorkerMetadata):
-    """Blocks that workers skipped because their staging memory was full, the free space, and the loads that have ended. A
-    worker without a report has all of its staging memory free.
-    """
+class WorkerReport(KVConnectorWorkerMetadata):
+    """The message of the workers after a step. A worker without a report has all of its staging memory free."""
 
     skipped: dict[tuple[str, int], int]
-    """The start of each run of skipped blocks, by its request and its end."""
+    """The start of each run of blocks that did not fit into the staging memory, by its request and its end."""
     free_blocks: int
     """Number of blocks that fit into the free staging memory."""
     loads: list[LoadMeasurement] = field(default_factory=list)
+    """The loads that have ended."""
+    stored: list[BlockPart] = field(default_factory=list)
+    """The parts of blocks that were stored, if the engine publishes events."""
+    registrations: list[WorkerRegistration] = field(default_factory=list)
+    """The layouts of the workers, if the plan has requested them."""
 
-    def aggregate(self, other: KVConnectorWorkerMetadata) -> "StagingReport":
-        assert isinstance(other, StagingReport)
+    def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
+        assert isinstance(other, WorkerReport)
         for run, first in other.skipped.items():
             self.skipped[run] = min(first, self.skipped.get(run, first))
         self.free_blocks = min(self.free_blocks, other.free_blocks)
         self.loads += other.loads
+        self.stored += other.stored
+        self.registrations += other.registrations
         return self

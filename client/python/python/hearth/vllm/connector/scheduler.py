@@ -1,9 +1,9 @@
 """Scheduler part of the connector: determines which blocks can be loaded, and plans all transfers."""
 
 import time
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from itertools import chain
-from math import lcm
+from math import inf, lcm
 from typing import TYPE_CHECKING
 
 from vllm.config import VllmConfig
@@ -12,183 +12,149 @@ from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
-from ... import BlockResults, Client, Job
+from ... import Client, Job
 from ...client import KEYS_MAX, key_batches
 from ...engine.hints import FinishedHints, Hints
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
+from ...engine.weight_versions import UsedBlocks
+from ..adapters import adapter_of, has_adapter
 from ..kv_events import BlockNamer, StoredBlockEvents
-from ..layout import WorkerRegistration, adapter_of, adapter_salt, check_compatibility, new_salt
+from ..layout import WorkerRegistration, check_compatibility, with_weights
 from ..lookup import RetryingLookup
 from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
+from ..weight_changes import EngineWeights
+from .admission import LoadAdmission
 from .load_cost import STEP_TOKENS_MIN, LoadCost, count_pairs
 from .metrics import HearthStats
-from .plan import BlockTransfer, StagingReport, TransferPlan, split_groups
+from .plan import BlockTransfer, TransferPlan, WorkerReport, split_groups
+from .request_state import RequestLoad, RequestLookup, TrackedRequest
 from .save_queue import SaveQueue
-from .shared_prefill import PrefillTurn, SharedPrefill
-from .steps import EngineSteps, Step
+from .shared_prefill import SharedPrefill
+from .steps import STEPS_MAX, EngineSteps, Step
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
     from vllm.v1.request import Request
 
-
-@dataclass
-class RequestLookup:
-    """The lookup of a request's blocks, starting with block `first`. Each layout has as many lookups as calls are
-    needed.
-    """
-
-    first: int
-    blocks: list[list[RetryingLookup]]
-    """The lookups of each worker."""
-    states: list[list[RetryingLookup]]
-    """The lookups of the states after each block, for each worker and group of layers with a state."""
-    began: float
-    planned_steps: int
-    """Number of steps of the engine before it; -1 once its duration is recorded."""
-    chosen: int | None = None
-    """The number of blocks to load, once it is known."""
-
-    def end(self, dropped_blocks: int) -> int | None:
-        """Returns the end of the blocks that all workers can load, without the last `dropped_blocks`; `None` until all
-        lookups have finished.
-
-        A request can only continue at a block with all states.
-        """
-        if any(lookup.results() is None for lookup in chain(*self.blocks, *self.states)):
-            return None
-        blocks = [[lookup.finished_results() for lookup in each] for each in self.blocks]
-        return self.first + self.with_states(min(map(_prefix, blocks)) - dropped_blocks)
-
-    def with_states(self, count: int) -> int:
-        """Returns the largest number of blocks up to `count` after which all states are stored."""
-        states = [list(chain(*(lookup.finished_results() for lookup in each))) for each in self.states]
-        while count > 0 and not all(stored[count - 1] for stored in states):
-            count -= 1
-        return max(0, count)
-
-    def tiers(self) -> list[str]:
-        """Returns the tier of each block, once all lookups have finished."""
-        return list(chain(*(lookup.finished_results().statuses for lookup in self.blocks[0])))
-
-
-def _prefix(results: list[BlockResults]) -> int:
-    """Returns the number of consecutive stored blocks, starting with the first one."""
-    prefix = 0
-    for result in results:
-        prefix += result.prefix
-        if result.prefix < len(result):
-            break
-    return prefix
-
-
-@dataclass
-class TrackedRequest:
-    """The state of one request."""
-
-    request: "Request"
-    hints: Hints
-    adapter: bytes
-    """Id of its LoRA adapter."""
-    traceparent: str
-    lookup: RequestLookup | None = None
-    computed: int = 0
-    """Tokens in the engine's own cache at the last lookup."""
-    loaded: int = 0
-    """End of the tokens that were loaded."""
-    loading: frozenset[int] = frozenset()
-    """Pages that are being loaded."""
-    has_failed: bool = False
-    """Whether a load failed. The request is then computed, even if the store has its blocks."""
-    turn: PrefillTurn | None = None
-    """Its part in the computation of missing blocks."""
-    save_queue: SaveQueue | None = None
-    """The blocks to save, once the request runs."""
+REPAIR_SECONDS = 1
+"""Time for which a save from the engine's own cache is not repeated by other requests with the same prefix."""
+REPAIRS_MAX = 1_024
+"""Limit of such saves that are remembered."""
 
 
 class Scheduler:
-    """Plans the transfers of all workers. Only `loadable_tokens` waits, for a small part of a step."""
+    """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step."""
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
         self._config = config
         self._settings = settings
+        self._is_producer = config.kv_transfer_config.is_kv_producer
         self._groups, self._state_groups = split_groups(cache)
-        tokens = {group: page_tokens(cache, group) for group in self._groups + self._state_groups}
+        tokens = {group: page_tokens(config, cache, group) for group in self._groups + self._state_groups}
         self._block_tokens = lcm(*tokens.values())
         self._pages_per_block = {group: self._block_tokens // size for group, size in tokens.items()}
         self._dropped_blocks = dropped_blocks(config)
         self._hash_tokens = hash_tokens(cache) or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
-        # The clients of each worker: for blocks, and for the states of each group.
+        parallel = config.parallel_config
+        self._worker_count = (
+            parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size * parallel.tensor_parallel_size
+        )
+        self._workers: dict[tuple[int, ...], WorkerRegistration] = {}
+        # The clients of each worker: for blocks, and for the states of each group. Empty until all have registered.
         self._clients: list[list[Client]] = []
+        self._planned_steps = 0
         self._requests: dict[str, TrackedRequest] = {}
         self._pages = PageTables()
         self._loads: list[BlockTransfer] = []
+        self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
         self._finished_hints = FinishedHints(settings.save_timeout_ms)
         self._cost = LoadCost(self._block_tokens)
         step_tokens = config.scheduler_config.max_num_batched_tokens
         self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms)
         self._steps = EngineSteps()
-        # Prefix of all keys.
-        self._salt = b""
         # Free staging memory of the workers at their last report, and the size of their copy batches, both in blocks.
         self._free_blocks, self._batch_blocks = 0, 1
+        # When a save from the engine's own cache began, by its first key.
+        self._repairs: dict[bytes, float] = {}
         self._namer = BlockNamer(self._client, config.model_config.served_model_name, self._block_tokens)
         self._stored_events: StoredBlockEvents | None = None
         published = config.kv_events_config
         if settings.enable_kv_events and published is not None and published.enable_kv_cache_events:
             self._stored_events = StoredBlockEvents(self._block_tokens, settings.locality)
+        self._used_blocks = UsedBlocks()
+        self._weights = EngineWeights(config, settings, self._use_new_weights)
 
-    def register(self, workers: list[WorkerRegistration]) -> None:
-        """Registers the layouts of the workers."""
-        self._clients = [list(map(self._client.with_layout, [worker.layout, *worker.states])) for worker in workers]
-        self._namer.layouts = [worker.layout.id for worker in workers]
-        self._batch_blocks = min(worker.batch_blocks for worker in workers)
-        if self._stored_events:
-            self._stored_events.workers = frozenset(self._namer.layouts)
-        check_compatibility(self._client, "hearth.vllm", self._config, workers[0])
-
-    def loadable_tokens(self, request: "Request", computed: int) -> int | None:
-        """Returns the number of tokens that can be loaded after the computed ones; `None` while the lookup is running.
+    def loadable_tokens(self, request: "Request", computed: int, *, may_load: bool = True) -> int | None:
+        """Returns the number of tokens that can be loaded after the `computed` ones in the engine's own cache; `None` if the
+        request has to wait for the answer. vLLM calls this in every step until the request has pages.
         """
         tracked = self._tracked(request)
-        tracked.computed = computed
-        if tracked.has_failed or reads_no_store(request) or computed % self._block_tokens:
+        tracked.computed, tracked.loaded = computed, 0
+        if not has_adapter(request, tracked.adapter):
+            self._end_waits(tracked)
+            tracked.adapter, tracked.save_queue = adapter_of(request), None
+        # With hashes of less than a block, `computed` omits the last tokens that the engine has cached.
+        is_cached = computed > 0 or self._hash_tokens < self._block_tokens
+        tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
+        if not may_load or tracked.is_stale or tracked.has_failed or reads_no_store(request):
             return 0
+        if not self._clients:
+            # The workers register after the first step, which is empty if all requests wait here.
+            return None if self._planned_steps < STEPS_MAX else 0
         first = computed // self._block_tokens
+        if first and self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
+            self._look_up_cached_blocks(tracked, first)
         # The last token is always computed, because the next token is predicted from it.
         last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
-        if first >= last:
+        if first >= last or computed % self._block_tokens:
             return 0
-        now = time.monotonic()
+        end = self._choose_end(tracked, first, last)
+        if end is None or end <= first:
+            return None if end is None else 0
+        if not self._admission.has_capacity(request.num_tokens):
+            now = time.monotonic()
+            tracked.deferred_at = tracked.deferred_at or now
+            # Smaller requests may overtake this one for ever.
+            return None if now < tracked.deferred_at + self._settings.load_timeout_ms / 1_000 else 0
+        return (min(end, last) - first) * self._block_tokens
+
+    def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
+        """Starts the lookup of the first `end` blocks, which the engine has in its own cache. The store may have lost them,
+        and no later block can be loaded without them. The workers take turns, because each has the same keys.
+        """
+        client, *_ = self._clients[hash(tracked.request.request_id) % len(self._clients)]
+        tracked.cached_lookup = RequestLookup(0, [self._lookups(client, self._keys(tracked.request, 0, end), tracked)])
+
+    def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
+        """Returns the end of the blocks to load, of those from `first` to `last`; `None` until it is known."""
         lookup, is_new = tracked.lookup, False
         if lookup is None or first < lookup.first:
-            if now < self._cost.lookups_from:
-                return 0
-            keys = self._keys(request, first, last)
+            now, keys = time.monotonic(), self._keys(tracked.request, first, last)
             blocks = [self._lookups(client, keys, tracked) for client, *_ in self._clients]
             states = [self._lookups(client, keys, tracked) for _, *clients in self._clients for client in clients]
             lookup = tracked.lookup = RequestLookup(first, blocks, states, now, self._steps.count)
             is_new = True
         if lookup.chosen is None:
-            for each in chain(*lookup.blocks, *lookup.states):
+            for each in lookup.calls():
                 self._wait_for(each.job, is_new)
             now = time.monotonic()
-            if (end := lookup.end(self._dropped_blocks)) is None:
-                return None
+            if not lookup.is_finished():
+                seconds = now - lookup.began + self._steps.shortest_seconds
+                return first if self._cost.is_lookup_late(seconds, first, last, now) else None
             if lookup.planned_steps == self._steps.count:
                 # Otherwise the engine was busy, and has noticed the result late.
                 self._cost.record_lookup(now - lookup.began, first, last, now)
             lookup.planned_steps = -1
-            if not self._has_turn(tracked, end, last):
+            ends = lookup.ends(self._dropped_blocks)
+            if self._is_producer and not self._has_turn(tracked, lookup.first + len(ends), last):
                 return None
             # Load only as much as saves time.
-            tiers = lookup.tiers()[: end - lookup.first]
-            lookup.chosen = lookup.with_states(self._cost.worthwhile(lookup.first, tiers, time.monotonic()))
-        return max(0, min(lookup.first + lookup.chosen, last) - first) * self._block_tokens
+            lookup.chosen = self._cost.worthwhile(lookup.first, lookup.statuses()[: len(ends)], ends, time.monotonic())
+        return lookup.first + lookup.chosen
 
     def _has_turn(self, tracked: TrackedRequest, end: int, last: int) -> bool:
         """Returns whether a request may start, of which the blocks from `end` to `last` are missing: either they are
@@ -217,30 +183,33 @@ class Scheduler:
             job.wait(self._steps.wait_seconds(time.monotonic()))
 
     def plan_load(self, request: "Request", blocks: "KVCacheBlocks", tokens: int) -> None:
-        """Plans to load `tokens` tokens after the computed ones, into pages that are now allocated."""
+        """Records that a request has pages, and plans to load `tokens` tokens after the computed ones into them."""
+        tracked, pages = self._tracked(request), blocks.get_block_ids()
+        self._admission.add(request.request_id, request.num_tokens, pages)
+        self._weights.record_prompt(request, is_stale=tracked.is_stale)
         if not tokens:
             return
-        tracked = self._tracked(request)
         lookup, tracked.lookup = tracked.lookup, None
         assert lookup is not None, "vLLM loads only tokens that `loadable_tokens` has found"
         first, tracked.loaded = tracked.computed // self._block_tokens, tracked.computed + tokens
-        pages, end = blocks.get_block_ids(), tracked.loaded // self._block_tokens
+        end = tracked.loaded // self._block_tokens
         transfers = [self._block_transfer(tracked, pages, first, end)]
-        tracked.loading = frozenset(chain(*transfers[0].pages))
         for group in self._state_groups:
             page = pages[group][end * self._pages_per_block[group] - 1]
             transfers.append(self._state_transfer(tracked, group, page, end))
-        tiers = lookup.tiers()[first - lookup.first : end - lookup.first]
+        tier = slowest_tier(lookup.statuses()[first - lookup.first : end - lookup.first])
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
+        tracked.load = RequestLoad(frozenset(chain(*transfers[0].pages)), tier, seconds and seconds / (end - first))
         urgency = tracked.hints.urgency(request.priority)
-        tier = slowest_tier(tiers)
-        self._loads += [replace(transfer, tier=tier, compute_seconds=seconds, urgency=urgency) for transfer in transfers]
+        self._loads += [replace(transfer, compute_seconds=seconds, urgency=urgency) for transfer in transfers]
+        self._used_blocks.add(transfers[0].keys)
         # A restarted node has blocks without their names.
         self._namer.name_blocks(request, first, transfers[0].keys, self._parent(request, first))
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the transfers that start in this step."""
         loads, self._loads = self._loads, []
+        self._planned_steps += 1
         self._pages.update(output.kv_connector_block_state)
         new, cached = output.scheduled_new_reqs, output.scheduled_cached_reqs
         computed = {request.req_id: request.num_computed_tokens for request in new}
@@ -248,12 +217,18 @@ class Scheduler:
         saves = []
         spans = ((computed[name], computed[name] + tokens) for name, tokens in output.num_scheduled_tokens.items())
         pairs = sum(count_pairs(first, last) for first, last in spans)
-        self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs))
         # Skipped blocks are limited by the size of the step, so that they do not prolong a short one.
         step_blocks = output.total_num_scheduled_tokens // self._block_tokens
         free_blocks = min(self._free_blocks, max(self._batch_blocks, step_blocks))
         for name, tokens in output.num_scheduled_tokens.items():
-            if tracked := self._requests.get(name):
+            has_started = self._admission.remove(name)
+            if (tracked := self._requests.get(name)) is None:
+                continue
+            if has_started and self._weights.is_trained:
+                # Further tokens come from another connector. `tracked.computed` omits a partial block.
+                tracked.is_stale |= computed[name] >= max(tracked.computed, tracked.loaded) + self._block_tokens
+            self._weights.record_prompt(tracked.request, is_stale=tracked.is_stale)
+            if self._may_save(tracked):
                 end = (computed[name] + tokens) // self._block_tokens
                 is_awaited = tracked.turn is not None and self._shared.compute(tracked.turn, end)
                 transfers = self._plan_saves(tracked, computed[name], tokens, free_blocks)
@@ -262,7 +237,8 @@ class Scheduler:
                 saves += transfers
         if self._state_groups:
             saves += self._plan_state_saves(output)
-        return TransferPlan(loads, saves)
+        self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs))
+        return TransferPlan(loads, saves, needs_registrations=not self._clients)
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
@@ -271,35 +247,67 @@ class Scheduler:
             step, seconds = finished
             if step.tokens >= STEP_TOKENS_MIN:
                 self._cost.compute.record(step.tokens, step.pairs, seconds)
-        if self._stored_events and output.kv_cache_events:
-            self._stored_events.record_stored(output.kv_cache_events.get_all_events())
-        if isinstance(report := output.kv_connector_worker_meta, StagingReport):
-            self._free_blocks = report.free_blocks
-            for load in report.loads:
-                self._cost.record_load(load.tier, load.blocks, load.seconds, now)
-            for (name, end), first in report.skipped.items():
-                tracked = self._requests.get(name)
-                if tracked and tracked.save_queue:
-                    tracked.save_queue.put_back(first, end)
-                else:
-                    self._count_skipped(end - first)
+        if isinstance(report := output.kv_connector_worker_meta, WorkerReport):
+            self._take_report(report)
         if invalid := output.invalid_block_ids:
             # The load ends with the report of the last worker, possibly several steps later.
-            for tracked in self._requests.values():
-                tracked.has_failed |= not tracked.loading.isdisjoint(invalid)
+            for each in self._requests.values():
+                each.has_failed |= each.load is not None and not each.load.pages.isdisjoint(invalid)
         failed = failed_loads(output)
         for name in output.finished_recving or ():
-            if tracked := self._requests.get(name):
+            # The load may be that of another connector.
+            if (tracked := self._requests.get(name)) and (load := tracked.load):
                 tracked.has_failed |= name in failed
-                tracked.loading = frozenset()
+                tracked.load = None
+                if load.measured:
+                    # A load is as slow as its slowest worker.
+                    blocks, seconds = min(each.blocks for each in load.measured), max(each.seconds for each in load.measured)
+                    self._cost.record_load(load.tier, blocks, seconds, load.compute_block_seconds, now)
+
+    def _take_report(self, report: WorkerReport) -> None:
+        self._free_blocks = report.free_blocks
+        self._workers.update((worker.rank, worker) for worker in report.registrations)
+        if not self._clients and len(self._workers) == self._worker_count:
+            self._create_clients()
+            self._batch_blocks = min(worker.batch_blocks for worker in self._workers.values())
+            traits = self._workers[min(self._workers)].traits | self._weights.traits()
+            check_compatibility(self._client, "hearth.vllm", self._config, traits)
+        if self._stored_events:
+            self._stored_events.record_stored(report.stored)
+        for measured in report.loads:
+            if (tracked := self._requests.get(measured.request)) and tracked.load:
+                tracked.load.measured.append(measured)
+        for (name, end), first in report.skipped.items():
+            tracked = self._requests.get(name)
+            if tracked and tracked.save_queue:
+                tracked.save_queue.put_back(first, end)
+            else:
+                self._count_skipped(end - first)
+
+    def _create_clients(self) -> None:
+        """Creates the clients for the layouts of the workers with the current weights."""
+        workers = [self._workers[rank] for rank in sorted(self._workers)]
+        self._clients = [
+            [self._client.with_layout(with_weights(layout, self._weights.name)) for layout in (worker.layout, *worker.states)]
+            for worker in workers
+        ]
+        self._namer.layouts = [client.layout.id for client, *_ in self._clients]
+        if self._stored_events:
+            self._stored_events.workers = frozenset(self._namer.layouts)
+
+    def _use_new_weights(self) -> None:
+        """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
+        if self._clients:
+            self._used_blocks.demote(list(chain(*self._clients)))
+            self._create_clients()
+        self._repairs.clear()
+        for tracked in self._requests.values():
+            self._end_waits(tracked)
+            tracked.is_stale, tracked.save_queue = True, None
 
     def reset(self) -> None:
-        """Stops the use of all blocks stored so far. The blocks of running requests are computed again and saved under
-        new keys.
-        """
-        self._salt = new_salt(self._salt)
-        for tracked in self._requests.values():
-            tracked.lookup = tracked.save_queue = None
+        """Processes a reset of the engine's external caches."""
+        self._weights.record_external_reset()
         if self._stored_events:
             self._stored_events.clear()
 
@@ -310,15 +318,14 @@ class Scheduler:
     def forget(self, request: "Request") -> None:
         """Removes the state of a finished request, and executes its hints."""
         self._pages.forget(request.request_id)
+        self._admission.remove(request.request_id)
         tracked = self._requests.get(request.request_id)
         if tracked is None:
             return
-        if tracked.lookup:
-            for lookup in chain(*tracked.lookup.blocks, *tracked.lookup.states):
-                lookup.cancel()
-        if tracked.turn:
-            self._shared.end(tracked.turn)
-        if tracked.hints:
+        self._end_waits(tracked)
+        if request.num_computed_tokens:
+            self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        if tracked.hints and self._clients and not tracked.is_stale:
             # The last token is never computed.
             blocks = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
             keys = self._keys(request, 0, blocks)
@@ -333,8 +340,22 @@ class Scheduler:
 
     def close(self) -> None:
         """Closes the connections."""
+        self._weights.close()
         self._finished_hints.close()
         self._client.close()
+
+    def _end_waits(self, tracked: TrackedRequest) -> None:
+        """Cancels the lookups and the claim of a request."""
+        for lookup in filter(None, (tracked.lookup, tracked.cached_lookup)):
+            for each in lookup.calls():
+                each.cancel()
+        if tracked.turn:
+            self._shared.end(tracked.turn)
+        tracked.lookup = tracked.cached_lookup = tracked.turn = None
+
+    def _may_save(self, tracked: TrackedRequest) -> bool:
+        is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
+        return self._is_producer and bool(self._clients) and is_current
 
     def _plan_saves(
         self, tracked: TrackedRequest, computed: int, tokens: int, free_blocks: int
@@ -342,9 +363,15 @@ class Scheduler:
         """Returns the blocks of a request to save in a step that computes `tokens` tokens after the `computed` ones.
         `free_blocks` limits the skipped blocks that are passed to the workers again.
         """
-        if tracked.save_queue is None:
-            tracked.save_queue = SaveQueue(computed // self._block_tokens)
-        save_queue = tracked.save_queue
+        is_new = tracked.save_queue is None
+        save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(computed // self._block_tokens)
+        if lookup := tracked.cached_lookup:
+            # A request of a prefill engine may have only this step.
+            for each in lookup.calls():
+                self._wait_for(each.job, is_new)
+            if lookup.is_finished():
+                tracked.cached_lookup = None
+                self._repair(tracked, save_queue, lookup.missing_runs())
         last = min((computed + tokens) // self._block_tokens, self._hashed(tracked.request), save_queue.end + KEYS_MAX)
         if last <= save_queue.end and not save_queue.skipped:
             return []
@@ -355,10 +382,27 @@ class Scheduler:
                 for start, stop, retention in tracked.hints.retentions(first, end, self._block_tokens):
                     transfers.append(replace(transfer.part(start - first, stop - first), retention=retention))
                 self._name_blocks(tracked.request, transfer)
+                self._used_blocks.add(transfer.keys)
             else:
                 # Groups with a sliding window have released the pages behind it.
                 self._count_skipped(end - first)
         return transfers
+
+    def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, missing: list[tuple[int, int]]) -> None:
+        """Queues the runs of blocks that the engine has in its own cache and the store lacks."""
+        if not missing:
+            return
+        first, now = missing[0][0], time.monotonic()
+        block = self._block_transfer(tracked, self._pages.of(tracked.request.request_id), first, first + 1)
+        is_running = now < self._repairs.get(block.keys[0], -inf) + REPAIR_SECONDS
+        # A group with a sliding window has no pages behind it.
+        if is_running or not all(chain(*block.pages)):
+            return
+        if len(self._repairs) >= REPAIRS_MAX:
+            self._repairs.clear()
+        self._repairs[block.keys[0]] = now
+        for run in missing:
+            save_queue.put_back(*run)
 
     def _plan_state_saves(self, output: SchedulerOutput) -> list[BlockTransfer]:
         """Returns the states to save in a step: those after blocks whose last token it computes. The engine overwrites
@@ -368,7 +412,7 @@ class Scheduler:
         for name, states in output.kv_connector_block_state.boundary_state_offloads.items():
             tracked = self._requests.get(name)
             # With drafts, the page has the state after a rejected token until the step has ended.
-            if tracked is None or output.scheduled_spec_decode_tokens.get(name):
+            if tracked is None or not self._may_save(tracked) or output.scheduled_spec_decode_tokens.get(name):
                 continue
             for group, page, tokens in states:
                 end, is_within_block = divmod(tokens, self._block_tokens)
@@ -407,8 +451,8 @@ class Scheduler:
         block's key.
         """
         per_block = self._block_tokens // self._hash_tokens
-        salt = adapter_salt(self._salt, self._tracked(request).adapter)
-        return [salt + request.block_hashes[(block + 1) * per_block - 1] for block in range(first, last)]
+        adapter = self._tracked(request).adapter
+        return [adapter + request.block_hashes[(block + 1) * per_block - 1] for block in range(first, last)]
 
     def _parent(self, request: "Request", first: int) -> bytes | None:
         """Returns the key of the previous block."""
@@ -420,13 +464,14 @@ class Scheduler:
         """Returns a transfer of the blocks from `first` to `last`, with their pages."""
         per_block = self._pages_per_block
         own_pages = [pages[group][first * per_block[group] : last * per_block[group]] for group in self._groups]
-        request = tracked.request
+        request, weights = tracked.request, self._weights.name
         keys = self._keys(request, first, last)
-        return BlockTransfer(request.request_id, keys, own_pages, first, traceparent=tracked.traceparent)
+        return BlockTransfer(request.request_id, keys, own_pages, first, weights=weights, traceparent=tracked.traceparent)
 
     def _state_transfer(self, tracked: TrackedRequest, group: int, page: int, end: int) -> BlockTransfer:
         """Returns a transfer of the state of a group after the first `end` blocks."""
         request, layout = tracked.request, 1 + self._state_groups.index(group)
         key = self._keys(request, end - 1, end)
         ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._block_tokens)
-        return BlockTransfer(request.request_id, key, [[page]], end - 1, retention, layout, traceparent=tracked.traceparent)
+        weights, trace = self._weights.name, tracked.traceparent
+        return BlockTransfer(request.request_id, key, [[page]], end - 1, retention, layout, weights, traceparent=trace)

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from ... import Client, Job
 from ...client import DEADLINE_MS_MAX, KEYS_MAX
-from .load_cost import LoadCost
+from .load_cost import Backoff, LoadCost
 
 SECONDS_MIN = 0.2
 """Prompts that take less time to compute are not shared, because a claim takes some milliseconds."""
@@ -29,8 +29,9 @@ SETTLE_SECONDS = 0.05
 """Time in which all workers of an engine store their parts of a block."""
 ABANDONED_MAX = 64
 """Limit of claims that are remembered for repeated requests."""
-RETRY_SECONDS = 30
-"""Time without claims after the cluster could not decide about one."""
+FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX = 0.001, 2
+"""The speed that an engine assumes until it has measured its own: a token takes this long, and a step at most this long.
+The assumption is slow, so that the engine waits for another one that has just started too."""
 
 
 @dataclass
@@ -69,7 +70,8 @@ class SharedPrefill:
         self._step_tokens = step_tokens
         self._timeout_ms = timeout_ms
         self._engine = os.urandom(16)
-        self._retry_at = 0.0
+        # Pauses the claims after the cluster could not decide about one.
+        self._backoff = Backoff()
         # The claimants of requests that ended early, by the block that they had claimed.
         self._abandoned: dict[bytes, bytes] = {}
 
@@ -80,7 +82,7 @@ class SharedPrefill:
         claimant = abandoned or hashlib.sha256(self._engine + request.encode()).digest()
         turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, now)
         seconds = self._seconds(first, len(keys))
-        if seconds >= SECONDS_MIN and now >= self._retry_at and self._cost.is_store_faster(first, len(keys)):
+        if seconds >= SECONDS_MIN and now >= self._backoff.until and self._cost.is_store_faster(first, len(keys)):
             turn.job = self._claim(turn, turn.keys, max(self._timeout_ms, int(1_000 * CLAIM_SHARE * seconds)))
         return turn
 
@@ -105,7 +107,7 @@ class SharedPrefill:
             turn.job = self._claim(turn, turn.keys[turn.stored :], wait_ms)
             return False
         if statuses[0] not in ("stored", "claimed", "claimed_by_other"):
-            self._retry_at = now + RETRY_SECONDS
+            self._backoff.record_failure(now)
         return True
 
     def compute(self, turn: PrefillTurn, end: int) -> bool:
@@ -144,6 +146,9 @@ class SharedPrefill:
         return self._seconds(turn.first + turn.stored, blocks)
 
     def _seconds(self, first: int, blocks: int) -> float:
-        """Returns the time to compute blocks; 0 if it is unknown."""
+        """Returns the time to compute blocks."""
         tokens = self._cost.block_tokens
-        return self._cost.compute.seconds(first * tokens, (first + blocks) * tokens) or 0
+        seconds = self._cost.compute.seconds(first * tokens, (first + blocks) * tokens)
+        if seconds is None:
+            return blocks * tokens * min(FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX / self._step_tokens)
+        return seconds

@@ -57,9 +57,14 @@ class EngineSteps:
         self._output_at = now
         return finished
 
+    @property
+    def shortest_seconds(self) -> float:
+        """The least time that a request loses if it misses the step that is being planned."""
+        return 0 if self.is_idle else min(self._durations, default=0)
+
     def wait_seconds(self, now: float) -> float:
         """Returns how long the scheduler may still wait in the step that it plans. All requests share this time."""
         if self._wait_until is None:
-            busy_seconds = min(WAIT_SECONDS_MAX, WAIT_SHARE * min(self._durations, default=0))
+            busy_seconds = min(WAIT_SECONDS_MAX, WAIT_SHARE * self.shortest_seconds)
             self._wait_until = now + (IDLE_SECONDS if self.is_idle else busy_seconds)
         return max(0, self._wait_until - now)

@@ -4,15 +4,18 @@ import time
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import compress
 
 import torch
 
 from ... import Client, CompletionQueue, Job
 from ...engine.traces import FailedLoads
+from ..kv_events import BlockPart
+from ..layout import with_weights
 from ..settings import Settings
 from .load_cost import has_fallen_behind
 from .metrics import HearthStats
-from .plan import BlockTransfer, LoadMeasurement, StagingReport
+from .plan import BlockTransfer, LoadMeasurement, WorkerReport
 from .staging import CachePages, StagingBuffer
 
 JOBS_MAX = 512
@@ -94,7 +97,7 @@ class BlockLoader:
             self._waiting.remove(loading)
             self._stats.count(load_failed_blocks=len(loading.transfer.keys) - loading.end)
             seconds = time.monotonic() - loading.began
-            self._measured.append(LoadMeasurement(loading.transfer.tier, loading.end, seconds))
+            self._measured.append(LoadMeasurement(loading.transfer.request, loading.end, seconds))
         return [(loading.transfer, loading.end) for loading in finished]
 
     def _stop_late_loads(self) -> None:
@@ -126,7 +129,7 @@ class BlockLoader:
                     return
                 keys = loading.transfer.keys[loading.requested : loading.requested + len(rows)]
                 urgency = loading.transfer.urgency
-                job = self._client.with_trace(loading.transfer.traceparent).submit_get(
+                job = _client_for(self._client, loading.transfer).submit_get(
                     keys, rows.numpy(), deadline_ms=left_ms, urgency=urgency, queue=self._queue
                 )
                 self._batches[job] = LoadBatch(loading, loading.requested, rows)
@@ -170,7 +173,7 @@ class BlockSaver:
         self._queue = CompletionQueue()
         self._sent: dict[Job, tuple[BlockTransfer, torch.Tensor]] = {}
         self._publishes_events = settings.enable_kv_events
-        self._stored: list[bytes] = []
+        self._stored: list[BlockPart] = []
         # A thread that waits for the device's copies.
         self._sender = ThreadPoolExecutor(1, "hearth-saves")
 
@@ -200,7 +203,7 @@ class BlockSaver:
         if awaited:
             self._sender.submit(self._put_last, awaited)
 
-    def take_staging_report(self) -> StagingReport | None:
+    def take_staging_report(self) -> WorkerReport | None:
         """Returns the blocks skipped since the last call and the free space; `None` if everything is free and was
         reported as such.
         """
@@ -208,10 +211,10 @@ class BlockSaver:
         previous_free, self._reported_free = self._reported_free, self.free_blocks
         if not skipped and previous_free == self._reported_free == self._capacity:
             return None
-        return StagingReport(skipped, self._reported_free)
+        return WorkerReport(skipped, self._reported_free)
 
-    def take_stored(self) -> list[bytes]:
-        """Returns the keys of the blocks stored since the last call, if the engine publishes events."""
+    def take_stored(self) -> list[BlockPart]:
+        """Returns the block parts stored since the last call, if the engine publishes events."""
         stored, self._stored = self._stored, []
         return stored
 
@@ -240,7 +243,7 @@ class BlockSaver:
     def _put(self, transfer: BlockTransfer, rows: torch.Tensor, copy_event: torch.Event | None) -> None:
         if copy_event is not None:
             copy_event.synchronize()
-        job = self._client.with_trace(transfer.traceparent).submit_put(
+        job = _client_for(self._client, transfer).submit_put(
             transfer.keys,
             rows.numpy(),
             deadline_ms=self._deadline_ms,
@@ -258,10 +261,16 @@ class BlockSaver:
             self._buffer.release(rows)
             self._jobs += 1
             if self._publishes_events:
-                self._stored += [key for key, is_stored in zip(transfer.keys, results, strict=True) if is_stored]
+                layout = with_weights(self._client.layout, transfer.weights).id
+                self._stored += [(layout, key) for key in compress(transfer.keys, results)]
             saved = sum(results)
             self._stats.count(
                 saved_blocks=saved,
                 saved_bytes=saved * self._pages.block_bytes,
                 save_failed_blocks=len(results) - saved,
             )
+
+
+def _client_for(client: Client, transfer: BlockTransfer) -> Client:
+    """Returns a client with the weights and the trace of a transfer."""
+    return client.with_layout(with_weights(client.layout, transfer.weights)).with_trace(transfer.traceparent)

@@ -12,12 +12,11 @@ from ... import Client
 from ...client import BLOCK_BYTES_MAX
 from ...errors import ConfigError
 from ...layout import Layout
-from ..kv_events import BlockPart
 from ..layout import WorkerRegistration, worker_registration
 from ..releases import has_all_pages, page_tokens
 from ..settings import Settings
 from .metrics import HearthStats
-from .plan import StagingReport, TransferPlan, split_groups
+from .plan import TransferPlan, WorkerReport, split_groups
 from .staging import CachePages
 from .transfer import BlockLoader, BlockSaver
 
@@ -35,6 +34,7 @@ class Worker:
         self._settings = settings
         self._stats = HearthStats()
         self._invalid: set[int] = set()
+        self._needs_registration = False
         # One per layout: for blocks, and for the states of each group.
         self._loaders: list[BlockLoader] = []
         self._savers: list[BlockSaver] = []
@@ -47,14 +47,13 @@ class Worker:
         groups, states = split_groups(self._cache)
         if not groups:
             raise ConfigError("HearthConnector does not support models without attention")
-        tokens = {group: page_tokens(self._cache, group) for group in groups + states}
+        tokens = {group: page_tokens(self._config, self._cache, group) for group in groups + states}
         block_tokens = lcm(*tokens.values())
         layers, state_layers = ([self._pages_of(group, caches) for group in part] for part in (groups, states))
         pages = CachePages(layers, [block_tokens // tokens[group] for group in groups])
         state_pages = [CachePages([layers], [1]) for layers in state_layers]
-        revision = self._settings.revision
         self.registration: WorkerRegistration = worker_registration(
-            self._config, revision, block_tokens, layers, state_layers
+            self._config, self._settings, block_tokens, layers, state_layers
         )
         self.registration.batch_blocks = pages.batch
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
@@ -88,13 +87,14 @@ class Worker:
                 f"{layout.block_tokens} tokens have {pages.block_bytes} bytes in the cache of a worker, but the limit "
                 f"of a block is {BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
             )
-        client = self._client.with_layout(layout, block_bytes=pages.block_bytes)
+        client = self._client.with_layout(layout)
         arguments = client, pages, self._settings, self._stats, max(1, blocks)
         self._loaders.append(BlockLoader(*arguments))
         self._savers.append(BlockSaver(*arguments))
 
     def load(self, plan: TransferPlan) -> None:
         """Starts the planned loads."""
+        self._needs_registration |= plan.needs_registrations
         for transfer in plan.loads:
             self._loading[transfer.request] = self._loading.get(transfer.request, 0) + 1
             self._loaders[transfer.layout].begin(transfer)
@@ -135,22 +135,18 @@ class Worker:
         invalid, self._invalid = self._invalid, set()
         return invalid
 
-    def take_staging_report(self) -> StagingReport | None:
-        """Returns the blocks skipped since the last call, and the free staging memory. Skipped states are lost, because
-        the engine overwrites them.
+    def take_report(self) -> WorkerReport | None:
+        """Returns what the scheduler has to know since the last call. Skipped states are lost, because the engine
+        overwrites them.
         """
         report, *states = (saver.take_staging_report() for saver in self._savers)
         self._stats.count(save_skipped_blocks=sum(len(state.skipped) for state in states if state))
         loads, *_ = (loader.take_measured() for loader in self._loaders)
-        if loads:
-            report = report or StagingReport({}, self._savers[0].free_blocks)
-            report.loads = loads
+        stored, *_ = (saver.take_stored() for saver in self._savers)
+        registrations, self._needs_registration = [self.registration] * self._needs_registration, False
+        if loads or stored or registrations:
+            report = WorkerReport(report.skipped if report else {}, self._savers[0].free_blocks, loads, stored, registrations)
         return report
-
-    def take_stored(self) -> list[BlockPart]:
-        """Returns the block parts stored since the last call, if the engine publishes events."""
-        stored, *_ = [saver.take_stored() for saver in self._savers]
-        return [(self.registration.layout.id, key) for key in stored]
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""

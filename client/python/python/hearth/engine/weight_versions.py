@@ -1,0 +1,136 @@
+"""The id of the weights of a running engine, which changes when they are replaced (INV-SAME).
+
+The adapter of each engine detects the changes and reports them here. Weights have one of three kinds of id: the digest of
+their checkpoint, a version within a run that the operator has named, or a random id that no other engine has.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from threading import Lock, Thread
+
+from ..client import Client, key_batches
+from ..errors import Error
+from .settings import EngineSettings
+from .weights import Checkpoint, UnknownWeightsError, digest_of
+
+log = logging.getLogger("hearth")
+
+USED_KEYS_MAX = 1 << 19
+"""Limit of the remembered keys of a version, which take about 60 MB. Older blocks are evicted early anyway."""
+DEMOTE_TIMEOUT_MS = 10_000
+
+
+class WeightVersions:
+    """The id of an engine's current weights."""
+
+    def __init__(self, settings: EngineSettings, identify: Callable[[], Checkpoint]) -> None:
+        """`identify` returns the checkpoint with which the engine has started, or raises `UnknownWeightsError`."""
+        self.id = ""
+        """Blocks with equal ids were computed with equal weights."""
+        self.other_files = ""
+        """Digest of the other files of the first checkpoint. They keep their effect when the weights are replaced."""
+        self.changes = 0
+        """Number of changes so far. What the engine has computed before a change is not valid for the new id."""
+        self._run = settings.run
+        self._version: str | None = None
+        self._tensors: frozenset[str] = frozenset()
+        self._is_unknown = self._has_warned = False
+        # The value of `changes` after the last report of each kind that only implies a change.
+        self._changes_at_version = self._changes_at_reset = 0
+        try:
+            checkpoint = identify()
+        except UnknownWeightsError as error:
+            if settings.revision:
+                self.id = f"revision {settings.revision}"
+            else:
+                self._make_unknown(f"the model cannot be identified, because {error}", 'set "revision" to name them')
+        else:
+            self.id, self.other_files, self._tensors = checkpoint.weights, checkpoint.other_files, checkpoint.tensors
+
+    def record_checkpoint(self, identify: Callable[[], Checkpoint]) -> None:
+        """Records that the engine has successfully loaded the checkpoint that `identify` returns."""
+        try:
+            checkpoint = identify()
+        except UnknownWeightsError as error:
+            self.record_change(f"the new checkpoint cannot be identified, because {error}")
+            return
+        self.changes += 1
+        if self._tensors and checkpoint.tensors >= self._tensors:
+            self.id, self._is_unknown = checkpoint.weights, False
+        else:
+            # Engines accept a checkpoint without some tensors, and keep the former values of those.
+            self.id = digest_of([self.id, checkpoint.weights])
+
+    def record_change(self, cause: str) -> None:
+        """Records that the weights may have changed in an unknown way. `cause` is a clause for the log."""
+        self.changes += 1
+        fix = "set a new weight version after each update"
+        self._make_unknown(cause, fix if self._run else f'set "run", and {fix}')
+
+    def record_version(self, version: str) -> None:
+        """Records that the engine's weight version was set. The weights of that version must already be loaded."""
+        is_new, self._version = version != self._version, version
+        if is_new and self._run:
+            self.changes += 1
+            self.id, self._is_unknown = f"version {digest_of([self._run, version])}", False
+        elif is_new and self.changes == self._changes_at_version:
+            self.record_change("the weight version was changed without an update that Hearth has seen")
+        self._changes_at_version = self.changes
+
+    def record_reset(self, *, includes_store: bool) -> None:
+        """Records that the engine has emptied its own cache.
+
+        `includes_store` is whether the caller has explicitly asked to reset external caches too. Unless that follows a
+        known change, it is the only sign of a change that bypassed the engine's interfaces.
+        """
+        has_version = self._run and self._version is not None
+        if self._is_unknown or (includes_store and not has_version and self.changes == self._changes_at_reset):
+            self.record_change("the external caches were reset, possibly because the weights were replaced")
+        if includes_store:
+            self._changes_at_reset = self.changes
+
+    def _make_unknown(self, cause: str, fix: str) -> None:
+        self.id, self._is_unknown = f"unknown {os.urandom(16).hex()}", True
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("%s; while its weights are unknown, this engine shares no blocks with others: %s", cause, fix)
+
+
+class UsedBlocks:
+    """The keys of the blocks that an engine has recently stored or loaded with its current weights. Thread-safe.
+
+    Nodes know only the digests of keys, so the engine has to name the blocks that are evicted first after a change.
+    """
+
+    def __init__(self) -> None:
+        self._lock = Lock()
+        # A dictionary keeps the order of insertion.
+        self._newer: dict[bytes, None] = {}
+        self._older: dict[bytes, None] = {}
+
+    def add(self, keys: list[bytes]) -> None:
+        """Remembers blocks. At the limit, the older half is forgotten."""
+        with self._lock:
+            if 2 * len(self._newer) >= USED_KEYS_MAX:
+                self._older, self._newer = self._newer, {}
+            self._newer.update(dict.fromkeys(keys))
+
+    def demote(self, clients: list[Client]) -> Thread:
+        """Forgets all blocks, and demotes them for the layout of each client on the returned thread. A later use by an
+        engine that still has the former weights cancels the demotion of a block.
+        """
+        with self._lock:
+            keys, self._older, self._newer = list(self._older | self._newer), {}, {}
+        thread = Thread(target=_demote, args=(clients, keys), name="hearth-demote", daemon=True)
+        thread.start()
+        return thread
+
+
+def _demote(clients: list[Client], keys: list[bytes]) -> None:
+    # The client may be closed meanwhile.
+    with suppress(Error):
+        for part in key_batches(len(keys)):
+            for client in clients:
+                client.demote(keys[part], deadline_ms=DEMOTE_TIMEOUT_MS)

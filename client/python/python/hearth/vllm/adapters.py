@@ -1,0 +1,93 @@
+"""Identification of LoRA adapters, whose blocks have the adapter's id as a prefix of their keys.
+
+vLLM's own hashes include only the name and the path of an adapter. After the adapter at a path was replaced, it is unknown
+which version a block was computed with: vLLM reads the files again at any time, and its own cache keeps blocks of the old
+version. From then on, the path has a random id, and the engine shares its blocks with no other.
+"""
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+
+from vllm.lora.request import LoRARequest
+from vllm.v1.request import Request
+
+from ..engine.weights import adapter_id
+
+ID_BYTES = 16
+"""Length of an adapter's id."""
+
+
+@dataclass
+class Adapter:
+    """What this process knows about the adapter at one path."""
+
+    version: tuple[tuple[str, int], ...] | None
+    """The time of the last change of each file in its folder; `None` if it has no folder."""
+    id: bytes = b""
+    is_digest: bool = False
+    """Whether `id` is the digest of its files."""
+
+    def make_unknown(self) -> None:
+        """Gives the adapter a new random id."""
+        self.id, self.is_digest = os.urandom(ID_BYTES), False
+
+
+_adapters: dict[str, Adapter] = {}
+"""The adapters by their paths."""
+_paths: dict[int, str] = {}
+"""The path of each adapter by its number in the engine."""
+
+
+def adapter_of(request: Request) -> bytes:
+    """Returns the id of the request's LoRA adapter; empty if it has none. Never raises, because vLLM would exit."""
+    return b"" if request.lora_request is None else _identify(request.lora_request).id
+
+
+def has_adapter(request: Request, adapter: bytes) -> bool:
+    """Returns whether a request is still computed with the adapter of this id, which `adapter_of` has returned."""
+    return request.lora_request is None or _adapters[request.lora_request.path].id == adapter
+
+
+def record_added_adapter(lora: LoRARequest) -> None:
+    """Records that the engine has loaded an adapter. This reads its files, so that its first request does not have to."""
+    adapter = _identify(lora)
+    if not adapter.is_digest:
+        adapter.make_unknown()
+
+
+def forget_adapter_number(number: int) -> None:
+    """Records that the engine has removed an adapter, so that its number may be used for another one."""
+    _paths.pop(number, None)
+
+
+def forget_unknown_adapters() -> None:
+    """Gives new ids to the adapters whose files are unknown, such as those that a trainer passes as tensors, because they
+    may have been replaced.
+    """
+    for adapter in _adapters.values():
+        if not adapter.is_digest:
+            adapter.make_unknown()
+
+
+def _identify(lora: LoRARequest) -> Adapter:
+    former_path, _paths[lora.lora_int_id] = _paths.get(lora.lora_int_id, lora.path), lora.path
+    version, adapter = _version(lora.path), _adapters.get(lora.path)
+    if adapter is None:
+        digest = adapter_id(lora.path)
+        adapter = Adapter(version, bytes.fromhex(digest) if digest else os.urandom(ID_BYTES), digest is not None)
+        _adapters[lora.path] = adapter
+    elif adapter.version != version:
+        adapter.version = version
+        adapter.make_unknown()
+    if former_path != lora.path:
+        # The workers know adapters only by number. They keep the former one unless the request replaces it.
+        (_adapters[former_path] if getattr(lora, "load_inplace", False) else adapter).make_unknown()
+    return adapter
+
+
+def _version(path: str) -> tuple[tuple[str, int], ...] | None:
+    try:
+        return tuple(sorted((file.name, file.stat().st_ctime_ns) for file in Path(os.path.expanduser(path)).iterdir()))
+    except (OSError, ValueError):
+        return None

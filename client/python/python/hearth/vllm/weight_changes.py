@@ -1,0 +1,309 @@
+"""Detection of changes to the weights of a running engine, which vLLM does not report to connectors (INV-SAME).
+
+Every interface of vLLM that changes weights calls a method of the workers through the engine's executor. This module
+wraps that call, and takes every method for a change unless it is known to be harmless. It does not see a program that
+writes to the tensors of an engine in its own process.
+"""
+
+import inspect
+import logging
+import re
+import time
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial, wraps
+from typing import Any
+
+from vllm.config import LoadConfig, ModelConfig, VllmConfig
+from vllm.v1.request import Request
+
+from ..engine.weight_versions import WeightVersions
+from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
+from .adapters import forget_adapter_number, forget_unknown_adapters, record_added_adapter
+from .releases import has_draft_model
+from .settings import Settings
+
+log = logging.getLogger("hearth")
+
+HARMLESS_METHODS = {
+    *("execute_model", "sample_tokens", "take_draft_token_ids", "execute_dummy_batch", "compile_or_warm_up_model"),
+    # These only read.
+    *("check_health", "compute_weight_checksums", "get_compilation_match_table", "get_encoder_timing_stats"),
+    *("get_kv_connector_handshake_metadata", "get_model_inspection", "get_supported_tasks", "list_loras", "profile"),
+    *("get_simple_cpu_offload_num_cpu_blocks", "has_incomplete_weight_update", "probe_forward"),
+    *("save_sharded_state", "save_tensorized_model", "supports_draft_weight_updates", "synchronize_device"),
+    # These change caches, adapters or connections.
+    *("add_lora", "pin_lora", "remove_lora", "reset_encoder_cache", "reset_mm_cache", "shutdown"),
+    *("init_weight_transfer_engine", "release_late_interaction_query_cache", "shutdown_weight_transfer_engine"),
+    *("extend_kv_cache", "notify_kv_cache_ready", "set_kv_cache_reclaimable"),
+    # These move the same weights between memories or ranks. `sleep` with level 2 discards them, and is a change.
+    *("checkpoint_prepare", "checkpoint_restore", "discard", "sleep", "wake_up"),
+    *("elastic_ep_execute", "handle_ft_command", "reinitialize_distributed"),
+}
+"""The methods of workers that leave the weights as they are."""
+DEFAULT_FORMATS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
+"""The values of `--load-format` that read the usual files of a model."""
+OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai_streamer_sharded", "sharded_state"}
+"""Those that may select other files of the same folder. The remaining formats receive weights from elsewhere."""
+PROMPTS_MAX = 1 << 16
+"""Limit of the first blocks that are remembered. Beyond it, every cached prompt is suspect after a change."""
+
+
+def running_core() -> Any:
+    """Returns the `EngineCore` that is creating the caller; `None` without one. vLLM does not pass it to connectors."""
+    from vllm.v1.engine.core import EngineCore
+
+    frame = inspect.currentframe()
+    while frame and not (frame.f_code.co_name == "__init__" and isinstance(frame.f_locals.get("self"), EngineCore)):
+        frame = frame.f_back
+    return frame.f_locals["self"] if frame else None
+
+
+@dataclass
+class CachedPrompts:
+    """A superset of the prompts in an engine's own caches. Each is represented by the hash of its first block."""
+
+    first_blocks: set[bytes] = field(default_factory=set)
+    has_others: bool = False
+    """Whether further prompts did not fit."""
+    has_media: bool = False
+    """Whether the cache of the encoder has embeddings, such as those of images."""
+
+    def add(self, first_blocks: Iterable[bytes], *, has_media: bool) -> None:
+        """Adds prompts, up to the limit."""
+        self.has_media |= has_media
+        if len(self.first_blocks) < PROMPTS_MAX:
+            self.first_blocks.update(first_blocks)
+        else:
+            self.has_others = True
+
+
+class EngineWeights:
+    """The current weights of an engine, and the prompts for which its own cache may have blocks of earlier ones.
+
+    vLLM keeps such blocks until its cache is reset. Blocks that are computed after them belong to no weights, and must
+    not be stored.
+    """
+
+    def __init__(
+        self, config: VllmConfig, settings: Settings, on_change: Callable[[], None], *, has_host_cache: bool = False
+    ) -> None:
+        """Identifies the weights, which blocks while files are read for the first time, and watches the running engine.
+
+        `on_change` is called on the engine's thread after `name` has changed. `has_host_cache` is whether vLLM's
+        connector has a cache of its own, which only a reset of external caches empties.
+        """
+        self._on_change = on_change
+        self._has_host_cache = has_host_cache
+        self._harmless = HARMLESS_METHODS | set(settings.harmless)
+        self._source = _source_of(config.model_config, config.load_config)
+        # vLLM's id of a configuration begins with the time of its creation.
+        began_ns = int(began[0]) if (began := re.match(r"\d{19}", config.instance_id)) else None
+        self._versions = WeightVersions(settings, partial(_identify, self._source, began_ns))
+        # Without readable files, the address separates models with the same `revision`. It may contain a secret.
+        self._other_traits = {"files of the model": self._versions.other_files or digest_of(self._source["model"])}
+        if has_draft_model(config):
+            speculative = config.speculative_config
+            load = getattr(speculative, "draft_load_config", None) or config.load_config
+            source = _source_of(speculative.draft_model_config, load)
+            draft = WeightVersions(settings, partial(_identify, source, began_ns))
+            self._other_traits["draft model"] = digest_of([draft.id, draft.other_files or source["model"]])
+        self.name = self._name()
+        """The part of a layout that identifies the current weights."""
+        # The content of the engine's caches that depends on the current weights, and on earlier ones.
+        self._current, self._stale = CachedPrompts(), CachedPrompts()
+        self._has_warned = self._is_reloading = self._is_pausing = False
+        self._is_run = bool(settings.run)
+        self.resets = 0
+        """Number of times that all caches of the engine were emptied."""
+        self._wrapped: list[tuple[Any, str]] = []
+        self._core = running_core()
+        if self._core is None:
+            log.warning("Hearth cannot watch this engine: after a change of its weights, reset its external caches")
+        else:
+            self._watch(self._core)
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the weights have changed or are expected to. Blocks from other connectors may then be of other weights."""
+        return self._is_run or self._versions.changes > 0
+
+    def traits(self) -> dict[str, str]:
+        """Returns the traits that `name` consists of."""
+        return {"weights": self._versions.id} | self._other_traits
+
+    def record_prompt(self, request: Request, *, is_stale: bool) -> None:
+        """Records that the engine's cache has blocks of a request, and whether they depend on earlier weights."""
+        prompts = self._stale if is_stale else self._current
+        prompts.add(request.block_hashes[:1], has_media=bool(request.mm_features))
+
+    def is_stale(self, request: Request, *, is_cached: bool) -> bool:
+        """Returns whether a request that starts now may use results of earlier weights. `is_cached` is whether it may
+        find blocks in the engine's own cache.
+        """
+        has_blocks = self._stale.has_others or not self._stale.first_blocks.isdisjoint(request.block_hashes[:1])
+        is_stale = (is_cached and has_blocks) or (self._stale.has_media and bool(request.mm_features))
+        if is_stale and not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "vLLM's own caches have results of earlier weights, and requests that use them neither load nor store "
+                "blocks; call /reset_prefix_cache%s and /reset_encoder_cache after each update",
+                "?reset_external=true" if self._has_host_cache else "",
+            )
+        return is_stale
+
+    def record_external_reset(self) -> None:
+        """Records that vLLM has reset the connector, which is the only sign of a change in an engine that is not watched."""
+        if self._core is None:
+            self._record_reset(includes_store=True, is_explicit=True)
+
+    def close(self) -> None:
+        """Stops watching the engine, so that no reference keeps its memory allocated."""
+        for owner, name in self._wrapped:
+            vars(owner).pop(name, None)
+        self._wrapped, self._core = [], None
+
+    def _watch(self, core: Any) -> None:
+        self._wrap(core.model_executor, "collective_rpc", self._call_workers)
+        self._wrap(core, "reset_prefix_cache", self._reset_prefix_cache)
+        self._wrap(core, "_reset_caches", self._reset_for_pause)
+        self._wrap(core, "set_weight_version", self._set_version)
+        # Trainers that have the engine in their own process call its model directly.
+        if worker := getattr(core.model_executor, "driver_worker", None):
+            self._wrap(worker.get_model(), "load_weights", self._load_weights)
+
+    def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
+        """Replaces a method of one object. `wrapper` receives the original method as its first argument."""
+        if method := getattr(owner, name, None):
+            setattr(owner, name, wraps(method)(partial(wrapper, method)))
+            self._wrapped.append((owner, name))
+
+    def _call_workers(self, call: Callable[..., Any], method: Any, *rest: Any, **options: Any) -> Any:
+        if method not in ("execute_model", "sample_tokens"):
+            given = dict(zip(("timeout", "args", "kwargs"), rest, strict=False)) | options
+
+            def arguments(*names: str) -> dict[str, Any]:
+                return dict(zip(names, given.get("args") or (), strict=False)) | (given.get("kwargs") or {})
+
+            if method == "reload_weights":
+                reload = partial(call, method, *rest, **options)
+                return self._reload(reload, arguments("weights_iterator", "weights_path", "is_checkpoint_format"))
+            if method == "update_config":
+                self._update_config(arguments("overrides").get("overrides"))
+            elif method == "add_lora":
+                # The workers may first have to download the files.
+                is_added = call(method, *rest, **options)
+                record_added_adapter(arguments("lora_request")["lora_request"])
+                return is_added
+            elif method == "remove_lora":
+                forget_adapter_number(arguments("lora_id")["lora_id"])
+            elif method == "reset_encoder_cache":
+                self._current.has_media = self._stale.has_media = False
+            elif method == "sleep" and arguments("level").get("level", 1) != 1:
+                self._record_change("the engine has discarded its weights to sleep")
+            elif not isinstance(method, str) or method not in self._harmless:
+                name = method if isinstance(method, str) else "a function"
+                self._record_change(f"the workers have run {name}, which may change the weights")
+        return call(method, *rest, **options)
+
+    def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
+        is_from_files = arguments.get("weights_iterator") is None
+        if is_from_files and (path := arguments.get("weights_path")):
+            self._source |= {"model": path, "revision": None}
+        began_ns, self._is_reloading = time.time_ns(), True
+        try:
+            result = reload()
+        except BaseException:
+            self._record_change("a reload of the weights has failed")
+            raise
+        finally:
+            self._is_reloading = False
+        if is_from_files and arguments.get("is_checkpoint_format", True):
+            self._versions.record_checkpoint(partial(_identify, self._source, began_ns))
+            self._apply_change()
+        else:
+            self._record_change("the engine has loaded tensors that are not a checkpoint")
+        return result
+
+    def _update_config(self, overrides: Any) -> None:
+        """Records new settings of the workers. Those that select a checkpoint take effect with the next reload."""
+        for section, values in overrides.items() if isinstance(overrides, Mapping) else ():
+            for name, value in values.items() if isinstance(values, Mapping) else ():
+                if name in self._source:
+                    self._source[name] = value
+                else:
+                    self._other_traits[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
+                    self._apply_change()
+
+    def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if not self._is_reloading:
+            self._record_change("the model has loaded other tensors")
+        return load(*args, **kwargs)
+
+    def _set_version(self, set_version: Callable[[str], None], weight_version: str) -> None:
+        set_version(weight_version)
+        changes = self._versions.changes
+        self._versions.record_version(weight_version)
+        if self._versions.changes != changes:
+            self._apply_change()
+
+    def _reset_for_pause(self, reset: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """vLLM itself resets the connector whenever it pauses or sleeps, which is no sign of a change."""
+        self._is_pausing = True
+        try:
+            reset(*args, **kwargs)
+        finally:
+            self._is_pausing = False
+
+    def _reset_prefix_cache(
+        self, reset: Callable[[bool, bool], bool], reset_running_requests: bool = False, reset_connector: bool = False
+    ) -> bool:
+        is_empty = reset(reset_running_requests, reset_connector)
+        is_explicit = reset_connector and not self._is_pausing
+        if is_empty or is_explicit:
+            self._record_reset(includes_store=reset_connector, is_explicit=is_explicit, is_empty=is_empty)
+        return is_empty
+
+    def _record_reset(self, *, includes_store: bool, is_explicit: bool, is_empty: bool = True) -> None:
+        changes = self._versions.changes
+        self._versions.record_reset(includes_store=is_explicit)
+        forget_unknown_adapters()
+        if self._versions.changes != changes:
+            self._apply_change()
+        if is_empty and (includes_store or not self._has_host_cache):
+            self.resets += 1
+            self._current, self._stale = (CachedPrompts(has_media=each.has_media) for each in (self._current, self._stale))
+
+    def _record_change(self, cause: str) -> None:
+        self._versions.record_change(cause)
+        self._apply_change()
+
+    def _apply_change(self) -> None:
+        former, self.name = self.name, self._name()
+        if self.name == former:
+            return
+        self._stale.add(self._current.first_blocks, has_media=self._current.has_media)
+        self._stale.has_others |= self._current.has_others
+        self._current = CachedPrompts()
+        self._on_change()
+
+    def _name(self) -> str:
+        return digest_of(self.traits())
+
+
+def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
+    """Returns the settings that select a checkpoint."""
+    # For a model in a bucket, `model` is a temporary folder without the weights.
+    path = model.model_weights or model.model
+    return {"model": path, "revision": model.revision, "download_dir": load.download_dir, "load_format": load.load_format}
+
+
+def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
+    if source["load_format"] == "dummy":
+        return Checkpoint("made up", "not read")
+    if source["load_format"] not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:
+        raise UnknownWeightsError(f"the load format {source['load_format']} does not read its files")
+    checkpoint = identify_checkpoint(source["model"], source["revision"], source["download_dir"], read_since_ns=began_ns)
+    if source["load_format"] in OTHER_FILE_FORMATS:
+        return replace(checkpoint, weights=f"{checkpoint.weights} as {source['load_format']}")
+    return checkpoint

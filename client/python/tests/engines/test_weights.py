@@ -1,0 +1,191 @@
+"""Ids of checkpoints, and of the weights of a running engine (INV-SAME)."""
+
+import hashlib
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from nodes import Node, until
+
+import hearth
+from hearth.engine import weights
+from hearth.engine.weight_versions import UsedBlocks, WeightVersions
+from hearth.engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
+from hearth.vllm import Settings
+
+COMMIT = "a" * 40
+FILE_BYTES = 1 << 20
+FIRST, SECOND = (Checkpoint(name, "", frozenset({"a", "b"})) for name in ("first", "second"))
+
+
+class Resolved(str):
+    """A revision as the Hugging Face client returns it after it was resolved on the hub."""
+
+    resolved = COMMIT
+
+
+@pytest.fixture
+def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    folder, header = tmp_path / "model", json.dumps({"__metadata__": {}, "k_scale": {}}).encode()
+    folder.mkdir()
+    (folder / "config.json").write_text('{"layers": 2}')
+    (folder / "model.safetensors").write_bytes(len(header).to_bytes(8, "little") + header + os.urandom(FILE_BYTES))
+    return folder
+
+
+@pytest.fixture
+def reads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the files that were hashed. Digests are remembered at once."""
+    names, read = [], weights._read_digest
+    monkeypatch.setattr(weights, "SETTLED_NS", -1)
+    monkeypatch.setattr(weights, "_read_digest", lambda path: names.append(path.name) or read(path))
+    return names
+
+
+def flip_bit(file: Path, offset: int) -> None:
+    """Changes one bit, and restores the time of the last modification."""
+    status, content = file.stat(), bytearray(file.read_bytes())
+    content[offset] ^= 1
+    # Timestamps have the resolution of the kernel's tick.
+    until(lambda: file.write_bytes(content) and file.stat().st_ctime_ns > status.st_ctime_ns)
+    os.utime(file, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def test_a_copy_has_the_same_id_and_every_bit_counts(model: Path, reads: list[str]):
+    copy = shutil.copytree(model, model.with_name("copy"))
+    (copy / "README.md").write_text("a copy")
+    (copy / "config.json").write_text('{"transformers_version": "5", "layers": 2}')
+    ids = [identify_checkpoint(str(model))]
+    assert identify_checkpoint(str(copy), "main") == ids[0] and ids[0].tensors == {"k_scale"}
+    for offset in (100, 700_001, -1):
+        flip_bit(copy / "model.safetensors", offset)
+        ids.append(identify_checkpoint(str(copy)))
+    for name in ("modeling.py", "preprocessor_config.json", "trained.pt", "checkpoint-1.bin"):
+        (copy / name).write_text("new")
+        ids.append(identify_checkpoint(str(copy)))
+    assert len(set(ids)) == len(ids)
+
+
+def test_a_later_start_reads_no_weights(model: Path, reads: list[str], monkeypatch: pytest.MonkeyPatch):
+    first = identify_checkpoint(str(model))
+    assert identify_checkpoint(str(model)) == first and reads == ["model.safetensors"]
+    monkeypatch.setenv("XDG_CACHE_HOME", "/dev/null")
+    assert identify_checkpoint(str(model)) == first, "without a cache, the file is read again"
+
+
+def test_a_hub_model_is_identified_without_reading_it_unless_it_was_edited(model: Path, reads: list[str], tmp_path: Path):
+    folder, content = tmp_path / "models--org--model", (model / "model.safetensors").read_bytes()
+    snapshot, blob = folder / "snapshots" / COMMIT, folder / "blobs" / hashlib.sha256(content).hexdigest()
+    for part in (snapshot, blob.parent, folder / "refs"):
+        part.mkdir(parents=True)
+    (folder / "refs" / "main").write_text(COMMIT)
+    blob.write_bytes(content)
+    (snapshot / "model.safetensors").symlink_to(blob)
+    shutil.copy(model / "config.json", snapshot)
+    ids = {identify_checkpoint("org/model", revision, str(tmp_path)) for revision in (None, COMMIT, Resolved("v1"))}
+    assert not reads
+    # An engine downloads the files after its start.
+    index = blob.with_name("b" * 40)
+    index.write_text("{}")
+    (snapshot / "model.safetensors.index.json").symlink_to(index)
+    identify_checkpoint(str(snapshot), read_since_ns=(tmp_path / "model").stat().st_ctime_ns)
+    (snapshot / "model.safetensors.index.json").unlink()
+    assert ids == {identify_checkpoint(str(model))}
+    until(lambda: blob.write_bytes(content[:-1]) and identify_checkpoint(str(snapshot)) not in ids)
+
+
+def test_weights_that_are_elsewhere_or_were_replaced_meanwhile_are_unknown(model: Path):
+    with pytest.raises(UnknownWeightsError, match=r"^its files are not on this host$"):
+        identify_checkpoint("s3://user:secret@bucket/model")
+    began_ns = (model / "model.safetensors").stat().st_ctime_ns
+    identify_checkpoint(str(model), read_since_ns=time.time_ns())
+    (model / "engine.log").write_text("started")
+    identify_checkpoint(str(model), read_since_ns=began_ns)
+    moved = model.with_name("moved")
+    until(lambda: model.rename(moved).rename(model).stat().st_ctime_ns > model.stat().st_mtime_ns)
+    with pytest.raises(UnknownWeightsError, match="have changed"):
+        identify_checkpoint(str(model), read_since_ns=began_ns)
+    (model / "another.log").write_text("started")
+    flip_bit(model / "model.safetensors", 100)
+    with pytest.raises(UnknownWeightsError, match="have changed"):
+        identify_checkpoint(str(model), read_since_ns=began_ns)
+
+
+def engine(first: Checkpoint | None = FIRST, **settings: str) -> WeightVersions:
+    return WeightVersions(Settings.read({"addr": "unused"} | settings), identifying(first))
+
+
+def identifying(checkpoint: Checkpoint | None) -> Callable[[], Checkpoint]:
+    return lambda: checkpoint or identify_checkpoint("s3://bucket/model")
+
+
+def after(versions: WeightVersions, events: str) -> str:
+    """Returns the id after events that are separated by spaces."""
+    actions = {
+        "reload": lambda: versions.record_checkpoint(identifying(SECOND)),
+        "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
+        "update": lambda: versions.record_change("a trainer has sent tensors"),
+        "reset": lambda: versions.record_reset(includes_store=False),
+        "external": lambda: versions.record_reset(includes_store=True),
+    }
+    for event in events.split():
+        actions[event]() if event in actions else versions.record_version(event)
+    return versions.id
+
+
+@pytest.mark.parametrize(
+    ("run", "events", "others", "shares"),
+    [
+        ("", "reset", "", True),
+        ("", "external", "external", False),
+        ("", "reload", "", False),
+        ("", "reload v1 external", "update reload reset", True),
+        ("", "partial", "partial", True),
+        ("", "partial", "reload partial", False),
+        ("", "v1", "v1", False),
+        ("", "update v1", "update v1", False),
+        ("run", "update v1 external external", "reload v1", True),
+        ("run", "update v1", "v1", True),
+        ("run", "update v1", "update v2", False),
+        ("run", "v1 update", "v1", False),
+        ("run", "v1 update v1", "v1", False),
+    ],
+)
+def test_engines_share_only_weights_that_are_known_to_be_equal(run: str, events: str, others: str, shares: bool):
+    assert (after(engine(run=run), events) == after(engine(run=run), others)) == shares
+
+
+def test_versions_of_other_runs_are_unrelated():
+    assert after(engine(run="one"), "v1") != after(engine(run="another"), "v1")
+
+
+def test_unknown_weights_are_shared_only_under_a_revision_and_logged_once(caplog: pytest.LogCaptureFixture):
+    assert engine(None, revision="7").id == engine(None, revision="7").id and not caplog.text
+    unknown = engine(None)
+    assert len({unknown.id, after(unknown, "reset"), after(unknown, "update")}) == 3
+    assert caplog.text.count("shares no blocks") == 1
+    assert engine(None).id != engine(None).id
+
+
+def test_blocks_of_replaced_weights_are_evicted_before_older_ones(tmp_path: Path):
+    node = Node(Path(os.environ["HEARTHD"]).resolve(), tmp_path / "node", host_capacity="128MiB", nvme_capacity="0")
+    try:
+        with hearth.Client(node.addr, deadline_ms=10_000) as client:
+
+            def put(count: int) -> list[bytes]:
+                keys = [os.urandom(32) for _ in range(count)]
+                assert all(client.put_from(keys, [bytes(FILE_BYTES)] * count))
+                return keys
+
+            older, replaced, used = put(16), put(32), UsedBlocks()
+            used.add(replaced)
+            used.demote([client]).join()
+            until(lambda: put(1) and not all(client.exists(older + replaced)))
+            assert all(client.exists(older))
+    finally:
+        node.kill()

@@ -1,0 +1,67 @@
+"""SGLang's scheduler with its dispatcher and its handlers for weights, but with a worker that has no model."""
+
+from collections import defaultdict
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import MagicMock, patch
+
+from engine import Engine
+from sglang.srt.managers import io_struct
+from sglang.srt.managers.scheduler import Scheduler
+from sglang.srt.managers.scheduler_components import weight_updater
+
+HAS_SESSIONS = hasattr(io_struct, "BeginWeightUpdateReqInput")
+"""Whether updates from tensors must be between a begin and an end, as in releases since 0.5.23."""
+LOADS = (
+    *(f"update_weights_from_{source}" for source in ("disk", "distributed", "ipc", "tensor")),
+    "load_weights_from_distributed",
+)
+UPDATES = {
+    "tensor": ("UpdateWeightsFromTensorReqInput", {"serialized_named_tensors": [], "load_format": "flattened_bucket"}),
+    "distributed": ("UpdateWeightsFromDistributedReqInput", {"names": [], "dtypes": [], "shapes": []}),
+    "ipc": ("UpdateWeightsFromIPCReqInput", {"zmq_handles": {}}),
+}
+
+
+class ModellessScheduler:
+    """The scheduler of an engine. All its other components are mocks."""
+
+    def __init__(self, engine: Engine) -> None:
+        self.load_result = True, ""
+        """The result of the worker's next loads of weights."""
+        worker = MagicMock(load_rejection=lambda _: None, end_weight_update=lambda **_: None)
+        worker.configure_mock(**dict.fromkeys(LOADS, lambda *_, **__: self.load_result))
+        worker.weight_update_runners.return_value = [("target", SimpleNamespace(weight_updater=worker))]
+        worker.model_runner.server_args.weight_cache_mode = "off"
+        self.inner = MagicMock(tp_worker=worker, draft_worker=None, metrics_collector=None)
+        self.inner.request_lists = lambda: defaultdict(list)
+        self.inner.flush_cache = lambda **_: engine.cache.reset() or True
+        self.inner.flush_wrapper.handle = lambda _: self.inner.flush_cache()
+        with patch.object(weight_updater, "get_parallel", create=True):
+            Scheduler.init_weight_updater(self.inner)
+        Scheduler.init_request_dispatcher(self.inner)
+
+    def send(self, kind: str, **fields: Any) -> Any:
+        """Handles a request, without the collectives between ranks. Returns the reply."""
+        collectives = {"control_request_barrier": MagicMock(), "control_request_all_gather_object": lambda own: [own]}
+        with patch.multiple(weight_updater, create=True, torch=MagicMock(), **collectives):
+            return self.inner._request_dispatcher(getattr(io_struct, kind)(**fields))
+
+    def update(self, source: str, parts: int = 1, **fields: Any) -> None:
+        """Replaces the weights with tensors from a source, in `parts` requests."""
+        kind, required = UPDATES[source]
+        is_session = HAS_SESSIONS and source != "ipc"
+        if is_session:
+            assert self.send("BeginWeightUpdateReqInput").success
+        for _ in range(parts):
+            assert self.send(kind, **required, **fields).success == self.load_result[0]
+        if is_session:
+            assert self.send("EndWeightUpdateReqInput").success
+
+    def update_from_disk(self, path: str, **fields: Any) -> None:
+        """Replaces the weights with a checkpoint."""
+        assert self.send("UpdateWeightFromDiskReqInput", model_path=path, **fields).success == self.load_result[0]
+
+    def flush(self) -> None:
+        """Empties the engine's own caches."""
+        self.send("FlushCacheReqInput")

@@ -1,0 +1,68 @@
+"""The hints and the identities of pages that SGLang passes to its storage backend since 1.0."""
+
+from unittest.mock import patch
+
+import msgspec
+import pytest
+import zmq
+from engine import PROMPT_TOKENS, hashes_of, prompt
+from models import PAGE_TOKENS
+from nodes import until
+from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
+from sglang.srt.mem_cache.utils import hash_str_to_int64
+
+from hearth import Client
+
+pytestmark = pytest.mark.skipif(not hasattr(HiCacheStorage, "consumes_kv_hints"), reason="exists since SGLang 1.0")
+
+
+def envelope(action, **payload):
+    from sglang.srt.managers.kv_hints import decode_kv_hints_envelope
+
+    actions = [{"action_id": "1", "action_type": action, "action_version": "1.0", "payload": payload}]
+    return decode_kv_hints_envelope({"protocol_version": "1.0", "message_id": "1", "actions": actions})
+
+
+def spy(method):
+    return patch.object(Client, method, autospec=True, side_effect=getattr(Client, method))
+
+
+def test_a_hint_sets_the_urgency_of_loads(engine):
+    tokens = prompt()
+    stored = engine().save(tokens)
+    with spy("submit_get") as get:
+        assert engine().load(tokens, kv_hints=envelope("hearth.load", urgency="urgent")) == stored
+    assert "urgent" in [call.kwargs.get("urgency") for call in get.call_args_list]
+
+
+def test_a_hint_retains_pages_that_are_stored_after_the_lookup(engine):
+    tokens, ours = prompt(), engine()
+    pool = ours.controller.storage_backend._pools[PoolName.KV]
+    with spy("submit_retain") as retain:
+        ours.load(tokens, kv_hints=envelope("kv.retain", priority=80, token_end=2 * PAGE_TOKENS))
+        ours.save(tokens)
+        until(lambda: retain.call_count == pool.blocks)
+    assert {key for call in retain.call_args_list for key in call.args[1]} == set(pool.keys(hashes_of(tokens)[:2]))
+    assert retain.call_args.kwargs["priority"] == 80
+
+
+def test_a_node_publishes_pages_under_the_hashes_of_sglang(engine, node):
+    served = {"served_model_name": "llama"}
+    tokens, ours = prompt(), engine(addr=[node.addr], served=served, kv_events=True)
+    until(lambda: ours.save(tokens)[1])
+    assert ours.load(tokens)[1] == PROMPT_TOKENS
+    until(lambda: published(node))
+    hashes, parent, token_ids = published(node)[0][1:4]
+    assert hashes == [hash_str_to_int64(page) % (1 << 64) for page in hashes_of(tokens)][: len(hashes)]
+    assert (parent, token_ids) == (None, tokens[: len(hashes) * PAGE_TOKENS])
+
+
+def published(node):
+    """Returns the events about stored blocks that a node replays."""
+    events = []
+    with zmq.Context.instance().socket(zmq.DEALER) as socket:
+        socket.connect(f"tcp://{node.events}")
+        socket.send_multipart([b"", bytes(8)])
+        while socket.poll(10_000) and (batch := socket.recv_multipart()[-1]):
+            events += msgspec.msgpack.decode(batch)[1]
+    return [event for event in events if event[0] == "BlockStored"]

@@ -1,0 +1,151 @@
+"""Weights that change through the interfaces of `vllm serve`. The oracle is a server without Hearth (INV-SAME)."""
+
+import os
+import random
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+from conftest import print_engine_flags
+from models import write_checkpoint
+from nodes import Node
+from server import Server
+
+PROMPT_TOKENS = 600
+TRAINER = """
+class Extension:
+    def update_of_a_trainer(self):
+        self.get_model().model.embed_tokens.weight.data.neg_()
+"""
+"""A method of workers, as frameworks for reinforcement learning add them."""
+
+
+@dataclass
+class Fleet:
+    """Two servers of one run with Hearth, and one without it."""
+
+    first: Server
+    second: Server
+    plain: Server
+    checkpoint: Callable[[int], str]
+    """Writes the checkpoint with a seed to a new folder, and returns its path."""
+
+
+def prompt() -> list[int]:
+    return random.choices(range(3, 4_096), k=PROMPT_TOKENS)
+
+
+def reload(server: Server, path: str | None = None, *, resets: bool = True) -> None:
+    server.post("collective_rpc", method="reload_weights", kwargs={"weights_path": path})
+    if resets:
+        server.post("reset_prefix_cache")
+
+
+def stored_answer(server: Server, asked: list[int]) -> list[int]:
+    tokens = server.complete(asked).tokens
+    server.wait_until_saved()
+    return tokens
+
+
+def is_loaded(server: Server, asked: list[int], expected: list[int]) -> bool:
+    """Checks the answer to a prompt that is not in the server's own cache, and returns whether it was loaded."""
+    answer = server.complete(asked)
+    assert answer.tokens == expected
+    return answer.cached_tokens > 0.9 * len(asked)
+
+
+@pytest.fixture(scope="module")
+def servers(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Fleet]:
+    folder, flags = tmp_path_factory.mktemp("weights"), print_engine_flags(cluster, "--run", "tests").replace("\\\n", " ")
+    model = Path(write_checkpoint(folder / "model", 0))
+    (folder / "trainer.py").write_text(TRAINER)
+    options = "--skip-tokenizer-init", "--worker-extension-cls", "trainer.Extension"
+    variables = {"VLLM_SERVER_DEV_MODE": "1", "PYTHONPATH": f"{folder}:{os.environ['PYTHONPATH']}"}
+    servers = [
+        Server(model, folder / f"{number}.log", each, *options, **variables) for number, each in enumerate([flags, flags, ""])
+    ]
+    try:
+        for server in servers:
+            server.wait()
+        yield Fleet(*servers, lambda seed: write_checkpoint(tmp_path_factory.mktemp("checkpoint"), seed))
+        for server in servers:
+            server.end()
+    finally:
+        for server in servers:
+            server.kill()
+
+
+@pytest.fixture
+def fleet(servers: Fleet) -> Fleet:
+    """The servers with the same weights and empty caches."""
+    for server in (servers.first, servers.second, servers.plain):
+        reload(server, servers.checkpoint(0))
+    return servers
+
+
+def test_engines_share_exactly_while_their_checkpoints_are_equal(fleet: Fleet):
+    before, after = prompt(), prompt()
+    old = [stored_answer(fleet.first, before), fleet.plain.complete(after).tokens]
+    for server in (fleet.first, fleet.plain):
+        reload(server, fleet.checkpoint(1))
+    new = [fleet.plain.complete(asked).tokens for asked in (before, after)]
+    assert old[0] != new[0] and old[1] != new[1]
+    assert not is_loaded(fleet.first, before, new[0])
+    assert stored_answer(fleet.first, after) == new[1]
+    assert is_loaded(fleet.second, before, old[0]) and not is_loaded(fleet.second, after, old[1])
+    reload(fleet.second, fleet.checkpoint(1))
+    assert is_loaded(fleet.second, after, new[1])
+
+
+def test_a_checkpoint_that_is_overwritten_in_place_is_new(fleet: Fleet):
+    path, asked = fleet.checkpoint(2), prompt()
+    reload(fleet.first, path)
+    stored_answer(fleet.first, asked)
+    write_checkpoint(Path(path), 3)
+    reload(fleet.first)
+    reload(fleet.plain, path)
+    assert not is_loaded(fleet.first, asked, fleet.plain.complete(asked).tokens)
+
+
+def test_blocks_that_continue_a_cache_of_earlier_weights_are_not_stored(fleet: Fleet):
+    start = prompt()
+    asked = start + prompt()
+    for server in (fleet.first, fleet.plain):
+        server.complete(start)
+        reload(server, fleet.checkpoint(4), resets=False)
+    mixed = fleet.plain.complete(asked).tokens
+    assert stored_answer(fleet.first, asked) == mixed
+    reload(fleet.second, fleet.checkpoint(4))
+    reload(fleet.plain)
+    pure = fleet.plain.complete(asked).tokens
+    assert pure != mixed
+    stored_answer(fleet.second, start)
+    assert not is_loaded(fleet.second, asked, pure)
+
+
+def test_after_an_unknown_change_engines_share_again_with_an_equal_version(fleet: Fleet):
+    asked = prompt()
+    old = stored_answer(fleet.first, asked)
+    for server in (fleet.first, fleet.second, fleet.plain):
+        server.post("collective_rpc", method="update_of_a_trainer")
+        server.post("reset_prefix_cache")
+    new = fleet.plain.complete(asked).tokens
+    assert stored_answer(fleet.first, asked) == new != old
+    assert not is_loaded(fleet.second, asked, new)
+    assert "which may change the weights" in fleet.first.log.read_text()
+    for versions, shares in [(("7", "7"), True), (("8", "9"), False)]:
+        for server, version in zip((fleet.first, fleet.second), versions, strict=True):
+            server.post("update_weight_version", new_version=version)
+            server.post("reset_prefix_cache?reset_external=true")
+        asked = prompt()
+        assert is_loaded(fleet.second, asked, stored_answer(fleet.first, asked)) == shares
+
+
+def test_a_pause_and_a_plain_reset_keep_the_blocks(fleet: Fleet):
+    asked = prompt()
+    expected = stored_answer(fleet.first, asked)
+    for paths in [("pause", "resume"), ("reset_prefix_cache",), ("pause", "resume")]:
+        for path in paths:
+            fleet.first.post(path)
+        assert is_loaded(fleet.first, asked, expected)

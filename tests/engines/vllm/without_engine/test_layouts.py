@@ -1,0 +1,111 @@
+"""Tests of the rule that every setting of vLLM separates engines unless it is known to be harmless (INV-SAME)."""
+
+import dataclasses
+import inspect
+import re
+import typing
+from collections.abc import Iterator
+
+import pytest
+from configuration import served
+from vllm import envs
+from vllm.config import KVTransferConfig, VllmConfig
+from vllm.v1.engine import core
+from vllm.v1.executor import abstract
+
+from hearth import ConfigError
+from hearth.engine.classification import Classification
+from hearth.engine.compatibility import differences
+from hearth.vllm import Settings
+from hearth.vllm.connector.connector import check_transfer_config
+from hearth.vllm.layout import CLASSIFICATION, engine_traits
+from hearth.vllm.weight_changes import HARMLESS_METHODS, EngineWeights
+
+SECRET = "open-sesame"
+START_METHODS = {
+    *("determine_available_memory", "get_kv_cache_spec", "get_supported_kv_cache_layouts", "initialize_from_config"),
+    *("set_kv_cache_layout", "update_max_model_len", "disable_extensible_kv_cache", "get_kv_cache_layer_configs"),
+    *("extensible_kv_cache_unsupported_reason", "set_mamba_block_size"),
+}
+"""Methods of workers that run only before a connector exists."""
+
+
+def traits(config: VllmConfig, **settings: object) -> dict[str, str]:
+    return engine_traits(config, Settings.read({"addr": "unused"} | settings))
+
+
+def setting_names(classification: Classification, section: type, prefix: str = "") -> Iterator[str]:
+    """Returns the names of the settings in a section, also of those in sections that are `None` by default."""
+    for field in dataclasses.fields(section):
+        name = prefix + field.name
+        sections = [kind for kind in (field.type, *typing.get_args(field.type)) if dataclasses.is_dataclass(kind)]
+        if sections and classification.unclassified([name]):
+            yield from setting_names(classification, sections[0], f"{name}.")
+        else:
+            yield name
+
+
+def test_every_setting_and_variable_of_this_release_is_classified():
+    classification = Classification(CLASSIFICATION)
+    names = [*setting_names(classification, VllmConfig), *envs.environment_variables]
+    assert "model_config.max_model_len" in names
+    assert classification.unclassified(names) == [], f"add them to {CLASSIFICATION.name}"
+
+
+def test_no_call_of_the_engine_itself_is_taken_for_a_change_of_weights():
+    methods = set(re.findall(r'collective_rpc\((?:\s*#.*)?\s*"(\w+)"', inspect.getsource(abstract) + inspect.getsource(core)))
+    assert "execute_model" in methods
+    assert methods - HARMLESS_METHODS - START_METHODS == set()
+
+
+@pytest.mark.parametrize(
+    "flags",
+    [
+        {"max_num_seqs": 3, "max_num_batched_tokens": 512},
+        {"kv_cache_memory_bytes": 1 << 28, "gpu_memory_utilization": 0.3, "num_gpu_blocks_override": 500},
+        {"served_model_name": "other", "seed": 5, "hf_token": SECRET, "enable_logging_iteration_details": True},
+        {"enforce_eager": False},
+        {"role": "kv_consumer"},
+    ],
+    ids=lambda flags: next(iter(flags)),
+)
+def test_harmless_settings_do_not_separate(flags):
+    assert differences(traits(served()), traits(served(**flags))) == []
+
+
+def test_unknown_settings_separate_and_secrets_stay_hidden(monkeypatch: pytest.MonkeyPatch):
+    before = traits(served())
+    for name in ("VLLM_OF_A_LATER_RELEASE", "VLLM_API_KEY", "VLLM_SERVICE_HOST"):
+        monkeypatch.setenv(name, SECRET)
+    config = served(additional_config={"token": SECRET}, hf_overrides={"token": SECRET})
+    fields = [("of_a_later_release", str, dataclasses.field(default=SECRET))]
+    later = dataclasses.make_dataclass("Later", fields, bases=(type(config.mamba_config),), kw_only=True)
+    config.mamba_config = later()
+    after = traits(config)
+    assert SECRET not in str(after)
+    separating = ["VLLM_OF_A_LATER_RELEASE", "additional_config", "config.json: token", "mamba_config.of_a_later_release"]
+    assert sorted(name for name in after if after[name] != before.get(name)) == separating
+    assert traits(config, harmless=separating) == traits(served(), harmless=separating)
+
+
+def test_weights_in_a_bucket_are_shared_only_at_the_same_address_and_revision():
+    def name(address: str, **settings: str) -> str:
+        config = served()
+        config.model_config.model_weights = f"s3://user:{SECRET}@bucket/{address}"
+        weights = EngineWeights(config, Settings.read({"addr": "unused"} | settings), lambda: None)
+        assert SECRET not in str(weights.traits())
+        return weights.name
+
+    assert name("a", revision="1") == name("a", revision="1")
+    assert len({name("a"), name("a"), name("a", revision="1"), name("a", revision="2"), name("b", revision="1")}) == 5
+
+
+@pytest.mark.parametrize(("policy", "count", "fix"), [("fail", 1, "at the top level"), ("recompute", 2, "only one")])
+def test_connectors_that_cannot_work_together_are_refused(policy: str, count: int, fix: str):
+    ours = {"kv_connector": "HearthConnector", "kv_connector_module_path": "hearth.vllm", "kv_load_failure_policy": "recompute"}
+    extra = {"connectors": [ours] * count}
+    transfer = KVTransferConfig(
+        kv_connector="MultiConnector", kv_role="kv_both", kv_load_failure_policy=policy, kv_connector_extra_config=extra
+    )
+    with pytest.raises(ConfigError, match=fix):
+        check_transfer_config(transfer)
