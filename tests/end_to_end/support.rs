@@ -1,8 +1,13 @@
 //! Helpers that the end-to-end tests share. Unlike the harness they panic on failure.
 
+use std::time::Duration;
+
 use hearth_client::{Chain, Client};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command};
+use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, hearth_command, http_get};
 use serde_json::Value;
+
+/// Longest time for which a node answers `/metrics` with the same text.
+const METRICS_AGE_MAX: Duration = Duration::from_millis(100);
 
 /// Starts a cluster of `count` nodes with the default options.
 pub(crate) async fn start_nodes(count: usize) -> TestCluster {
@@ -18,6 +23,14 @@ pub(crate) async fn start_nodes_with(count: usize, node: NodeOptions) -> TestClu
 /// Polls `condition` until it is true. After [`TIMEOUT`] the test fails with the message `what`.
 pub(crate) async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
     TestCluster::wait_until(what, TIMEOUT, condition).await.expect("the condition becomes true");
+}
+
+/// Returns the metrics of a node, which include everything that has happened before the call.
+pub(crate) async fn read_metrics(http_port: u16) -> String {
+    tokio::time::sleep(METRICS_AGE_MAX).await;
+    let (code, metrics) = http_get(http_port, "/metrics", TIMEOUT).await.expect("the node answers");
+    assert_eq!(code, 200, "{metrics}");
+    metrics
 }
 
 /// Returns whether a lookup finds all blocks of a chain.

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::engine::{Engine, batch, stored};
 use super::{BLOCK, post, register, tokens};
-use crate::support::{start_nodes, wait_until};
+use crate::support::{read_metrics, start_nodes, wait_until};
 
 /// Starts a node that follows the engine "e", which has one block.
 async fn one_engine() -> (TestCluster, Engine) {
@@ -74,8 +74,8 @@ async fn published_blocks_are_found_by_tokens_and_by_hashes() {
         (&workers[0]["instance_id"], &listener["endpoint"]),
         (&json!("first"), &json!(first.endpoint))
     );
-    let (code, metrics) = http_get(port, "/metrics", TIMEOUT).await.expect("the node answers");
-    assert!(code == 200 && metrics.contains("hearth_router_workers{model=\"m\""), "{metrics}");
+    let metrics = read_metrics(port).await;
+    assert!(metrics.contains("hearth_router_workers{model=\"m\""), "{metrics}");
 
     let (code, dump) = http_get(port, "/dump?instance_id=second", TIMEOUT).await.expect("the node answers");
     let lines: Vec<Value> = dump

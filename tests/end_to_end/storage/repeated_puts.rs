@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use hearth_client::{Chain, Client, GetOptions, GetResult, NotStoredReason, PutBlock, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Retention, Tier};
 use hearth_tests::blocks::chain;
-use hearth_tests::{TIMEOUT, TestCluster, http_get};
+use hearth_tests::{TIMEOUT, TestCluster};
 
-use crate::support::{start_nodes, wait_until, wait_visible};
+use crate::support::{read_metrics, start_nodes, wait_until, wait_visible};
 
 const BLOCK: usize = 64 << 10;
 /// Blocks of the lowest priority are written to the disk only by a durable put.
@@ -56,7 +56,7 @@ async fn assert_only_version(client: &Client, chain: &Chain, byte: u8) {
 async fn sum_metric(cluster: &TestCluster, name: &str, label: &str) -> f64 {
     let mut sum = 0.0;
     for node in &cluster.nodes {
-        let (_, text) = http_get(node.http_port, "/metrics", TIMEOUT).await.expect("metrics are served");
+        let text = read_metrics(node.http_port).await;
         let series = text.lines().filter(|line| line.starts_with(name) && line.contains(label));
         sum += series.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok()).sum::<f64>();
     }

@@ -6,9 +6,9 @@ use std::time::Duration;
 use hearth_client::{Chain, Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, Priority, Tier, v1};
 use hearth_tests::blocks::{blocks, chain, get_all, get_until_found};
-use hearth_tests::{NodeOptions, TIMEOUT, TestCluster, http_get};
+use hearth_tests::{NodeOptions, TIMEOUT, TestCluster};
 
-use crate::support::{start_nodes_with, wait_until};
+use crate::support::{read_metrics, start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 /// How often each node searches for missing replicas after a change of the policy.
@@ -59,7 +59,7 @@ async fn read_counters(cluster: &mut TestCluster, name: &str) -> Vec<u64> {
     let mut counters = Vec::new();
     for node in &mut cluster.nodes {
         if node.is_running() {
-            let (_, text) = http_get(node.http_port, "/metrics", TIMEOUT).await.expect("metrics are served");
+            let text = read_metrics(node.http_port).await;
             let line = text.lines().find(|line| line.split(' ').next() == Some(name));
             let value = line.and_then(|line| line.split(' ').nth(1)).expect("the metric is exported");
             counters.push(value.parse().expect("a number"));
