@@ -191,6 +191,9 @@ impl ClientState {
             for (position, reason) in blocks {
                 if has_other_len(position) {
                     done(position, PutResult::NotStored(NotStoredReason::Failed));
+                } else if put.ack == AckLevel::Host {
+                    // Only the retention is lost, which is a hint. Another node would store a second version.
+                    done(position, PutResult::Stored { node: peer.node, existed: true });
                 } else {
                     unstored.push((position, reason));
                 }
