@@ -168,9 +168,9 @@ fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<(String, Value)> {
         LmcacheAdapter::Native => ("native_plugin", "HearthConnector"),
     };
     // LMCache's chunk names identify neither the weights nor, for native clients, the data type. The revision
-    // is part of Hearth's keys and separates them.
-    let unnamed: Vec<String> = args.revision.into_iter().chain(args.dtype).collect();
-    if !unnamed.is_empty() {
+    // is part of Hearth's keys and separates them. Without one, a server shares nothing.
+    if let Some(revision) = args.revision {
+        let unnamed: Vec<String> = std::iter::once(revision).chain(args.dtype).collect();
         store["revision"] = json!(unnamed.join(" "));
     }
     let adapter = match args.resp {

@@ -7,7 +7,7 @@ use std::process::Command;
 use hearth_tests::{NodeOptions, TIMEOUT, hearth_command, http_get};
 use serde_json::Value;
 
-use crate::support::{hearth, start_nodes, start_nodes_with, wait_until};
+use crate::support::{hearth, read_metrics, start_nodes, start_nodes_with, wait_until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn fabric_probe_measures_every_transport_and_leaves_no_blocks() {
@@ -208,8 +208,7 @@ async fn health_metrics_and_version_are_served() {
     for path in ["/livez", "/readyz"] {
         assert_eq!(http_get(port, path, TIMEOUT).await.expect("the node answers").0, 200, "{path}");
     }
-    let (code, metrics) = http_get(port, "/metrics", TIMEOUT).await.expect("the node answers");
-    assert_eq!(code, 200);
+    let metrics = read_metrics(port).await;
     for name in
         ["hearth_gets_total", "hearth_tier_capacity_bytes{tier=\"host\"}", "hearth_raft_leader_node_id"]
     {
@@ -291,7 +290,7 @@ async fn engine_config_prints_settings_for_every_engine() {
     for (flags, kind, revision) in [
         (&[][..], "plugin", Value::Null),
         (&["--revision", "7"][..], "plugin", "7".into()),
-        (&native[..], "native_plugin", "bfloat16".into()),
+        (&native[..], "native_plugin", Value::Null),
         (&both[..], "native_plugin", "it's 7 bfloat16".into()),
     ] {
         let adapter = adapter(flags);
