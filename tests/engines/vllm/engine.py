@@ -47,6 +47,18 @@ def make_answers_telling() -> None:
     dummy_loader.DummyModelLoader.load_weights = load_decaying
 
 
+def allow_pipeline_stages() -> None:
+    """vLLM for CPUs allocates the inputs of later stages only while it compiles the model, which these engines skip."""
+    from vllm.v1.worker.cpu_model_runner import CPUModelRunner
+
+    def warm_up(runner: CPUModelRunner) -> None:
+        runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
+            runner.max_num_tokens, runner.model_config.dtype, runner.device
+        )
+
+    CPUModelRunner.warming_up_model = warm_up
+
+
 def write_model(folder: Path, name: str) -> str:
     """Writes the configuration of a model. Returns its path."""
     (folder / name).mkdir(parents=True, exist_ok=True)
@@ -137,3 +149,4 @@ if __name__ == "__main__":
 elif __name__ == "__mp_main__":
     # A worker in a separate process.
     make_answers_telling()
+    allow_pipeline_stages()

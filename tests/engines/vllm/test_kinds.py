@@ -73,8 +73,8 @@ def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]
 
 @pytest.mark.parametrize(
     ("options", "workers"),
-    [({"hf_overrides": WINDOWS}, 1), ({"tensor_parallel_size": 2}, 2)],
-    ids=["windows", "two workers"],
+    [({"hf_overrides": WINDOWS}, 1), ({"tensor_parallel_size": 2}, 2), ({"pipeline_parallel_size": 2}, 2)],
+    ids=["windows", "two workers", "two stages"],
 )
 def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], options: dict[str, Any], workers: int):
     ours, asked = engine(**options), prompt(9, 1_000)
