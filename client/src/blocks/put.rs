@@ -132,7 +132,8 @@ impl ClientState {
         let targets = self.targets(chain, deadline).await;
         let bytes: usize = blocks.iter().map(|block| block.payload.len()).sum();
         if targets.len() > 1 || bytes >= SINGLE_NODE_SEARCH_BYTES_MIN {
-            self.put_stored_blocks(&put, &targets, &mut unstored, &mut done).await;
+            // Without the box, the futures of callers nest deeper than the compiler's default limit.
+            Box::pin(self.put_stored_blocks(&put, &targets, &mut unstored, &mut done)).await;
         }
         let mut attempts = CALL_ATTEMPTS_MAX as usize;
         for (position, peer) in targets.iter().enumerate() {
