@@ -122,12 +122,13 @@ def test_a_short_stall_and_a_lost_prefix_cost_no_later_hit(engine: Callable[...,
         each.end()
 
 
-def soak(name: str, ours: Engine, end: float) -> str:
-    """Serves batches of known and of continued prompts until `end`, and aborts some requests. Returns a summary."""
+def soak(name: str, ours: Engine) -> str:
+    """Serves batches of known and of continued prompts, and aborts some requests. Returns a summary."""
     generator = random.Random(name)
     known = [prompt(generator.random(), generator.randrange(300, 1_000)) for _ in range(16)]
     expected = [serve_batch(ours, [asked], new_tokens=1, salt=os.urandom(8).hex())["tokens"][0][0] for asked in known]
     requests = aborted = compared = 0
+    end = time.monotonic() + SOAK_SECONDS
     while time.monotonic() < end:
         chosen = generator.choices(range(len(known)), k=generator.choice([1, 8, 8]))
         prompts = [known[index] + prompt(generator.random(), generator.choice([0, 0, 200])) for index in chosen]
@@ -150,10 +151,10 @@ def test_soak_with_stalls_and_aborts(engine: Callable[..., Engine], cluster: lis
     engines = {name: engine(settings={"staging_bytes": 4 << 20}, **SMALL | options) for name, options in SOAKED.items()}
     for each in engines.values():
         each.wait()
-    end, generator = time.monotonic() + SOAK_SECONDS, random.Random(1)
+    generator = random.Random(1)
     with ThreadPoolExecutor(len(engines)) as threads:
-        soaks = [threads.submit(soak, name, each, end) for name, each in engines.items()]
-        while not any(each.done() for each in soaks):
+        soaks = [threads.submit(soak, name, each) for name, each in engines.items()]
+        while not all(each.done() for each in soaks):
             time.sleep(generator.uniform(1, 10))
             with stalled(generator.choice([cluster, cluster[:1]])):
                 time.sleep(generator.choice([0.08, 0.5, STALL_SECONDS]))
