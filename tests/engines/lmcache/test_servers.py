@@ -18,7 +18,7 @@ LMCACHE = Path(sys.executable).with_name("lmcache")
 MEMORY = ("--l1-size-gb", "1", "--eviction-policy", "LRU", "--chunk-size", "64")
 ANY_ENGINE = ("--supported-transfer-mode", "auto")
 """Engines on the CPU copy their blocks themselves, which the server must be configured for."""
-ENGINE = Path(__file__).parents[1] / "vllm" / "engine.py"
+ENGINE = Path(__file__).parents[1] / "vllm" / "support" / "engine.py"
 CACHE = "(2,256,16,8,64):{}:4"
 """Shape of the cache: K and V, pages, tokens per page, heads, head size, type, layers."""
 PROMPTS, CHUNKS = 3, 8

@@ -13,7 +13,7 @@ from nodes import Node, three_nodes
 
 from hearth.engine.settings import EngineSettings
 
-ENGINE = Path(__file__).with_name("engine.py")
+ENGINE = Path(__file__).parent / "support" / "engine.py"
 HASH_SEED = "7"
 LOAD_TIMEOUT_MS = EngineSettings.load_timeout_ms
 END_SECONDS_MAX = 300

@@ -2,7 +2,7 @@
 
 import pytest
 
-from hearth.vllm.connector.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs, has_fallen_behind
+from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs, has_fallen_behind
 
 BLOCK_TOKENS, BLOCKS = 16, 200
 TOKEN_SECONDS, PAIR_SECONDS = 1e-4, 1e-7

@@ -14,7 +14,7 @@ import hearth
 from hearth.vllm import HearthConnector, Settings
 from hearth.vllm.connector.metrics import HearthStats
 from hearth.vllm.connector.plan import BlockTransfer, TransferPlan, WorkerReport
-from hearth.vllm.connector.save_queue import SaveQueue
+from hearth.vllm.connector.scheduling.save_queue import SaveQueue
 from hearth.vllm.connector.staging import CachePages, StagingBuffer
 from hearth.vllm.connector.transfer import BlockSaver
 from hearth.vllm.connector.worker import Worker

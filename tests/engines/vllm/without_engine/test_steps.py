@@ -10,9 +10,9 @@ from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
 
 import hearth
-from hearth.vllm.connector import steps as limits
 from hearth.vllm.connector.scheduler import Scheduler
-from hearth.vllm.connector.steps import IDLE_SECONDS, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
+from hearth.vllm.connector.scheduling import steps as limits
+from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
 
 __all__ = ["asked"]
 

@@ -25,14 +25,14 @@ from ..lookup import RetryingLookup
 from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
-from .admission import LoadAdmission
-from .load_cost import STEP_TOKENS_MIN, LoadCost, count_pairs
 from .metrics import HearthStats
 from .plan import BlockTransfer, TransferPlan, WorkerReport, split_groups
-from .request_state import RequestLoad, RequestLookup, TrackedRequest
-from .save_queue import SaveQueue
-from .shared_prefill import SharedPrefill
-from .steps import STEPS_MAX, EngineSteps, Step
+from .scheduling.admission import LoadAdmission
+from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost, count_pairs
+from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
+from .scheduling.save_queue import SaveQueue
+from .scheduling.shared_prefill import SharedPrefill
+from .scheduling.steps import STEPS_MAX, EngineSteps, Step
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks

@@ -13,9 +13,9 @@ from ...engine.traces import FailedLoads
 from ..kv_events import BlockPart
 from ..layout import with_weights
 from ..settings import Settings
-from .load_cost import has_fallen_behind
 from .metrics import HearthStats
 from .plan import BlockTransfer, LoadMeasurement, WorkerReport
+from .scheduling.load_cost import has_fallen_behind
 from .staging import CachePages, StagingBuffer
 
 JOBS_MAX = 512

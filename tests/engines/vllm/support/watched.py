@@ -6,7 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from hearth.vllm import HearthConnector
-from hearth.vllm.connector import steps
+from hearth.vllm.connector.scheduling import steps
 
 # With a long wait, the loads of requests that arrive together start in the same step.
 steps.IDLE_SECONDS = float(os.environ.get("IDLE_SECONDS", steps.IDLE_SECONDS))

@@ -9,8 +9,8 @@ import hashlib
 import os
 from dataclasses import dataclass
 
-from ... import Client, Job
-from ...client import DEADLINE_MS_MAX, KEYS_MAX
+from .... import Client, Job
+from ....client import DEADLINE_MS_MAX, KEYS_MAX
 from .load_cost import Backoff, LoadCost
 
 SECONDS_MIN = 0.2

@@ -4,9 +4,9 @@ from dataclasses import dataclass, field
 from itertools import chain, groupby
 from typing import TYPE_CHECKING
 
-from ...engine.hints import Hints
-from ..lookup import RetryingLookup
-from .plan import LoadMeasurement
+from ....engine.hints import Hints
+from ...lookup import RetryingLookup
+from ..plan import LoadMeasurement
 from .save_queue import SaveQueue
 from .shared_prefill import PrefillTurn
 

@@ -1,0 +1,1 @@
+"""The decisions and the state of the connector in the scheduler."""
