@@ -77,9 +77,45 @@ voters:
   tolerations: []
   priorityClassName: ""
 
-# Memory of every pod for the directory of blocks: about 100 bytes for each block of the whole cluster.
+# A Deployment of hearth-gateway, which serves the APIs of OpenAI and Anthropic to agents (docs/integrations/agents.md).
+gateway:
+  enabled: false
+  # Each gateway has its sessions, stored responses and retention budgets in its own memory. With more than one replica,
+  # the Service sends all connections of a client address to one pod.
+  replicas: 1
+  # Name of a secret whose entry `keys` has the API keys of clients, one per line. Required, unless `settings` has
+  # tenants or `insecure: true`.
+  apiKeysSecret: ""
+  # Name of a secret whose entry `key` Prometheus sends to the gateway. If clients need keys, the metrics with the names
+  # of models and engines need this key.
+  metricsKeySecret: ""
+  # Name of a secret of the type kubernetes.io/tls, with which the gateway serves HTTPS. Renewals need no restart.
+  tlsSecret: ""
+  # Registers the engines with Hearth's router. With TLS, the gateway then mounts hearth-operator instead of hearth-reader.
+  registerEngines: true
+  # The gateway's settings file, whose keys are the flags of `hearth-gateway --help` with underscores. `engine` is required.
+  # The gateway checks these keys, Helm does not. Set tlsSecret instead of listen_tls_dir. With IPv6, set listen to
+  # "[::]:7500". Example:
+  #   engine: [vllm=dns+http://vllm:8000]
+  #   alias: ["claude-*=qwen"]
+  #   tenants: {research: {keys: /etc/tenants/research, weight: 3}}
+  settings: {}
+  service: {type: ClusterIP, port: 7500, annotations: {}}
+  # Requests in progress take up to 1 GiB, in addition to sessions, stored responses and tokenizers.
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+  # For the files that `settings` names, such as the keys of tenants, engine_key, engine_ca and model_folder.
+  extraVolumes: []
+  extraVolumeMounts: []
+  extraEnv: []
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+  priorityClassName: ""
+
+# Memory of every node for the directory of blocks: about 100 bytes for each block of the whole cluster.
 directoryMemory: 2Gi
-# Memory of every pod for the router's index of the blocks that engines hold.
+# Memory of every node for the router's index of the blocks that engines hold.
 routerMemory: 256Mi
 
 # Replicas of a block are spread over zones.
@@ -117,8 +153,11 @@ serviceMonitor:
   interval: 15s
   # Labels that your Prometheus selects, such as {release: kube-prometheus-stack}.
   labels: {}
+  # Verifies the certificate of gateway.tlsSecret, such as {serverName: llm.example.com}. Default: no verification,
+  # because Prometheus connects to the addresses of pods, which the certificate does not name.
+  gatewayTlsConfig: {}
 
-# Settings of hearthd for all pods (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
+# Settings of hearthd for all nodes (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
 # Keys: compression, directory_groups, disk_driver, http_hosts, insecure, kv_events_listen, log_format, log_level,
 # nvme_reuse_failed_extents, rdma_listen, remove_down_after_s, resp_listen.
 settings: {}

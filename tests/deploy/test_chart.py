@@ -3,6 +3,7 @@
 import json
 import re
 import subprocess
+import tomllib
 from pathlib import Path
 
 import kubernetes_validate
@@ -15,6 +16,7 @@ from kubelet.helm import CHART, NAMESPACE, ROOT, Manifests, Refused, render
 
 # Models that are generated from the definitions of these resources.
 CUSTOM_KINDS = {"Certificate": Certificate, "Issuer": Issuer, "ServiceMonitor": ServiceMonitor}
+GATEWAY = {"enabled": True, "apiKeysSecret": "clients", "settings": {"engine": ["vllm=dns+http://vllm:8000"]}}
 ALL_OPTIONS = {
     "image": {"repository": "registry.example.com/hearth", "tag": "1", "pullSecrets": ["registry"]},
     "storage": {
@@ -27,6 +29,17 @@ ALL_OPTIONS = {
         "resources": {"limits": {"memory": "4.5Gi", "rdma/hca": 1}},
     },
     "voters": {"storageClassName": "ssd", "nodeSelector": {"pool": "system"}, "tolerations": [{"operator": "Exists"}]},
+    "gateway": {
+        **GATEWAY,
+        "replicas": 2,
+        "tlsSecret": "public",
+        "metricsKeySecret": "prometheus",
+        "service": {"type": "LoadBalancer", "port": 443, "annotations": {"note": "1"}},
+        "extraVolumes": [{"name": "tenants", "secret": {"secretName": "tenants"}}],
+        "extraVolumeMounts": [{"name": "tenants", "mountPath": "/etc/tenants"}],
+        "extraEnv": [{"name": "TZ", "value": "UTC"}],
+        "nodeSelector": {"pool": "system"},
+    },
     "zone": {"label": "example.com/rack"},
     "tls": {"issuerRef": {"kind": "ClusterIssuer", "name": "company"}, "engineNamespaces": ["default", "team-a"]},
     "encryptionSecret": "key",
@@ -39,6 +52,7 @@ ALL_OPTIONS = {
 FEWEST_OPTIONS = {
     "storage": {"chownHostPaths": False, "drainSeconds": 0, "nvmeCapacity": 0, "resources": None, "affinity": None},
     "voters": {"separateHosts": False},
+    "gateway": {"enabled": True, "resources": None, "settings": GATEWAY["settings"] | {"insecure": True}},
     "tls": {"source": "none"},
     "serviceMonitor": {"enabled": True},
 }
@@ -46,6 +60,18 @@ FEWEST_OPTIONS = {
 
 def pod_templates(manifests: Manifests) -> list[dict]:
     return [manifests[key]["spec"]["template"] for key in (("StatefulSet", "hearth-voter"), ("DaemonSet", "hearth-storage"))]
+
+
+def gateway_template(manifests: Manifests) -> dict:
+    return manifests["Deployment", "hearth-gateway"]["spec"]["template"]
+
+
+def gateway_settings(manifests: Manifests) -> dict:
+    return tomllib.loads(manifests["ConfigMap", "hearth-gateway"]["data"]["gateway.toml"])
+
+
+def render_gateway(**settings: object) -> Manifests:
+    return render({"gateway": GATEWAY | {"settings": GATEWAY["settings"] | settings}})
 
 
 def storage_resources(**storage: object) -> dict:
@@ -107,7 +133,7 @@ def test_only_the_container_that_assigns_host_paths_has_a_capability() -> None:
 def test_the_monitor_selects_the_services_and_the_budget_the_voters() -> None:
     manifests = render(ALL_OPTIONS)
     monitor = manifests["ServiceMonitor", "hearth"]["spec"]
-    [endpoint] = monitor["endpoints"]
+    endpoint = monitor["endpoints"][0]
     voter, storage = (template["metadata"]["labels"].items() for template in pod_templates(manifests))
     assert any(rule.get("replacement", "").startswith("hearth-") for rule in endpoint["relabelings"]), "the job"
     for name, pod in (("hearth-voters", voter), ("hearth-local", storage)):
@@ -133,6 +159,64 @@ def test_huge_pages_replace_the_memory_of_the_arena() -> None:
     assert storage_resources(resources={"requests": {"memory": "1Ti"}})["limits"]["memory"] == "1048576Mi"
 
 
+def test_the_gateway_knows_the_settings_that_the_chart_writes(binaries: Path) -> None:
+    usage = subprocess.check_output([binaries / "hearth-gateway", "--help"], text=True).split()
+    assert [key for key in gateway_settings(render(ALL_OPTIONS)) if f"--{key.replace('_', '-')}" not in usage] == []
+
+
+def test_gateway_settings_keep_their_types_and_override_those_of_the_chart() -> None:
+    tenants = {"team.a": {"keys": "/etc/tenants/a", "tokens_per_minute": 2_000_000, "weight": 0.5}}
+    settings = {"addr": ["other:7400"], "engine_requests": 256, "no_rewrites": False, "tenants": tenants}
+    written = gateway_settings(render_gateway(**settings))
+    # Python considers 256.0 equal to 256, but the gateway refuses it.
+    assert json.dumps({key: written[key] for key in settings}) == json.dumps(settings)
+
+
+@pytest.mark.parametrize(("registers", "certificate"), [(True, "hearth-operator"), (False, "hearth-reader")])
+def test_gateway_settings_name_the_mounted_secrets(registers: bool, certificate: str) -> None:
+    manifests = render({"gateway": ALL_OPTIONS["gateway"] | {"registerEngines": registers}})
+    pod, settings = gateway_template(manifests)["spec"], gateway_settings(manifests)
+    secrets = {volume["name"]: volume.get("secret", {}).get("secretName") for volume in pod["volumes"]}
+    mounted = {mount["mountPath"]: secrets[mount["name"]] for mount in pod["containers"][0]["volumeMounts"]}
+    assert ("register_at" in settings) == registers
+    assert mounted[settings["tls_dir"]] == certificate
+    assert mounted[settings["listen_tls_dir"]] == "public"
+    assert mounted[settings["api_keys"].removesuffix("/keys")] == "clients"
+    assert mounted[settings["metrics_keys"].removesuffix("/key")] == "prometheus"
+    assert mounted["/etc/tenants"] == "tenants"
+
+
+@pytest.mark.parametrize(
+    ("values", "scheme", "affinity"), [(ALL_OPTIONS, "https", "ClientIP"), (FEWEST_OPTIONS, "http", None)], ids=["all", "fewest"]
+)
+def test_clients_probes_and_the_monitor_reach_the_gateway(values: dict, scheme: str, affinity: str | None) -> None:
+    manifests = render(values)
+    template, service = gateway_template(manifests), manifests["Service", "hearth-gateway"]["spec"]
+    [container], [port] = template["spec"]["containers"], service["ports"]
+    nodes, gateway = manifests["ServiceMonitor", "hearth"]["spec"]["endpoints"]
+    assert service["selector"].items() <= template["metadata"]["labels"].items()
+    assert service.get("sessionAffinity") == affinity
+    assert gateway["port"] == port["name"] != nodes["port"]
+    probes = {container[probe]["httpGet"]["scheme"].lower() for probe in ("livenessProbe", "readinessProbe")}
+    assert probes == {gateway.get("scheme", "http")} == {scheme}
+
+
+def test_the_gateway_is_restricted_like_a_voter_and_has_time_to_drain() -> None:
+    manifests = render_gateway()
+    gateway, voter = gateway_template(manifests)["spec"], pod_templates(manifests)[0]["spec"]
+    assert gateway["securityContext"] == voter["securityContext"]
+    assert gateway["containers"][0]["securityContext"] == voter["containers"][0]["securityContext"]
+    source = (ROOT / "gateway/src/startup/mod.rs").read_text()
+    delay_s, drain_s = re.findall(r"const DRAIN_(?:DELAY|MAX): Duration = Duration::from_secs\((\d+)\)", source)
+    assert gateway["terminationGracePeriodSeconds"] > int(delay_s) + int(drain_s)
+
+
+def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
+    default = gateway_template(render_gateway())
+    assert gateway_template(render_gateway(engine=["b=http://b:8000"])) == default
+    assert gateway_template(render_gateway(log_format="json")) != default
+
+
 @pytest.mark.parametrize(
     ("values", "message"),
     [
@@ -151,6 +235,9 @@ def test_huge_pages_replace_the_memory_of_the_arena() -> None:
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
         ({"extraEnv": [{"name": "A", "value": 1}]}, "extraEnv"),
         ({"settings": {"rdma_listen": "0.0.0.0:7403"}}, "settings.insecure=true"),
+        ({"gateway": GATEWAY | {"apiKeysSecret": ""}}, "set gateway.apiKeysSecret or gateway.settings.tenants"),
+        ({"gateway": GATEWAY | {"settings": {}}}, "set gateway.settings.engine"),
+        ({"gateway": GATEWAY | {"settings": {"listen_tls_dir": "/tls"}}}, "listen_tls_dir"),
     ],
 )
 def test_invalid_values_are_refused_by_name(values: dict, message: str) -> None:

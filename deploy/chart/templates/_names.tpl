@@ -15,7 +15,7 @@ labels:
   {{- include "hearth.labels" $root | nindent 2 }}
 {{- end }}
 
-{{/* Takes a role: voter or storage. */}}
+{{/* Takes a role: voter, storage or gateway. */}}
 {{- define "hearth.selector" -}}
 app.kubernetes.io/name: hearth
 app.kubernetes.io/component: {{ . }}

@@ -8,42 +8,8 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
 {{- $isStorage := eq .role "storage" }}
 {{- $hasTls := ne $values.tls.source "none" }}
 {{- $folder := print "hearth-" $root.Release.Namespace -}}
-metadata:
-  labels:
-    {{- include "hearth.labels" $root | nindent 4 }}
-    app.kubernetes.io/component: {{ .role }}
-    {{- with $values.podLabels }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-  annotations:
-    {{- /* Settings that a running node reloads do not restart it. */}}
-    checksum/settings: {{ omit $values.settings "log_level" "http_hosts" | toJson | sha256sum | quote }}
-    {{- with $values.podAnnotations }}
-    {{- toYaml . | nindent 4 }}
-    {{- end }}
-spec:
-  serviceAccountName: hearth
-  automountServiceAccountToken: false
-  # The variables of services would begin with HEARTH_, like settings.
-  enableServiceLinks: false
-  securityContext:
-    runAsNonRoot: true
-    runAsUser: 65532
-    runAsGroup: 65532
-    fsGroup: 65532
-    fsGroupChangePolicy: OnRootMismatch
-    seccompProfile: {{ .pod.seccompProfile | default (dict "type" "RuntimeDefault") | toJson }}
-  {{- with $values.image.pullSecrets }}
-  imagePullSecrets:
-    {{- range . }}
-    - name: {{ quote . }}
-    {{- end }}
-  {{- end }}
-  {{- range $key := list "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
-  {{- with get $.pod $key }}
-  {{- toYaml (dict $key .) | nindent 2 }}
-  {{- end }}
-  {{- end }}
+{{- /* Settings that a running node reloads do not restart it. */ -}}
+{{ include "hearth.podBase" (dict "root" $root "role" .role "pod" .pod "fixedSettings" (omit $values.settings "log_level" "http_hosts")) }}
   {{- if .pod.hostNetwork }}
   hostNetwork: true
   dnsPolicy: ClusterFirstWithHostNet
@@ -163,6 +129,50 @@ spec:
     {{- with $values.encryptionSecret }}
     - {name: encryption, secret: {secretName: {{ quote . }}, defaultMode: 288}}
     {{- end }}
+{{- end }}
+
+{{/*
+The metadata, the security context and the scheduling of every pod; the caller continues `spec`. Takes `root`, `role`, `pod`
+and `fixedSettings`, which are the settings whose change replaces the pod.
+*/}}
+{{- define "hearth.podBase" -}}
+{{- $root := .root }}
+{{- $values := $root.Values -}}
+metadata:
+  labels:
+    {{- include "hearth.labels" $root | nindent 4 }}
+    app.kubernetes.io/component: {{ .role }}
+    {{- with $values.podLabels }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+  annotations:
+    checksum/settings: {{ .fixedSettings | toJson | sha256sum | quote }}
+    {{- with $values.podAnnotations }}
+    {{- toYaml . | nindent 4 }}
+    {{- end }}
+spec:
+  serviceAccountName: hearth
+  automountServiceAccountToken: false
+  # The variables of services would begin with HEARTH_, like settings.
+  enableServiceLinks: false
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 65532
+    runAsGroup: 65532
+    fsGroup: 65532
+    fsGroupChangePolicy: OnRootMismatch
+    seccompProfile: {{ .pod.seccompProfile | default (dict "type" "RuntimeDefault") | toJson }}
+  {{- with $values.image.pullSecrets }}
+  imagePullSecrets:
+    {{- range . }}
+    - name: {{ quote . }}
+    {{- end }}
+  {{- end }}
+  {{- range $key := list "nodeSelector" "affinity" "tolerations" "priorityClassName" }}
+  {{- with get $.pod $key }}
+  {{- toYaml (dict $key .) | nindent 2 }}
+  {{- end }}
+  {{- end }}
 {{- end }}
 
 {{- define "hearth.env" -}}

@@ -36,4 +36,20 @@ spec:
           targetLabel: instance
         - action: labeldrop
           regex: pod
+    {{- if .Values.gateway.enabled }}
+    - port: api
+      interval: {{ .Values.serviceMonitor.interval }}
+      {{- if .Values.gateway.tlsSecret }}
+      scheme: https
+      tlsConfig: {{ .Values.serviceMonitor.gatewayTlsConfig | default (dict "insecureSkipVerify" true) | toJson }}
+      {{- end }}
+      {{- with .Values.gateway.metricsKeySecret }}
+      authorization: {credentials: {name: {{ quote . }}, key: key}}
+      {{- end }}
+      relabelings:
+        - targetLabel: job
+          replacement: hearth-gateway-{{ .Release.Namespace }}
+        - sourceLabels: [__meta_kubernetes_pod_name]
+          targetLabel: instance
+    {{- end }}
 {{- end }}
