@@ -16,6 +16,20 @@ use crate::output;
 const ADDRESSES_MAX: usize = 8;
 /// The Python package that vLLM loads.
 const VLLM_PACKAGE: &str = "hearth.vllm";
+/// Advice on the flags of vLLM for agents. They are not in the configuration, because the parsers depend on the
+/// model.
+const VLLM_ADVICE: &str = "for agents behind hearth-gateway, also set:
+  --enable-auto-tool-choice --tool-call-parser NAME --reasoning-parser NAME  (the names depend on the model)
+  --enable-prompt-tokens-details  (reports cached tokens in the usage)
+  --scheduling-policy priority  (orders requests by their priority)";
+/// Advice on the flags of SGLang for agents. They are not in the configuration, because the parsers depend on
+/// the model.
+const SGLANG_ADVICE: &str = "for agents behind hearth-gateway, also set:
+  --tool-call-parser NAME --reasoning-parser NAME  (the names depend on the model)
+  --enable-cache-report  (reports cached tokens in the usage)
+  --enable-priority-scheduling  (orders requests by their priority)";
+/// Advice on the engines that use an LMCache server.
+const LMCACHE_ADVICE: &str = "to connect engines to this server, use `hearth engine-config vllm --lmcache`";
 
 /// Prints the configuration with which an engine uses this cluster.
 pub(crate) async fn engine_config(
@@ -28,21 +42,15 @@ pub(crate) async fn engine_config(
     if let Some(dir) = tls_dir {
         store["tls_dir"] = json!(std::path::absolute(dir)?);
     }
-    let flags = match command {
-        EngineCommand::Vllm(args) => vllm(&args, store),
-        EngineCommand::Sglang(args) => sglang(&args, store),
-        EngineCommand::Lmcache(args) => {
-            if format != OutputFormat::Json {
-                eprintln!(
-                    "hearth: to connect engines to this server, use `hearth engine-config vllm --lmcache`"
-                );
-            }
-            lmcache(args, store)
-        }
+    let (flags, advice) = match command {
+        EngineCommand::Vllm(args) => (vllm(&args, store), VLLM_ADVICE),
+        EngineCommand::Sglang(args) => (sglang(&args, store), SGLANG_ADVICE),
+        EngineCommand::Lmcache(args) => (lmcache(args, store), LMCACHE_ADVICE),
     };
     if format == OutputFormat::Json {
         output::print_json(&flags.into_iter().collect::<Map<_, _>>())?;
     } else {
+        eprintln!("hearth: {advice}");
         output::print_line(flags.iter().map(flag).collect::<Vec<_>>().join(" \\\n"));
     }
     Ok(ExitStatus::Done)

@@ -281,6 +281,16 @@ async fn engine_config_prints_settings_for_every_engine() {
     assert!(flag("--page-size '64'") && flag("--enable-hierarchical-cache"), "{flags}");
     assert!(flag("--hicache-storage-backend 'dynamic'"), "{flags}");
 
+    for (engine, usage_flag) in
+        [("vllm", "--enable-prompt-tokens-details"), ("sglang", "--enable-cache-report")]
+    {
+        let output = hearth(&address, &["engine-config", engine]);
+        for advised in ["--tool-call-parser NAME", usage_flag] {
+            assert!(output.error.contains(advised), "{engine}: {}", output.error);
+            assert!(!output.out.contains(advised), "advice is not among the flags: {}", output.out);
+        }
+    }
+
     let adapter = |flags: &[&str]| {
         hearth(&address, &[&["engine-config", "lmcache", "-o", "json"], flags].concat()).json()["l2_adapter"]
             .take()
