@@ -88,12 +88,18 @@ pub(super) fn leader_of(members: &[Member], group: GroupId) -> usize {
     })
 }
 
+/// Returns a member's record of a node. Waits for it, because a new member applies the log some time after it has joined.
+#[track_caller]
+pub(super) fn record_of(member: &Member, node: NodeId) -> v1::Node {
+    let find = || member.cluster().nodes().iter().find(|record| record.node_id == node.0).cloned();
+    wait_for("the record of a node", find)
+}
+
 /// Makes the cluster declare a node down, as after a long silence.
 #[track_caller]
 pub(super) fn declare_down(member: &Member, node: NodeId) {
     eventually("a node is down", || {
-        let nodes = member.cluster().nodes();
-        let found = nodes.iter().find(|found| found.node_id == node.0).unwrap();
+        let found = record_of(member, node);
         let down = v1::NodeDown { node_id: node.0, incarnation: found.incarnation };
         let is_down = found.state() == v1::NodeState::Down;
         if !is_down {

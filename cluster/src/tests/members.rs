@@ -7,8 +7,8 @@ use hearth_proto::{ClusterEpoch, DirectoryGroups, GroupId, NodeId, Tier, v1};
 use v1::RefusalReason;
 
 use super::harness::{
-    CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, join, leader_of, sees, start_cluster,
-    start_split_cluster, steady, try_join,
+    CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, join, leader_of, record_of, sees,
+    start_cluster, start_split_cluster, steady, try_join,
 };
 use crate::cluster::Cluster;
 use crate::config::Tuning;
@@ -58,7 +58,7 @@ fn reason(error: &OperateError) -> RefusalReason {
 }
 
 fn state_of(member: &Member, node: u64) -> v1::NodeState {
-    member.cluster().nodes().iter().find(|record| record.node_id == node).unwrap().state()
+    record_of(member, NodeId(node)).state()
 }
 
 #[test]
@@ -251,10 +251,7 @@ fn observers_never_vote_and_voters_are_spread_over_zones() {
     await_voters(&observer, &[1, 2]);
     let fifth = join(&members[0], 5, |member| member.zone = "far".into());
     await_voters(&observer, &[1, 2, 5]);
-    let zone = |node: u64| {
-        fifth.cluster().nodes().iter().find(|record| record.node_id == node).unwrap().zone.clone()
-    };
-    eventually("its zone", || zone(5) == "far");
+    eventually("its zone", || record_of(&fifth, fifth.id).zone == "far");
     // One of the two voters in the same zone is replaced by a node from a third zone.
     let sixth = join(&members[0], 6, |member| member.zone = "farther".into());
     eventually("three zones", || {
