@@ -267,7 +267,11 @@ impl Shard {
         core.record_use(self, handle, request.now_us);
         let entry = self.entry_mut(handle);
         let version = BlockVersion { id: request.id, generation: entry.generation() };
-        let retention_changes = !entry.has_retention(&request.retention);
+        // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
+        let (stored, offered) = (entry.retention(), request.retention);
+        let is_promised = stored.priority > offered.priority && stored.expires_at_us > Some(request.now_us);
+        let is_default = offered.priority == Priority::default() && offered.expires_at_us.is_none();
+        let retention_changes = !(entry.has_retention(&offered) || is_promised && is_default);
         let durable = request.ack == AckLevel::Durable;
         let write = durable && entry.nvme() == NvmeReplica::Absent;
         if write {

@@ -420,6 +420,19 @@ async fn retain_changes_eviction_and_survives_restarts() {
 }
 
 #[tokio::test]
+async fn a_repeated_put_without_a_retention_does_not_end_one() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 1, 1);
+    put(&store, 0, AckLevel::Durable).await;
+    assert!(store.retain(&id(0), Retention { duration_ms: Some(3_600_000), ..retention(90) }));
+    put(&store, 0, AckLevel::Durable).await;
+    for n in 1..=2 * BLOCKS_PER_EXTENT {
+        put_with(&store, n, BLOCK_BYTES, retention(80), AckLevel::Durable).await.unwrap();
+    }
+    assert!(store.contains(&id(0)).nvme);
+}
+
+#[tokio::test]
 async fn low_priority_blocks_leave_nvme_first() {
     let dir = tempdir().unwrap();
     let (store, _) = open(Some(dir.path()), 4, 1);
