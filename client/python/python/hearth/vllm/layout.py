@@ -49,6 +49,8 @@ class WorkerRegistration:
     """The properties in the layout, for the comparison of engines."""
     batch_blocks: int = 1
     """Number of blocks in one copy batch of the worker."""
+    block_bytes: int = 0
+    """Size of a block of the worker."""
     states: list[Layout] = field(default_factory=list)
     """The layout of the states of each group of layers with one."""
     rank: tuple[int, ...] = ()

@@ -14,6 +14,8 @@ COUNTERS = {
     "save_failed_blocks": "Blocks that Hearth did not store in time.",
     "save_skipped_blocks": "Blocks that were not saved because the staging memory was full while their request ran.",
 }
+TOKEN_BYTES = "token_bytes"
+"""The name of a gauge that is reported once, in the first step. The gateway converts Hearth's capacity to tokens with it."""
 
 
 class HearthStats(KVConnectorStats):
@@ -24,7 +26,7 @@ class HearthStats(KVConnectorStats):
     def count(self, **counts: int) -> None:
         """Increments counters."""
         for name, count in counts.items():
-            assert name in COUNTERS
+            assert name in COUNTERS or name == TOKEN_BYTES
             if count:
                 self.data[name] = self.data.get(name, 0) + count
 
@@ -48,7 +50,7 @@ class HearthStats(KVConnectorStats):
 
 
 class HearthPromMetrics(KVConnectorPromMetrics):
-    """The Prometheus counters `vllm:hearth_..._total`, for each engine."""
+    """The Prometheus metrics `vllm:hearth_...`, for each engine."""
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
@@ -59,6 +61,13 @@ class HearthPromMetrics(KVConnectorPromMetrics):
             )
             for name, text in COUNTERS.items()
         }
+        gauge = self._gauge_cls(
+            name=f"vllm:hearth_{TOKEN_BYTES}",
+            documentation="Bytes that one token occupies in Hearth, over all workers.",
+            multiprocess_mode="max",
+            labelnames=self._labelnames,
+        )
+        self._counters[TOKEN_BYTES] = create_metric_per_engine(gauge, self.per_engine_labelvalues)
 
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

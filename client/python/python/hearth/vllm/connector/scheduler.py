@@ -269,6 +269,9 @@ class Scheduler:
         self._workers.update((worker.rank, worker) for worker in report.registrations)
         if not self._clients and len(self._workers) == self._worker_count:
             self._create_clients()
+            # Workers with the same layout store their blocks once.
+            block_bytes = {worker.layout.id: worker.block_bytes for worker in self._workers.values()}
+            self._stats.count(token_bytes=sum(block_bytes.values()) // self._block_tokens)
             self._batch_blocks = min(worker.batch_blocks for worker in self._workers.values())
             traits = self._workers[min(self._workers)].traits | self._weights.traits()
             check_compatibility(self._client, "hearth.vllm", self._config, traits)

@@ -55,7 +55,7 @@ class Worker:
         self.registration: WorkerRegistration = worker_registration(
             self._config, self._settings, block_tokens, layers, state_layers
         )
-        self.registration.batch_blocks = pages.batch
+        self.registration.batch_blocks, self.registration.block_bytes = pages.batch, pages.block_bytes
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
         if instance := self._settings.instance:
             rank = self._config.parallel_config.data_parallel_index
