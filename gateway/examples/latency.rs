@@ -123,7 +123,8 @@ impl Setup {
                 "model": "m", "max_tokens": 100, "system": lines(0, 150), "tools": tools, "messages": messages,
             });
             let body = Bytes::from(body.to_string());
-            let (direct_ms, _) = self.send(format!("{}/v1/completions", self.engine), &body, session).await?;
+            let (direct_ms, _) =
+                self.send(format!("{}/v1/chat/completions", self.engine), &body, session).await?;
             let before = self.stages_ms().await?;
             let (total_ms, answer) =
                 self.send(format!("{}/v1/messages", self.gateway), &body, session).await?;
@@ -171,8 +172,7 @@ async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<I
     let sender = Arc::new(sender);
     let complete = async move |_body: Bytes| {
         sender.send_replace(Instant::now());
-        let chunk = json!({ "choices": [{ "text": "Done.", "finish_reason": "stop" }] });
-        format!("data: {chunk}\n\ndata: [DONE]\n\n")
+        Json(json!({ "choices": [{ "message": { "content": "Done." }, "finish_reason": "stop" }] }))
     };
     // The router chooses only engines whose publisher of KV events accepts connections.
     let mut publisher = PubSocket::new();
@@ -181,7 +181,7 @@ async fn start_engine(folder: &str) -> anyhow::Result<(String, watch::Receiver<I
         .route("/v1/models", get(Json(json!({ "data": [{ "id": "m", "root": folder }] }))))
         .route("/kv_event_sources", get(Json(json!({ "0": { "endpoint": events } }))))
         .route("/metrics", get("cache_config_info{block_size=\"16\"} 1\n"))
-        .route("/v1/completions", post(complete))
+        .route("/v1/chat/completions", post(complete))
         .layer(DefaultBodyLimit::disable());
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
     let address = format!("http://{}", listener.local_addr()?);

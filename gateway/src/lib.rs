@@ -1,13 +1,14 @@
 //! The gateway between agents and inference engines.
 //!
 //! An agent sends the same growing prompt again and again. The gateway keeps the start of that prompt the same, byte by
-//! byte, sends each request to the engine that has or can load most of it, and marks blocks that no later request needs.
+//! byte, sends each request to the engine that has or can load most of it, and marks which blocks the store keeps. The
+//! engine renders the prompt and parses the output, so the gateway changes no answer (INV-SAME).
 //!
 //! | module | contents |
 //! |---|---|
 //! | `protocols/` | requests, hints and answers of chat completions, Responses and Messages, and the conversation that they share |
 //! | `sessions/` | what must stay the same between the requests of a session |
-//! | `model/` | template, tokenizer and output format of a model |
+//! | `model/` | the template and the tokenizer of a model, which predict its prompts |
 //! | `placement/` | the choice of an engine, and the moment for it |
 //! | `engines/` | the HTTP interface of engines |
 //! | `fleet/` | which engines exist, and which models they serve |

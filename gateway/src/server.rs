@@ -3,14 +3,14 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::{self, Next};
-use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -23,13 +23,10 @@ use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use tower_http::decompression::RequestDecompressionLayer;
 
-use crate::gateway::{EventWriter, Gateway, PreparedRequest, record_stage};
+use crate::fleet::ServedModel;
+use crate::gateway::{AccessRecord, EngineRequest, EventWriter, Gateway};
 use crate::model::LONG_PROMPT_BYTES;
-use crate::protocols::conversation::Conversation;
-use crate::protocols::{
-    ApiError, ErrorKind, EventEncoder, GenerateRequest, Protocol, ReplyOptions, chat, messages, responses,
-    unix_seconds,
-};
+use crate::protocols::{ApiError, ErrorKind, Protocol, unix_seconds};
 use crate::tenants::Tenant;
 
 /// Limit of a request's body, also after decompression. A prompt of a million tokens has about 5 MB.
@@ -44,11 +41,6 @@ const VALUE_BYTES: usize = 256;
 const VALUES_KB_MAX: usize = 512 << 10;
 /// Time in which a body must arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(120);
-/// Time without an event after which a ping is sent. Claude Code ends a stream that is silent for five minutes.
-const PING_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which the response headers wait for an engine to accept the request. An error within this time gets its own
-/// HTTP status; a later error is an event.
-const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Events that are buffered for a client that reads slowly. When the buffer is full, the engine's stream waits too, for
 /// a limited time.
 const EVENTS_MAX: usize = 1_024;
@@ -164,12 +156,18 @@ fn count_values(json: &[u8]) -> usize {
 
 /// Returns all routes.
 pub fn routes(state: ServerState) -> Router {
+    let serving = |protocol| post(move |client: Client, body: Body| serve(client, protocol, body));
+    let counting = |protocol| post(move |client: Client, body: Body| count_tokens(client, protocol, body));
     let authenticated = Router::new()
-        .route("/v1/chat/completions", post(serve_chat))
-        .route("/v1/responses", post(serve_responses))
-        .route("/v1/responses/input_tokens", post(count_response_tokens))
-        .route("/v1/messages", post(serve_messages))
-        .route("/v1/messages/count_tokens", post(count_message_tokens))
+        .route("/v1/chat/completions", serving(Protocol::Chat))
+        .route("/v1/completions", serving(Protocol::Completions))
+        .route("/v1/embeddings", serving(Protocol::Embeddings))
+        .route("/v1/responses", serving(Protocol::Responses).get(refuse_web_socket))
+        .route("/v1/responses/input_tokens", counting(Protocol::Responses))
+        .route("/v1/responses/compact", post(refuse_compaction))
+        .route("/v1/responses/{id}", get(read_response).delete(delete_response))
+        .route("/v1/messages", serving(Protocol::Messages))
+        .route("/v1/messages/count_tokens", counting(Protocol::Messages))
         .route("/v1/models", get(list_models))
         .route("/v1/models/{*name}", get(show_model))
         .layer(middleware::from_fn_with_state(state.clone(), check_key));
@@ -181,7 +179,24 @@ pub fn routes(state: ServerState) -> Router {
         .merge(authenticated)
         .layer(RequestDecompressionLayer::new())
         .layer(middleware::from_fn(add_error_body))
+        .layer(middleware::from_fn(log_access))
         .with_state(state)
+}
+
+/// Writes the access log, and adds the id of the request to its response. Probes and scrapes are left out.
+async fn log_access(mut request: Request, next: Next) -> Response {
+    if matches!(request.uri().path(), "/health" | "/ready" | "/metrics") {
+        return next.run(request).await;
+    }
+    let record = Arc::new(AccessRecord::new(&request));
+    request.extensions_mut().insert(Arc::clone(&record));
+    let mut response = next.run(request).await;
+    record.details().status = Some(response.status().as_u16());
+    // OpenAI's libraries read the first name, and Anthropic's the second.
+    for name in ["x-request-id", "request-id"] {
+        response.headers_mut().insert(name, record.id.clone());
+    }
+    response
 }
 
 /// Adds an error in the client's protocol to the empty responses with which the libraries refuse a request.
@@ -263,94 +278,65 @@ fn key_of(headers: &HeaderMap) -> &str {
     bearer.map(|(_, key)| key.trim_start()).or_else(|| text("x-api-key")).unwrap_or_default()
 }
 
-async fn serve_chat(client: Client, body: Body) -> Response {
-    serve(client, Protocol::Chat, body).await
-}
-
-async fn serve_responses(client: Client, body: Body) -> Response {
-    serve(client, Protocol::Responses, body).await
-}
-
-async fn serve_messages(client: Client, body: Body) -> Response {
-    serve(client, Protocol::Messages, body).await
-}
-
 /// The sender of a request: its tenant and its headers.
 struct Client {
     state: ServerState,
     tenant: Arc<Tenant>,
     headers: HeaderMap,
+    record: Arc<AccessRecord>,
 }
 
 impl FromRequestParts<ServerState> for Client {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, state: &ServerState) -> Result<Self, Infallible> {
-        let tenant = parts.extensions.get().cloned().expect("`check_key` has added the tenant");
-        Ok(Self { state: state.clone(), tenant, headers: parts.headers.clone() })
+        let tenant: Arc<Tenant> = parts.extensions.get().cloned().expect("`check_key` has added the tenant");
+        let record: Arc<AccessRecord> =
+            parts.extensions.get().cloned().expect("`log_access` has added the record");
+        record.details().tenant = Some(tenant.name.clone());
+        Ok(Self { state: state.clone(), tenant, headers: parts.headers.clone(), record })
     }
 }
 
 async fn serve(client: Client, protocol: Protocol, body: Body) -> Response {
-    let gateway = Arc::clone(&client.state.gateway);
-    match prepare(client, protocol, body).await {
-        Ok((prepared, reply)) => {
-            let changed = prepared.changed.map(|changed| changed.to_string());
-            let mut response = match reply {
-                Reply::Events(encoder) => stream(gateway, prepared, protocol, encoder).await,
-                Reply::Body(options, tools) => match gateway.serve(prepared, protocol, None).await {
-                    Err(error) => error_response(&error, protocol),
-                    Ok(answer) => Json(match protocol {
-                        Protocol::Chat => chat::to_body(&answer, &tools),
-                        Protocol::Responses => responses::to_body(&answer, &options, &tools),
-                        Protocol::Messages => messages::to_body(&answer),
-                    })
-                    .into_response(),
-                },
-            };
-            if let Some(changed) = changed.and_then(|changed| changed.parse().ok()) {
-                response.headers_mut().insert(CHANGED_HEADER, changed);
+    let (gateway, record) = (Arc::clone(&client.state.gateway), Arc::clone(&client.record));
+    let trace = trace_of(&client.headers);
+    let prepared = match prepare(client, protocol, body).await {
+        Ok(prepared) => prepared,
+        Err(error) => return error_response(&error, protocol),
+    };
+    let changed = prepared.turn.origin.changed.and_then(|changed| changed.to_string().parse().ok());
+    let mut response = if prepared.request.is_streamed {
+        let (sender, receiver) = mpsc::channel(EVENTS_MAX);
+        let writer = EventWriter::new(prepared.request.encoder(), sender.clone());
+        // The request ends when the client closes the connection.
+        tokio::spawn(async move {
+            tokio::select! {
+                _answer = gateway.serve(prepared, trace, &record, Some(writer)) => {}
+                () = sender.closed() => {}
             }
-            response
+        });
+        stream(receiver, protocol).await
+    } else {
+        match gateway.serve(prepared, trace, &record, None).await {
+            Ok(body) => ([(header::CONTENT_TYPE, "application/json")], body).into_response(),
+            Err(error) => error_response(&error, protocol),
         }
-        Err(error) => error_response(&error, protocol),
+    };
+    if let Some(changed) = changed {
+        response.headers_mut().insert(CHANGED_HEADER, changed);
     }
+    response
 }
 
-/// The form of an answer.
-enum Reply {
-    Events(Box<dyn EventEncoder>),
-    /// One body, which depends on these options and the tools.
-    Body(ReplyOptions, Conversation),
-}
-
-async fn prepare(
-    client: Client,
-    protocol: Protocol,
-    body: Body,
-) -> Result<(PreparedRequest, Reply), ApiError> {
+async fn prepare(client: Client, protocol: Protocol, body: Body) -> Result<EngineRequest, ApiError> {
     let body = client.state.read(&client.tenant, body).await?;
     // Templates and tokenizers compute for milliseconds.
     let prepared = tokio::task::spawn_blocking(move || {
-        let began = Instant::now();
-        let mut request = parse(protocol, &body)?;
-        record_stage("parse", began.elapsed());
+        let (gateway, body) = (&client.state.gateway, body);
+        let mut request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
         request.hints.read_headers(&client.headers);
-        for field in &request.ignored {
-            tracing::debug!(field, protocol = protocol.name(), "a field of the request was ignored");
-        }
-        metrics::counter!("hearth_gateway_ignored_fields_total").increment(request.ignored.len() as u64);
-        let reply = match (request.is_streamed, protocol) {
-            (false, _) => Reply::Body(request.reply.clone(), request.conversation.only_tools()),
-            (true, Protocol::Chat) => Reply::Events(Box::new(chat::ChatEncoder::new(&request))),
-            (true, Protocol::Responses) => {
-                Reply::Events(Box::new(responses::ResponsesEncoder::new(&request)))
-            }
-            (true, Protocol::Messages) => Reply::Events(Box::new(messages::MessagesEncoder::default())),
-        };
-        let mut prepared = client.state.gateway.prepare(request, client.tenant)?;
-        prepared.trace = trace_of(&client.headers);
-        Ok((prepared, reply))
+        gateway.prepare(request, client.tenant)
     });
     prepared.await.map_err(unprocessed)?
 }
@@ -363,98 +349,91 @@ fn unprocessed(error: tokio::task::JoinError) -> ApiError {
     }
 }
 
-fn parse(protocol: Protocol, body: &ReadBody) -> Result<GenerateRequest, ApiError> {
-    let invalid = |error| ApiError::invalid(format!("the body is not valid JSON: {error}"));
-    let body: Value = serde_json::from_slice(&body.bytes).map_err(invalid)?;
-    match protocol {
-        Protocol::Chat => chat::parse(body),
-        Protocol::Responses => responses::parse(body),
-        Protocol::Messages => messages::parse(body),
+/// Answers with events, or with the status of an error that precedes all events.
+async fn stream(mut events: mpsc::Receiver<Result<Event, ApiError>>, protocol: Protocol) -> Response {
+    let first = events.recv().await;
+    // Codex recognises a full context window only in the events of a response, where OpenAI reports it.
+    let is_event = |error: &ApiError| protocol == Protocol::Responses && error.kind == ErrorKind::ContextFull;
+    if let Some(error) =
+        first.as_ref().and_then(|first| first.as_ref().err()).filter(|error| !is_event(error))
+    {
+        return error_response(error, protocol);
     }
-}
-
-/// Answers with events. The request ends when the client closes the connection.
-async fn stream(
-    gateway: Arc<Gateway>,
-    prepared: PreparedRequest,
-    protocol: Protocol,
-    encoder: Box<dyn EventEncoder>,
-) -> Response {
-    let ping = encoder.ping();
-    let (sender, mut receiver) = mpsc::channel(EVENTS_MAX);
-    let closed = sender.clone();
-    tokio::spawn(async move {
-        let writer = EventWriter::new(encoder, sender);
-        tokio::select! {
-            _answer = gateway.serve(prepared, protocol, Some(writer)) => {}
-            () = closed.closed() => {}
-        }
-    });
-    let first = match tokio::time::timeout(ACCEPT_TIMEOUT, receiver.recv()).await {
-        Ok(Some(Err(error))) => return error_response(&error, protocol),
-        Ok(first) => first,
-        // The request waits for an engine. Events keep the connection open.
-        Err(_) => Some(Ok(ping.clone())),
-    };
-    // The HTTP status has been sent by now, so an error reaches the client only as the events that follow it.
-    let events = tokio_stream::iter(first).chain(ReceiverStream::new(receiver));
-    let events = events.filter_map(Result::ok).map(Ok::<Event, Infallible>);
-    Sse::new(events).keep_alive(KeepAlive::new().interval(PING_INTERVAL).event(ping)).into_response()
-}
-
-async fn count_message_tokens(client: Client, body: Body) -> Response {
-    count_tokens(client, Protocol::Messages, body).await
-}
-
-async fn count_response_tokens(client: Client, body: Body) -> Response {
-    count_tokens(client, Protocol::Responses, body).await
+    // After the HTTP status, an error reaches the client only as the events that follow it.
+    let events = tokio_stream::iter(first).chain(ReceiverStream::new(events));
+    Sse::new(events.filter_map(Result::ok).map(Ok::<Event, Infallible>)).into_response()
 }
 
 async fn count_tokens(client: Client, protocol: Protocol, body: Body) -> Response {
-    let body = match client.state.read(&client.tenant, body).await {
-        Ok(body) => body,
-        Err(error) => return error_response(&error, protocol),
+    let counted = async {
+        let body = client.state.read(&client.tenant, body).await?;
+        let counted = tokio::task::spawn_blocking(move || {
+            let (gateway, body) = (&client.state.gateway, body);
+            gateway.count_tokens(gateway.parse(protocol, &body.bytes, &client.tenant)?, &client.tenant)
+        });
+        Ok(protocol.token_count_body(counted.await.map_err(unprocessed)??))
     };
-    let counted = tokio::task::spawn_blocking(move || {
-        parse(protocol, &body).and_then(|request| client.state.gateway.count_tokens(request, &client.tenant))
-    });
-    match counted.await {
-        Ok(Ok(tokens)) => Json(protocol.token_count_body(tokens)).into_response(),
-        Ok(Err(error)) => error_response(&error, protocol),
-        Err(error) => error_response(&unprocessed(error), protocol),
-    }
+    json_response(counted.await, protocol)
 }
 
-async fn list_models(Client { state, tenant, headers }: Client) -> Response {
-    let names = state.gateway.model_names(&tenant);
-    let models: Vec<Value> = names.iter().map(|name| model_to_json(name, &headers)).collect();
-    let mut list = json!({ "object": "list", "data": models });
-    if headers.contains_key("anthropic-version") {
-        list =
-            json!({ "data": models, "has_more": false, "first_id": names.first(), "last_id": names.last() });
-    }
-    Json(list).into_response()
+async fn read_response(client: Client, Path(id): Path<String>) -> Response {
+    json_response(client.tenant.memory().stored.read(&id), Protocol::Responses)
 }
 
-async fn show_model(
-    Client { state, tenant, headers }: Client,
-    axum::extract::Path(name): axum::extract::Path<String>,
-) -> Response {
-    match state.gateway.model(&name, &tenant) {
-        Ok(_) => Json(model_to_json(&name, &headers)).into_response(),
-        Err(error) if headers.contains_key("anthropic-version") => error_response(&error, Protocol::Messages),
-        Err(error) => error_response(&error, Protocol::Chat),
-    }
+async fn delete_response(client: Client, Path(id): Path<String>) -> Response {
+    let removed = client.tenant.memory().stored.remove(&id);
+    json_response(
+        removed.map(|()| json!({ "id": id, "object": "response", "deleted": true })),
+        Protocol::Responses,
+    )
+}
+
+/// After the status 426, Codex repeats its request without WebSockets.
+async fn refuse_web_socket() -> Response {
+    let error =
+        ApiError::invalid("WebSockets are not supported; send the request with POST and `stream: true`");
+    (StatusCode::UPGRADE_REQUIRED, Json(error.to_body(Protocol::Responses))).into_response()
+}
+
+async fn refuse_compaction() -> Response {
+    let message = "/v1/responses/compact is not supported; let the model summarise the conversation in a normal request";
+    error_response(&ApiError::invalid(message), Protocol::Responses)
+}
+
+async fn list_models(Client { state, tenant, headers, .. }: Client) -> Response {
+    let models: Vec<Value> =
+        state.gateway.models(&tenant).iter().map(|served| model_to_json(served, &headers)).collect();
+    let [first, last] = [models.first(), models.last()].map(|model| model.map(|model| &model["id"]));
+    Json(match headers.contains_key("anthropic-version") {
+        true => json!({ "data": models, "has_more": false, "first_id": first, "last_id": last }),
+        false => json!({ "object": "list", "data": models }),
+    })
+    .into_response()
+}
+
+async fn show_model(Client { state, tenant, headers, .. }: Client, Path(name): Path<String>) -> Response {
+    let model = state.gateway.model(&name, &tenant).map(|served| model_to_json(&served, &headers));
+    json_response(model, error_protocol("", &headers))
 }
 
 /// Both protocols list models under the same path, and are distinguished by a header.
-fn model_to_json(name: &str, headers: &HeaderMap) -> Value {
+fn model_to_json(served: &ServedModel, headers: &HeaderMap) -> Value {
+    let (name, window) = (&served.name, served.context_tokens);
     if headers.contains_key("anthropic-version") {
         return json!({
             "type": "model", "id": name, "display_name": name, "created_at": "1970-01-01T00:00:00Z", "lifecycle": "active",
+            "max_input_tokens": window, "max_tokens": window,
         });
     }
-    json!({ "id": name, "object": "model", "created": unix_seconds(), "owned_by": "hearth" })
+    // vLLM and SGLang use the first name for the window, and OpenRouter the second.
+    json!({
+        "id": name, "object": "model", "created": unix_seconds(), "owned_by": "hearth", "max_model_len": window,
+        "context_length": window,
+    })
+}
+
+fn json_response(result: Result<Value, ApiError>, protocol: Protocol) -> Response {
+    result.map_or_else(|error| error_response(&error, protocol), |body| Json(body).into_response())
 }
 
 fn error_response(error: &ApiError, protocol: Protocol) -> Response {

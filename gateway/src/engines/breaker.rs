@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
-use serde_json::json;
+use serde_json::Map;
 use tokio::sync::Notify;
 
 use super::{Engine, EngineBody};
-use crate::protocols::{ApiError, ErrorKind};
+use crate::protocols::{ApiError, ErrorKind, Protocol};
 
 /// Failures in a row after which an engine is probed.
 const FAILURES_MAX: u32 = 3;
@@ -71,15 +71,25 @@ impl Engine {
         }
     }
 
-    /// Requests one token. Returns `None` after a timeout.
+    /// Requests one token, or an embedding if the engine refuses that. Returns `None` after a timeout.
     pub async fn probe(self: &Arc<Self>) -> Option<Result<(), ApiError>> {
         let model = self.state().models.iter().find(|model| model.parent.is_none())?.id.clone();
-        let fields = json!({ "model": model, "max_tokens": 1, "stream": true });
-        let body = EngineBody { fields, prompt: Some(&PROBE_PROMPT) };
-        let answered = async {
-            let mut stream = self.generate(None, "/v1/completions", body).await?;
+        let ask = async |protocol: Protocol, prompt_field: &str| {
+            let mut fields =
+                Map::from_iter([("model".into(), model.as_str().into()), ("max_tokens".into(), 1.into())]);
+            fields.insert("stream".into(), (protocol == Protocol::Completions).into());
+            fields.insert(prompt_field.into(), PROBE_PROMPT[..].into());
+            let mut stream = self.generate(None, EngineBody { protocol, fields, conversation: &[] }).await?;
             while stream.next().await?.is_some() {}
-            Ok(())
+            Ok::<_, ApiError>(())
+        };
+        let answered = async {
+            match ask(Protocol::Completions, "prompt").await {
+                Err(error) if error.kind == ErrorKind::InvalidRequest => {
+                    ask(Protocol::Embeddings, "input").await
+                }
+                result => result,
+            }
         };
         tokio::time::timeout(PROBE_TIMEOUT, answered).await.ok()
     }

@@ -12,6 +12,21 @@ use super::{Engine, EngineModel};
 const RANKS_MAX: usize = 1_024;
 /// Hosts in the addresses of sockets that listen on all interfaces.
 const WILDCARDS: [&str; 4] = ["*", "0.0.0.0", "::", "[::]"];
+pub(super) const TOOL_PARSER_ADVICE: &str = "the engine has no parser for tool calls, so agents cannot use it; start it with \
+    --tool-call-parser NAME, and vLLM also with --enable-auto-tool-choice";
+
+/// The settings of an engine on which its requests depend.
+#[derive(Debug, Default, Clone, Copy)]
+pub struct EngineTraits {
+    /// Whether the engine is SGLang. Other engines are treated as vLLM.
+    pub is_sglang: bool,
+    /// The sign of a `priority` that the engine serves first: 0 if it ignores priorities; `None` if it does not report this.
+    pub priority_sign: Option<i64>,
+    /// Bytes that a token occupies in Hearth. Hearth's connector reports them after the engine's first request.
+    pub token_bytes: Option<u64>,
+    /// Tokens in a block of the engine.
+    pub block_tokens: Option<u32>,
+}
 
 /// What an engine reports about itself.
 #[derive(Debug, Default)]
@@ -26,6 +41,9 @@ pub struct EngineDescription {
     pub tokenizer: Option<String>,
     /// The numbers of the ranks in ascending order. They start above 0 if other servers have the lower ones.
     ranks: Vec<u32>,
+    traits: EngineTraits,
+    /// Whether the engine is known to have no parser for tool calls.
+    lacks_tool_parser: bool,
 }
 
 /// The sockets of one rank.
@@ -46,6 +64,9 @@ struct SglangInfo {
     /// If true, the capacity of the cache is a multiple of `max_total_num_tokens`.
     enable_kv_cache_sharding: Option<bool>,
     kv_events: Option<SglangEvents>,
+    tool_call_parser: Option<String>,
+    enable_priority_scheduling: Option<bool>,
+    schedule_low_priority_values_first: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -79,7 +100,13 @@ impl Engine {
                 }
             }
         }
-        self.state().ranks.clone_from(&description.ranks);
+        if description.lacks_tool_parser {
+            self.advise(TOOL_PARSER_ADVICE);
+        }
+        let mut state = self.state();
+        state.ranks.clone_from(&description.ranks);
+        state.traits =
+            EngineTraits { is_sglang, block_tokens: description.block_tokens, ..description.traits };
         Ok(description)
     }
 
@@ -114,7 +141,11 @@ impl EngineDescription {
         // `num_gpu_blocks` is the sum of all ranks, and in hybrid models also of all groups of layers.
         let cache_tokens = caches().find_map(|labels| number(labels, "kv_cache_size_tokens"));
         let ranks = ranks.into_iter().take(RANKS_MAX).collect();
-        Self { publishers, block_tokens, cache_tokens, tokenizer: None, ranks }
+        let sizes = metrics.lines().filter(|line| line.starts_with("vllm:hearth_token_bytes"));
+        let sizes = sizes.filter_map(|line| Some(line.rsplit(' ').next()?.parse::<f64>().ok()? as u64));
+        let traits =
+            EngineTraits { token_bytes: sizes.max().filter(|bytes| *bytes > 0), ..EngineTraits::default() };
+        Self { publishers, block_tokens, cache_tokens, ranks, traits, ..Self::default() }
     }
 
     fn of_sglang(info: SglangInfo) -> Self {
@@ -126,7 +157,11 @@ impl EngineDescription {
             let replay_endpoint = events.replay_endpoint_port_base.map(address);
             Some((*rank, EventPublisher { endpoint: address(events.endpoint_port_base), replay_endpoint }))
         };
+        let sign = if info.schedule_low_priority_values_first == Some(true) { -1 } else { 1 };
+        let priority_sign = info.enable_priority_scheduling.map(|is_on| if is_on { sign } else { 0 });
         Self {
+            traits: EngineTraits { priority_sign, ..EngineTraits::default() },
+            lacks_tool_parser: info.tokenizer_path.is_some() && info.tool_call_parser.is_none(),
             publishers: ranks.iter().filter_map(publisher).collect(),
             block_tokens: info.kv_events.map(|events| events.block_size),
             cache_tokens: info.max_total_num_tokens.filter(|_| info.enable_kv_cache_sharding != Some(true)),

@@ -1,14 +1,15 @@
 //! The inference engines, and their HTTP interface.
 //!
-//! Prompts are sent as tokens to `/v1/completions`, which vLLM and SGLang serve alike. Only requests with images use
-//! `/v1/chat/completions`, because engines process images together with the template.
+//! Requests go to the OpenAI-compatible paths that vLLM and SGLang serve alike. The engine renders the prompt and parses the
+//! output of the model.
 
 mod answer;
-mod body;
 mod breaker;
+mod client;
 mod description;
 mod rank;
 mod stall;
+mod tokenize;
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -17,27 +18,23 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use axum::http::{HeaderValue, Method, Request, StatusCode, header, request};
 use hearth_client::{TraceParent, current_trace};
-use reqwest::header::{AUTHORIZATION, HeaderValue};
-use reqwest::{Method, StatusCode};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 use tokio::sync::watch;
 use uuid::Uuid;
 
-use crate::protocols::{ApiError, ErrorKind};
-pub use answer::{AnswerStream, Chunk, EngineUsage, stream_options};
-pub use body::EngineBody;
+use crate::protocols::{ApiError, ErrorKind, Protocol};
+pub use answer::AnswerStream;
 use breaker::Breaker;
-pub use description::{EngineDescription, EventPublisher};
+pub use client::EngineClient;
+pub(crate) use client::crypto_provider;
+use client::read_start;
+pub use description::{EngineDescription, EngineTraits, EventPublisher};
 pub use rank::EngineRank;
 pub use stall::StallDetector;
 
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest time without a byte from an engine. Requests may wait for some minutes in its queue.
-const SILENCE_MAX: Duration = Duration::from_secs(600);
-/// Longest time for which an idle connection is reused. Engines close connections that are idle for five seconds.
-const IDLE_MAX: Duration = Duration::from_secs(3);
 /// Timeout of a request for an engine's models, description or metrics.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Starts of the names of the metrics that describe the work of vLLM and SGLang.
@@ -49,13 +46,45 @@ const DESCRIPTION_BYTES_MAX: usize = 32 << 20;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 /// Number of characters of an engine's error message that are passed on to the client.
 const ERROR_CHARACTERS_MAX: usize = 2_000;
+/// Words with which vLLM and SGLang refuse a prompt, or a limit of the answer, that does not fit into the context window.
+const CONTEXT_ERRORS: [&str; 5] = [
+    "context length",
+    "maximum model length",
+    "maximum allowed length",
+    "max_model_len",
+    "tokens is too large",
+];
+/// Limit of the different pieces of advice that are logged for an engine.
+const ADVICE_MAX: usize = 32;
+
+/// A request for an engine.
+#[derive(Debug)]
+pub struct EngineBody<'a> {
+    /// The protocol of the client, which determines the engine's path.
+    pub protocol: Protocol,
+    /// The fields other than the conversation. They contain at least `model`.
+    pub fields: Map<String, Value>,
+    /// The fields `tools` and `messages` as JSON without braces; empty without a conversation.
+    pub conversation: &'a [u8],
+}
+
+impl EngineBody<'_> {
+    fn to_json(&self) -> Vec<u8> {
+        let mut json = serde_json::to_vec(&self.fields).expect("a JSON value can be written to memory");
+        if !self.conversation.is_empty() {
+            json.pop();
+            json = [&json, &b","[..], self.conversation, b"}"].concat();
+        }
+        json
+    }
+}
 
 /// An inference engine: its address, its health, and the models and ranks that it reports.
 pub struct Engine {
     /// The name under which Hearth's router knows the engine.
     pub name: String,
     url: String,
-    client: reqwest::Client,
+    client: EngineClient,
     is_up: watch::Sender<bool>,
     breaker: Breaker,
     /// Number of requests without a complete answer.
@@ -70,6 +99,11 @@ struct EngineState {
     models: Vec<EngineModel>,
     /// The numbers of the engine's data-parallel ranks; empty if it reports none.
     ranks: Vec<u32>,
+    traits: EngineTraits,
+    /// The advice that the log has about the engine.
+    advice: Vec<String>,
+    /// Whether an answer has had another number of prompt tokens than the gateway predicted.
+    has_misprediction: bool,
     /// The last prompts of finished subagents, by the index of their rank. Engines accept hints only with requests, so the next
     /// request reports them.
     ended_prompts: HashMap<usize, Vec<Uuid>>,
@@ -125,7 +159,7 @@ impl EngineModel {
 
 impl Engine {
     /// Returns an engine with this name and address, such as `http://10.0.0.7:8000`.
-    pub fn new(name: String, url: &str, client: reqwest::Client) -> Self {
+    pub fn new(name: String, url: &str, client: EngineClient) -> Self {
         Self {
             name,
             url: url.trim_end_matches('/').to_owned(),
@@ -137,19 +171,33 @@ impl Engine {
         }
     }
 
-    /// Returns a client for engines.
-    ///
-    /// # Errors
-    /// The client cannot be created.
-    pub fn http_client() -> reqwest::Result<reqwest::Client> {
-        // Proxies from the environment are ignored, because a proxy would see all prompts.
-        reqwest::Client::builder()
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(SILENCE_MAX)
-            .pool_idle_timeout(IDLE_MAX)
-            .redirect(reqwest::redirect::Policy::none())
-            .no_proxy()
-            .build()
+    /// Returns what the engine has reported about its settings.
+    pub fn traits(&self) -> EngineTraits {
+        self.state().traits
+    }
+
+    /// Returns the context window of a model in tokens, if the engine reports one.
+    pub fn context_tokens(&self, model: &str) -> Option<usize> {
+        self.state().models.iter().find(|served| served.id == model)?.max_model_len
+    }
+
+    /// Logs what the operator should change about the engine, unless the log has this advice already.
+    pub fn advise(&self, advice: &str) {
+        let given = &mut self.state().advice;
+        if given.len() < ADVICE_MAX && !given.iter().any(|earlier| earlier == advice) {
+            tracing::warn!(engine = self.name, "{advice}");
+            given.push(advice.to_owned());
+        }
+    }
+
+    /// Sets whether a prediction of the engine's prompts was wrong, and returns the previous value.
+    pub fn replace_misprediction(&self, has_misprediction: bool) -> bool {
+        std::mem::replace(&mut self.state().has_misprediction, has_misprediction)
+    }
+
+    /// Whether one of the `names` selects the engine, or the list is empty.
+    pub fn is_among(&self, names: &[String]) -> bool {
+        names.is_empty() || names.iter().any(|name| is_called(&self.name, name))
     }
 
     /// Whether requests can be sent to the engine.
@@ -210,22 +258,36 @@ impl Engine {
 
     /// Returns the text at a path; `None` if the engine has no such path.
     async fn get_if_served(&self, path: &str) -> anyhow::Result<Option<String>> {
-        let response = self.request(Method::GET, path).timeout(QUESTION_TIMEOUT).send().await?;
-        let status = response.status();
+        let (status, body) = self.ask(Method::GET, path, Vec::new()).await?;
         if status == StatusCode::NOT_FOUND {
             return Ok(None);
         }
         ensure!(status != StatusCode::UNAUTHORIZED, "it needs another API key; set --engine-key");
         ensure!(status.is_success(), "{path} has the status {status}");
-        let body = read_start(response, DESCRIPTION_BYTES_MAX).await?;
-        ensure!(body.len() <= DESCRIPTION_BYTES_MAX, "{path} has more than {DESCRIPTION_BYTES_MAX} bytes");
         Ok(Some(String::from_utf8(body)?))
     }
 
-    fn request(&self, method: Method, path: &str) -> reqwest::RequestBuilder {
-        let request = self.client.request(method, format!("{}{path}", self.url));
+    /// Sends a request that computes no tokens, and returns the status and the body of the answer.
+    async fn ask(&self, method: Method, path: &str, body: Vec<u8>) -> anyhow::Result<(StatusCode, Vec<u8>)> {
+        let answer = async {
+            let response = self.client.send(self.request(method, path), body).await?;
+            let (status, body) = (response.status(), read_start(response, DESCRIPTION_BYTES_MAX).await?);
+            ensure!(
+                body.len() <= DESCRIPTION_BYTES_MAX,
+                "{path} has more than {DESCRIPTION_BYTES_MAX} bytes"
+            );
+            Ok((status, body))
+        };
+        tokio::time::timeout(QUESTION_TIMEOUT, answer)
+            .await
+            .with_context(|| format!("{path} does not answer"))?
+    }
+
+    fn request(&self, method: Method, path: &str) -> request::Builder {
+        let request = Request::builder().method(method).uri(format!("{}{path}", self.url));
+        let request = request.header(header::CONTENT_TYPE, "application/json");
         match self.state().authorization.clone() {
-            Some(authorization) => request.header(AUTHORIZATION, authorization),
+            Some(authorization) => request.header(header::AUTHORIZATION, authorization),
             None => request,
         }
     }
@@ -237,10 +299,9 @@ impl Engine {
     pub async fn generate(
         self: &Arc<Self>,
         rank_index: Option<usize>,
-        path: &str,
         mut body: EngineBody<'_>,
     ) -> Result<AnswerStream, ApiError> {
-        let pending = PendingRequest::new(self);
+        let (pending, path) = (PendingRequest::new(self), body.protocol.engine_path());
         let mut request = self.request(Method::POST, path);
         if let Some(index) = rank_index {
             request = request.header("x-data-parallel-rank", index);
@@ -259,33 +320,42 @@ impl Engine {
                 request = request.header(TraceParent::HEADER, trace.to_string());
             }
         }
-        // SGLang sends its response headers only with the first token, so this wait can be long.
+        // This wait has no timeout, because the headers arrive only with the end of an answer that is not streamed. The
+        // health checks detect an engine that computes nothing.
         let sent = tokio::select! {
-            sent = request.header("content-type", "application/json").body(body.to_json()).send() => sent,
+            sent = self.client.send(request, body.to_json()) => sent,
             () = self.wait_until_down() => return Err(self.failed(format_args!("does not respond any more"))),
         };
-        let response = sent.map_err(|error| self.failed(format_args!("cannot be reached: {error}")))?;
+        let response = sent.map_err(|error| self.failed(format_args!("cannot be reached: {error:#}")))?;
         let status = response.status();
         if status.is_success() {
-            return Ok(AnswerStream::new(pending, response));
+            return Ok(AnswerStream::new(pending, response, &body));
         }
-        let body = tokio::time::timeout(QUESTION_TIMEOUT, read_start(response, ERROR_BYTES_MAX)).await;
-        let body = body.ok().and_then(Result::ok).unwrap_or_default();
-        Err(self.refused(status.as_u16().into(), &String::from_utf8_lossy(&body)))
+        let text = tokio::time::timeout(QUESTION_TIMEOUT, read_start(response, ERROR_BYTES_MAX)).await;
+        let text = text.ok().and_then(Result::ok).unwrap_or_default();
+        // vLLM serves only the paths of its model's task. This is the answer of its web framework for the others.
+        if status == StatusCode::NOT_FOUND && text.starts_with(b"{\"detail\"") {
+            return Err(ApiError::invalid(format!(
+                "the engines of this model do not serve {path}; use another model"
+            )));
+        }
+        Err(self.refused(status.as_u16().into(), &String::from_utf8_lossy(&text)))
     }
 
     /// Converts an error of the engine: a body or an event, and its status code.
     fn refused(&self, status: u64, text: &str) -> ApiError {
-        let parsed: Value = serde_json::from_str(text).unwrap_or_default();
-        // The engine's message is passed on unchanged, because clients recognise errors by their text.
-        let messages = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];
-        let message = messages.into_iter().find_map(Value::as_str).unwrap_or(text);
-        let message: String = message.chars().take(ERROR_CHARACTERS_MAX).collect();
+        let message = error_message(text);
+        if message.contains("--tool-call-parser") {
+            self.advise(description::TOOL_PARSER_ADVICE);
+        }
         match status {
             429 | 503 | 529 => ApiError { message, kind: ErrorKind::Overloaded },
+            400 | 413 if CONTEXT_ERRORS.iter().any(|words| message.contains(words)) => {
+                ApiError { message, kind: ErrorKind::ContextFull }
+            }
             // The statuses 401 and 403 to 405 concern the key, the path or the model. The gateway chose these, so the
-            // client is not at fault.
-            400..500 if !matches!(status, 401 | 403..=405 | 408) => ApiError::invalid(message),
+            // client is not at fault. With 501, the model does not have a requested feature.
+            400..=501 if !matches!(status, 401 | 403..=405 | 408 | 500) => ApiError::invalid(message),
             _ => self.failed(format_args!("returned the status {status}: {message}")),
         }
     }
@@ -298,13 +368,9 @@ impl Engine {
     }
 }
 
-/// Reads a body up to its end, or until more than `bytes_max` have arrived.
-async fn read_start(mut response: reqwest::Response, bytes_max: usize) -> reqwest::Result<Vec<u8>> {
-    let mut body = Vec::new();
-    while body.len() <= bytes_max
-        && let Some(part) = response.chunk().await?
-    {
-        body.extend_from_slice(&part);
-    }
-    Ok(body)
+/// Returns the message in an engine's error. It is passed on unchanged, because clients recognise errors by their text.
+fn error_message(text: &str) -> String {
+    let parsed: Value = serde_json::from_str(text).unwrap_or_default();
+    let messages = [&parsed["error"]["message"], &parsed["message"], &parsed["error"]];
+    messages.into_iter().find_map(Value::as_str).unwrap_or(text).chars().take(ERROR_CHARACTERS_MAX).collect()
 }

@@ -36,10 +36,10 @@ impl EngineRank {
     ///
     /// # Errors
     /// As [`Engine::generate`].
-    pub async fn generate(&self, path: &str, body: EngineBody<'_>) -> Result<AnswerStream, ApiError> {
+    pub async fn generate(&self, body: EngineBody<'_>) -> Result<AnswerStream, ApiError> {
         // The engine may have restarted with fewer ranks.
         let count = self.engine.state().ranks.len();
-        self.engine.generate((count > 1).then(|| self.index % count), path, body).await
+        self.engine.generate((count > 1).then(|| self.index % count), body).await
     }
 
     /// Records a prompt that no request will continue.

@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::fmt;
 use std::str::FromStr;
 
+use rustls::pki_types::ServerName;
 use serde::Deserialize;
 
 /// Prefix of an engine's URL whose host name resolves to one address for each engine.
@@ -19,6 +20,8 @@ pub struct NamedEngine {
     pub url: String,
     /// Whether each address of the host is a separate engine, which is then called `NAME-ADDRESS`.
     pub is_resolved: bool,
+    /// For an address behind a host name: that name, which the engine's certificate must have.
+    pub server_name: Option<ServerName<'static>>,
 }
 
 impl FromStr for NamedEngine {
@@ -30,10 +33,17 @@ impl FromStr for NamedEngine {
             _ => (text, text),
         };
         let (url, is_resolved) = url.strip_prefix(DNS).map_or((url, false), |url| (url, true));
-        if !(url.starts_with("http://") && url.len() > 7) {
-            return Err(format!("{url:?} is not an address; write NAME=http://HOST:PORT"));
+        if !matches!(url.split_once("://"), Some(("http" | "https", host)) if !host.is_empty()) {
+            return Err(format!(
+                "{url:?} is not an address; write NAME=http://HOST:PORT or NAME=https://HOST:PORT"
+            ));
         }
-        Ok(Self { name: name.to_owned(), url: url.trim_end_matches('/').to_owned(), is_resolved })
+        Ok(Self {
+            name: name.to_owned(),
+            url: url.trim_end_matches('/').to_owned(),
+            is_resolved,
+            server_name: None,
+        })
     }
 }
 
@@ -79,14 +89,15 @@ impl Resolver {
 }
 
 async fn resolve_host(engine: &NamedEngine) -> std::io::Result<Vec<NamedEngine>> {
-    let authority = engine.url.trim_start_matches("http://");
-    let host_and_port =
-        if authority.contains(':') { authority.to_owned() } else { format!("{authority}:80") };
-    let addresses = tokio::net::lookup_host(host_and_port).await?;
+    let (scheme, authority) = engine.url.split_once("://").unwrap_or_default();
+    let (host, port) =
+        authority.rsplit_once(':').unwrap_or((authority, if scheme == "https" { "443" } else { "80" }));
+    let addresses = tokio::net::lookup_host(format!("{host}:{port}")).await?;
     let mut engines: Vec<_> = addresses
         .map(|address| NamedEngine {
             name: format!("{}-{}", engine.name, address.ip()),
-            url: format!("http://{address}"),
+            url: format!("{scheme}://{address}"),
+            server_name: host.to_owned().try_into().ok(),
             is_resolved: false,
         })
         .collect();

@@ -1,26 +1,32 @@
 //! The engines: which exist, which answer, and which models they serve.
 
+mod capacity;
 mod discovery;
 mod model_files;
 mod registration;
+mod served_model;
 
-use std::collections::HashMap;
-use std::path::PathBuf;
+use std::collections::{BTreeSet, HashMap};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use axum::http::HeaderValue;
 use hearth_client::Client;
 use hearth_tls::Tls;
-use reqwest::header::HeaderValue;
+use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use crate::engines::{Engine, EngineDescription, EngineModel, StallDetector};
-use crate::model::Model;
+use crate::engines::{Engine, EngineClient, EngineDescription, EngineModel, StallDetector};
+use crate::model::{Model, TemplateCheck};
 use crate::placement::Placement;
+pub use capacity::StoreCapacity;
 pub use discovery::NamedEngine;
 use discovery::Resolver;
 use model_files::ModelFiles;
+use served_model::EngineServing;
+pub use served_model::ServedModel;
 
 /// Interval between two health checks of an engine, and between two resolutions of host names.
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -29,6 +35,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
 /// late.
 const FAILURES_MAX: u32 = 3;
+/// Shortest time between two checks of an engine's template that wrong predictions cause.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Which engines the gateway uses, and how it reaches them and the router.
 #[derive(Debug, Clone, PartialEq)]
@@ -37,9 +45,11 @@ pub struct FleetSettings {
     pub engines: Vec<NamedEngine>,
     /// The header `Authorization` of all requests to engines.
     pub authorization: Option<HeaderValue>,
+    /// The authorities that sign the certificates of engines. If there are none, the public ones do.
+    pub authorities: Vec<CertificateDer<'static>>,
     /// HTTP address of the node at which the engines are registered.
     pub register_at: Option<String>,
-    /// Folder with the tokenizer and the template. The default is what engines report.
+    /// Folder with the tokenizer and the template, or with a subfolder for each model.
     pub model_folder: Option<PathBuf>,
     /// Requests that an engine serves at a time.
     pub engine_requests: usize,
@@ -47,38 +57,15 @@ pub struct FleetSettings {
     pub stall_limit: Duration,
 }
 
-/// A model, or one of its LoRA adapters, with its engines.
-#[derive(Clone)]
-pub struct ServedModel {
-    /// The model's tokenizer and chat template.
-    pub model: Arc<Model>,
-    /// Chooses one of the model's engines for each request.
-    pub placement: Arc<Placement>,
-    /// Limit of a prompt and its answer, if the engines report it.
-    pub context_tokens: Option<usize>,
-}
-
-/// A model of an engine, with its tokenizer and template loaded.
-#[derive(Clone)]
-struct ReadModel {
-    name: String,
-    /// The model of which this is an adapter.
-    base: Option<String>,
-    model: Arc<Model>,
-    context_tokens: Option<usize>,
-}
-
-/// The name of a model, and that of its base if it is an adapter.
-type ModelName = (String, Option<String>);
-
 /// All engines and models.
 pub struct Fleet {
-    http: reqwest::Client,
+    /// The capacity of Hearth's nodes.
+    pub capacity: StoreCapacity,
     hearth: Option<Client>,
     models: RwLock<HashMap<String, Arc<ServedModel>>>,
-    /// The placement of each model. It outlives the model's engines, because requests may wait in its queue while all
+    /// The placement of each model, by its name and that of its base. It outlives the model's engines, because requests may wait in its queue while all
     /// engines are replaced.
-    placements: Mutex<HashMap<ModelName, Arc<Placement>>>,
+    placements: Mutex<HashMap<(String, String), Arc<Placement>>>,
     /// The engines of the settings, also those that have never answered.
     engines: Mutex<Vec<Arc<Engine>>>,
     files: ModelFiles,
@@ -96,23 +83,29 @@ struct FollowedEngine {
     stall: StallDetector,
     /// The description that the engine reported last.
     description: EngineDescription,
+    /// The check of each model that is no adapter, by its name.
+    checks: HashMap<String, CheckedModel>,
+}
+
+/// The check of a model's template, with what it depends on.
+struct CheckedModel {
+    check: Arc<TemplateCheck>,
+    candidates: Vec<Arc<Model>>,
+    /// When the check ran; `None` if the engine may have restarted since.
+    checked_at: Option<Instant>,
 }
 
 impl Fleet {
     /// Returns a fleet without engines. `hearth` places the requests.
-    ///
-    /// # Errors
-    /// The HTTP client cannot be created.
-    pub fn new(hearth: Option<Client>) -> reqwest::Result<Self> {
-        let http = Engine::http_client()?;
-        Ok(Self {
-            http,
+    pub fn new(hearth: Option<Client>) -> Self {
+        Self {
+            capacity: StoreCapacity::default(),
             hearth,
             models: RwLock::default(),
             placements: Mutex::default(),
             engines: Mutex::default(),
             files: ModelFiles::default(),
-        })
+        }
     }
 
     /// Returns a model or an adapter by its name in requests.
@@ -163,7 +156,8 @@ impl Fleet {
             for named in engines {
                 followed.entry(named).or_insert_with_key(|named| {
                     tracing::info!(engine = %named, "following an engine");
-                    let engine = Arc::new(Engine::new(named.name.clone(), &named.url, self.http.clone()));
+                    let client = EngineClient::new(&current.authorities, named.server_name.clone());
+                    let engine = Arc::new(Engine::new(named.name.clone(), &named.url, client));
                     // A new engine counts as down until its first health check succeeds.
                     engine.set_up(false);
                     let (fleet, removed) = (Arc::clone(&self), CancellationToken::new());
@@ -175,6 +169,7 @@ impl Fleet {
                         problem: String::new(),
                         stall: StallDetector::new(Instant::now()),
                         description: EngineDescription::default(),
+                        checks: HashMap::new(),
                     };
                     tokio::spawn(following.run());
                     (engine, removed.drop_guard())
@@ -189,44 +184,56 @@ impl Fleet {
         }
     }
 
+    /// Follows the capacity of Hearth's nodes until the future is dropped.
+    pub async fn follow_capacity(self: Arc<Self>) {
+        while let Some(hearth) = &self.hearth {
+            self.capacity.refresh(hearth).await;
+            tokio::time::sleep(INTERVAL).await;
+        }
+    }
+
     /// The certificates for Hearth's nodes.
     fn tls(&self) -> Option<&Tls> {
         self.hearth.as_ref()?.config().tls.as_ref()
     }
 
     /// Makes an engine serve exactly these models. Models without an engine are removed.
-    fn assign(&self, engine: &Arc<Engine>, served: &[ReadModel], requests_max: usize) {
+    fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
         // The lock makes changes of several engines wait for each other.
         let mut models = self.models.write().unwrap_or_else(PoisonError::into_inner);
         let mut placements = self.placements.lock().unwrap_or_else(PoisonError::into_inner);
-        for new in served {
-            let is_known = |old: &Arc<ServedModel>| {
-                Arc::ptr_eq(&old.model, &new.model) && old.context_tokens == new.context_tokens
-            };
-            if models.get(&new.name).is_some_and(is_known) {
+        let names: BTreeSet<String> =
+            models.keys().chain(served.iter().map(|new| &new.name)).cloned().collect();
+        for name in names {
+            let (old, new) = (models.remove(&name), served.iter().find(|new| new.name == name));
+            let mut engines = old.as_ref().map(|old| old.engines.clone()).unwrap_or_default();
+            match (engines.iter().position(|serving| Arc::ptr_eq(&serving.engine, engine)), new) {
+                (Some(index), Some(new)) => engines[index] = new.clone(),
+                (Some(index), None) => drop(engines.remove(index)),
+                (None, new) => engines.extend(new.cloned()),
+            }
+            let Some(base) = engines.first().map(|first| &first.base).or(old.as_ref().map(|old| &old.base))
+            else {
                 continue;
-            }
-            let placement = placements.entry((new.name.clone(), new.base.clone())).or_insert_with(|| {
-                let base = new.base.as_ref().unwrap_or(&new.name);
-                let adapter = new.base.as_ref().map(|_| new.name.clone());
-                Arc::new(Placement::new(base.clone(), adapter, self.hearth.clone()))
+            };
+            let placement = placements.entry((name.clone(), base.clone())).or_insert_with(|| {
+                Arc::new(Placement::new(
+                    base.clone(),
+                    Some(name.clone()).filter(|name| name != base),
+                    self.hearth.clone(),
+                ))
             });
-            let placement = Arc::clone(placement);
-            tracing::info!(model = new.name, "a model can be used");
-            let served =
-                ServedModel { model: Arc::clone(&new.model), placement, context_tokens: new.context_tokens };
-            models.insert(new.name.clone(), Arc::new(served));
-        }
-        models.retain(|name, model| {
-            let mut engines = model.placement.engines();
-            engines.retain(|other| !Arc::ptr_eq(other, engine));
-            if served.iter().any(|served| served.name == *name) {
-                engines.push(Arc::clone(engine));
+            placement.set_engines(
+                engines.iter().map(|serving| Arc::clone(&serving.engine)).collect(),
+                requests_max,
+            );
+            if !engines.is_empty() {
+                if old.is_none() {
+                    tracing::info!(model = name, "a model can be used");
+                }
+                models.insert(name, Arc::new(ServedModel::new(engines, Arc::clone(placement))));
             }
-            let is_served = !engines.is_empty();
-            model.placement.set_engines(engines, requests_max);
-            is_served
-        });
+        }
     }
 }
 
@@ -270,6 +277,7 @@ impl FollowedEngine {
                 }
                 Err(error) => {
                     failures += 1;
+                    self.checks.values_mut().for_each(|checked| checked.checked_at = None);
                     if failures == FAILURES_MAX {
                         self.engine.set_up(false);
                         self.report(format!("it does not answer: {error:#}"));
@@ -311,19 +319,16 @@ impl FollowedEngine {
             Err(error) => problem = format!("it does not report its ranks and KV events: {error:#}"),
         }
         let is_described = problem.is_empty();
+        self.checks.retain(|name, _| models.iter().any(|model| model.id == *name));
         for model in &models {
-            let base = models.iter().find(|base| Some(&base.id) == model.parent.as_ref());
-            let root = self.description.tokenizer.as_ref().or(base.unwrap_or(model).root.as_ref());
-            let root = root.unwrap_or(&model.id);
-            match self.fleet.files.read(root, settings.model_folder.as_deref()).await {
-                Ok(files) => served.push(ReadModel {
-                    name: model.id.clone(),
-                    base: base.map(|base| base.id.clone()),
-                    model: files,
-                    context_tokens: model.max_model_len.or(base.and_then(|base| base.max_model_len)),
-                }),
-                Err(error) => problem = format!("the model {} cannot be used: {error:#}", model.id),
-            }
+            let base = models.iter().find(|base| Some(&base.id) == model.parent.as_ref()).unwrap_or(model);
+            served.push(EngineServing {
+                engine: Arc::clone(&self.engine),
+                name: model.id.clone(),
+                base: base.id.clone(),
+                check: self.check(base, settings.model_folder.as_deref()).await,
+                context_tokens: model.max_model_len.or(base.max_model_len),
+            });
         }
         if self.removed.is_cancelled() {
             return;
@@ -337,6 +342,44 @@ impl FollowedEngine {
             }
         }
         self.report(problem);
+    }
+
+    /// Returns the check of a model's template. Repeats it if the files have changed or the engine may have.
+    async fn check(&mut self, model: &EngineModel, folder: Option<&Path>) -> Arc<TemplateCheck> {
+        let root = self.description.tokenizer.as_ref().or(model.root.as_ref()).unwrap_or(&model.id);
+        let found = self.fleet.files.find(&model.id, root, folder).await;
+        let candidates = found.as_ref().cloned().unwrap_or_default();
+        let previous = self.checks.get(&model.id);
+        if let Some(CheckedModel { check, candidates: before, checked_at: Some(at) }) = previous
+            && before.iter().map(Arc::as_ptr).eq(candidates.iter().map(Arc::as_ptr))
+            && (at.elapsed() < RECHECK_INTERVAL || !self.engine.replace_misprediction(false))
+        {
+            return Arc::clone(check);
+        }
+        let (engine, name, files) = (Arc::clone(&self.engine), model.id.clone(), candidates.clone());
+        let check = tokio::task::spawn_blocking(move || TemplateCheck::run(&engine, &name, &files)).await;
+        let check = Arc::new(check.unwrap_or_default());
+        let checked_at = check.is_complete.then(Instant::now);
+        if check.is_complete && check.files.is_none() {
+            let problem = found
+                .map_or_else(|error| format!("{error:#}"), |_| "the engine renders other prompts".into());
+            let fallback = if check.can_tokenize() {
+                "asks the engine's /tokenize"
+            } else {
+                "places requests by session"
+            };
+            self.engine.advise(&format!(
+                "the gateway {fallback}, because it cannot use the files of the model {}: {problem}. Answers are not \
+                 affected. For faster placement, put the engine's tokenizer and chat template into --model-folder",
+                model.id
+            ));
+        }
+        tracing::debug!(engine = self.engine.name, model = model.id, rewrites = ?check.rewrites, "checked the template");
+        let check =
+            previous.filter(|_| !check.is_complete).map_or(check, |previous| Arc::clone(&previous.check));
+        self.checks
+            .insert(model.id.clone(), CheckedModel { check: Arc::clone(&check), candidates, checked_at });
+        check
     }
 
     /// Registers the engine at `node`, if there is one, and reports the size of its cache.

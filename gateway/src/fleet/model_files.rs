@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::SystemTime;
 
-use anyhow::Context;
+use anyhow::anyhow;
 
 use crate::model::{Model, find_folder};
 
@@ -22,14 +22,32 @@ pub(super) struct ModelFiles {
 }
 
 impl ModelFiles {
-    /// Returns a model by the name or path that an engine reports, or from `folder`.
+    /// Returns the files that may belong to the model `name`, with the most probable ones last. `root` is the folder or the
+    /// name on a model hub that its engine reports, and `folder` is the operator's setting.
     ///
     /// # Errors
-    /// The files are missing or invalid.
-    pub(super) async fn read(&self, root: &str, folder: Option<&Path>) -> anyhow::Result<Arc<Model>> {
-        let folder = folder.map(Path::to_owned).or_else(|| find_folder(root)).with_context(|| {
-            format!("the files of the model {root} are not on this machine; set --model-folder")
-        })?;
+    /// No folder has valid files.
+    pub(super) async fn find(
+        &self,
+        name: &str,
+        root: &str,
+        folder: Option<&Path>,
+    ) -> anyhow::Result<Vec<Arc<Model>>> {
+        // The name comes from an engine, and must not lead out of the folder.
+        let named =
+            folder.filter(|_| !name.starts_with('/') && !name.contains("..")).map(|folder| folder.join(name));
+        let folders = [folder.map(Path::to_owned), find_folder(root), named.filter(|folder| folder.is_dir())];
+        let (mut found, mut problem) = (Vec::new(), anyhow!("they are not on this machine"));
+        for folder in folders.into_iter().flatten() {
+            match self.read(folder).await {
+                Ok(model) => found.push(model),
+                Err(error) => problem = error,
+            }
+        }
+        if found.is_empty() { Err(problem) } else { Ok(found) }
+    }
+
+    async fn read(&self, folder: PathBuf) -> anyhow::Result<Arc<Model>> {
         let modified =
             |file: &str| folder.join(file).metadata().and_then(|metadata| metadata.modified()).ok();
         let version = (folder.clone(), FILES.map(modified));

@@ -1,4 +1,4 @@
-//! The request that an engine receives, and its answer.
+//! The request that an engine receives, how it is repeated after a refusal, and what its answer shows about the engine.
 
 use std::sync::Arc;
 
@@ -6,107 +6,233 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::block_hints::BlockHints;
-use crate::engines::{Chunk, EngineBody, stream_options};
+use super::prediction::{Predictor, Prompt};
+use super::{Policy, PriorityOrder};
+use crate::engines::{AnswerStream, Engine, EngineBody, EngineRank};
 use crate::fleet::ServedModel;
-use crate::model::OutputParser;
+use crate::placement::PlacementRequest;
 use crate::protocols::conversation::ItemContent;
-use crate::protocols::{
-    Answer, AnswerItem, ApiError, GenerateRequest, OutputEvent, Protocol, StopReason, ToolChoice, Usage,
-    chat, messages, responses,
-};
-use crate::sessions::{CallIdWriter, SessionTurn};
+use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, Protocol, Usage};
+use crate::sessions::{PromptSource, SessionTurn};
 use crate::tenants::Tenant;
 
-/// Tokens of the context that an answer must leave free, because engines reserve some, for example for draft tokens.
-const RESERVED_TOKENS: usize = 64;
+/// Words with which vLLM and SGLang refuse media for a model that reads only text.
+const TEXT_ONLY_ERRORS: [&str; 2] = ["is not a multimodal model", "only supports text input"];
 
-/// What an engine and the router need to know about a request.
-pub(super) struct EngineRequest {
-    pub(super) request: GenerateRequest,
+/// A request that is ready for an engine.
+pub struct EngineRequest {
+    /// The request of the client, with its restored conversation.
+    pub request: GenerateRequest,
     pub(super) served: Arc<ServedModel>,
     pub(super) tenant: Arc<Tenant>,
+    pub(super) policy: Arc<Policy>,
     /// The name of the request's session, which begins with the name of the tenant.
     pub(super) session: String,
     pub(super) parent: Option<String>,
-    pub(super) turn: SessionTurn,
-    pub(super) tokens: Arc<[u32]>,
-    pub(super) needs_special_tokens: bool,
-    /// Whether the engine receives tokens. Otherwise it renders the conversation and parses the answer.
-    pub(super) is_rendered: bool,
+    /// The relation of the request to the earlier ones of its session.
+    pub turn: SessionTurn,
+    /// The fields `tools` and `messages`, as in [`EngineBody`].
+    pub(super) conversation: Vec<u8>,
+    pub(super) prompt: Prompt,
     pub(super) hints: BlockHints,
-    /// What the engine must generate, if a tool has to be called.
-    pub(super) constraint: Option<Value>,
-    /// Number of tokens that the answer can have; `None` if the engine has not reported its limit.
-    pub(super) free_context: Option<usize>,
+    /// Length of the longest prefix that should be retained, whether or not the budget has admitted it.
+    pub(super) retained_tokens: usize,
+}
+
+/// Returns the text that replaces an image or a file that the engine refuses.
+pub(super) fn omitted_media(_: &Value) -> String {
+    "[An image or a file was omitted here, because the model cannot read it.]".into()
 }
 
 impl EngineRequest {
-    /// Returns the path and the body of the engine's request. It also demotes the `ended` prompts of other sessions.
-    pub(super) fn engine_request(&self, ended: &[Uuid]) -> (&'static str, EngineBody<'_>) {
-        let request = &self.request;
-        let mut body = Value::Object(request.sampling.clone());
-        // Engines refuse a limit that does not fit into the context, and the default of completions is 16 tokens.
-        let limit = request.sampling.get("max_tokens").and_then(Value::as_u64).map(|limit| limit as usize);
-        let free = self.free_context.filter(|_| self.is_rendered);
-        let free = free.map(|free| free.saturating_sub(RESERVED_TOKENS).max(1));
-        body["max_tokens"] = limit.into_iter().chain(free).min().into();
-        body["model"] = request.model.clone().into();
-        body["stream"] = true.into();
-        body["stream_options"] = stream_options();
-        if let Some(salt) = &request.hints.cache_salt {
-            body["cache_salt"] = salt.clone().into();
+    /// Sends the request, and returns the answer with its first chunk.
+    ///
+    /// If the limit of the answer does not fit into the context window, the request is repeated without it. The engine then
+    /// limits the answer by its own count. If the engine refuses a request with media, it is repeated with fewer of them,
+    /// because a client would send them again with every later request.
+    pub(super) async fn begin(
+        &mut self,
+        rank: &EngineRank,
+    ) -> Result<(AnswerStream, Option<Value>), ApiError> {
+        let (limit, ended) = (
+            self.request.max_tokens().filter(|_| self.request.protocol.has_conversation()),
+            rank.take_ended_prompts(),
+        );
+        let window = rank.engine.context_tokens(&self.served.base);
+        let mut has_limit = limit.is_some_and(|limit| window.is_none_or(|window| limit < window as u64));
+        loop {
+            let mut body = self.body(&rank.engine, &ended);
+            if limit.is_some() && !has_limit {
+                GenerateRequest::remove_max_tokens(&mut body.fields);
+            }
+            let began = async {
+                let mut stream = rank.generate(body).await?;
+                let first = stream.next().await?;
+                Ok::<_, ApiError>((stream, first))
+            };
+            match began.await {
+                Err(error) if error.kind == ErrorKind::ContextFull && has_limit => has_limit = false,
+                Err(error) if error.kind == ErrorKind::ContextFull => {
+                    return Err(self.context_error(error, window));
+                }
+                Err(error) if error.kind == ErrorKind::InvalidRequest && self.omit_media(&error) => {}
+                result => return result,
+            }
         }
-        let mut parameters = request.hints.transfer_parameters.clone().unwrap_or_else(|| json!({}));
-        if let Some(hints) = self.hints.to_envelope(ended).filter(|_| parameters.get("kv_hints").is_none()) {
-            parameters["kv_hints"] = hints;
-        }
-        if parameters != json!({}) {
-            body["kv_transfer_params"] = parameters;
-        }
-        if !self.is_rendered {
-            self.add_chat_fields(&mut body);
-            return ("/v1/chat/completions", EngineBody { fields: body, prompt: None });
-        }
-        body["skip_special_tokens"] = (!self.needs_special_tokens).into();
-        if let Some(constraint) = &self.constraint {
-            body["response_format"] = constraint.clone();
-        }
-        ("/v1/completions", EngineBody { fields: body, prompt: Some(&self.tokens) })
     }
 
-    /// Whether the conversation has no answer of a model yet.
-    pub(super) fn is_first_turn(&self) -> bool {
+    /// Returns the body for an engine. It also demotes the `ended` prompts of other sessions.
+    pub(super) fn body(&self, engine: &Engine, ended: &[Uuid]) -> EngineBody<'_> {
+        let (request, mut fields) = (&self.request, self.request.fields.clone());
+        fields.insert("model".into(), request.model.as_str().into());
+        if request.is_streamed {
+            fields.insert("stream".into(), true.into());
+            fields.entry("stream_options").or_insert(json!({}))["include_usage"] = true.into();
+        }
+        fields.extend(request.hints.cache_salt.as_deref().map(|salt| ("cache_salt".into(), salt.into())));
+        fields.extend(self.priority(engine).map(|priority| ("priority".into(), priority.into())));
+        if let Some(hints) =
+            self.hints.to_envelope(&self.prompt, ended).filter(|_| request.protocol != Protocol::Embeddings)
+        {
+            fields.insert("kv_transfer_params".into(), json!({ "kv_hints": hints }));
+        }
+        EngineBody { protocol: request.protocol, fields, conversation: &self.conversation }
+    }
+
+    /// Returns the priority in the engine's order; `None` if the engine needs none.
+    fn priority(&self, engine: &Engine) -> Option<i64> {
+        let (priority, traits) = (self.request.hints.precedence.priority, engine.traits());
+        let sign = match (self.policy.priority_order, traits.priority_sign) {
+            (PriorityOrder::Off, _) => return None,
+            (PriorityOrder::LowerFirst, _) => -1,
+            (PriorityOrder::HigherFirst, _) => 1,
+            // SGLang serves a request without a priority last, so it receives 0 too.
+            (PriorityOrder::Auto, Some(sign @ (-1 | 1))) => sign,
+            (PriorityOrder::Auto, _) if priority == 0 => return None,
+            (PriorityOrder::Auto, _) if traits.is_sglang => {
+                engine.advise("requests have a priority, which the engine ignores; start it with --enable-priority-scheduling");
+                return None;
+            }
+            (PriorityOrder::Auto, _) => {
+                engine.advise(
+                    "requests have a priority, which vLLM obeys only with --scheduling-policy priority; if the engine has this \
+                     flag, --engine-priority lower-first omits this warning",
+                );
+                -1
+            }
+        };
+        Some(priority.saturating_mul(sign))
+    }
+
+    /// Replaces the media of earlier messages by a text, or else those of the last message. Returns whether there were any.
+    fn omit_media(&mut self, refusal: &ApiError) -> bool {
+        let conversation = &mut self.request.conversation;
+        let last = conversation.items.last().and_then(|item| item.message);
+        let earlier =
+            conversation.items.iter().rposition(|item| item.message != last).map_or(0, |index| index + 1);
+        let steps = [earlier, conversation.count_omissible_items()];
+        if !self.policy.rewrites
+            || !steps.into_iter().any(|items| conversation.replace_media(items, omitted_media))
+        {
+            return false;
+        }
+        let is_text_only = TEXT_ONLY_ERRORS.iter().any(|words| refusal.message.contains(words));
+        self.turn.update_findings(|findings| findings.is_text_only |= is_text_only);
+        metrics::counter!("hearth_gateway_omitted_media_total").increment(1);
+        self.encode_conversation();
+        true
+    }
+
+    /// Writes the conversation again after it has changed. The prediction stays that of the original one.
+    pub(super) fn encode_conversation(&mut self) {
+        let Self { served, tenant, request, policy, .. } = &*self;
+        let predictor = Predictor { served, tenant, request, rewrites: policy.rewrites };
+        (self.conversation, self.prompt.is_exact) = (predictor.input(&request.conversation).to_json(), false);
+    }
+
+    /// Returns an engine's error for a full context window with the wording by which clients of the protocol recognise it.
+    fn context_error(&self, error: ApiError, window: Option<usize>) -> ApiError {
+        let message = match window {
+            _ if self.request.protocol != Protocol::Messages => return error,
+            Some(window) => format!(
+                "prompt is too long: {} tokens > {window} maximum",
+                self.prompt.tokens.len().max(window + 1)
+            ),
+            None => format!("prompt is too long: {error}"),
+        };
+        ApiError { message, ..error }
+    }
+
+    /// Returns what a placement needs to know. `excluded` are the engines that have failed to serve the request.
+    pub(super) fn to_placement<'a>(&'a self, excluded: &'a [String]) -> PlacementRequest<'a> {
         let mut items = self.request.conversation.items.iter();
-        items.all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_)))
+        PlacementRequest {
+            tokens: &self.prompt.tokens,
+            is_estimate: self.prompt.source == PromptSource::Estimate,
+            session: &self.session,
+            parent: self.parent.as_deref(),
+            is_first_turn: items
+                .all(|item| matches!(item.content, ItemContent::System(_) | ItemContent::User(_))),
+            hints: &self.request.hints,
+            output_tokens: self.request.max_tokens().and_then(|limit| u32::try_from(limit).ok()),
+            allowed: &self.tenant.settings.engines,
+            excluded,
+        }
     }
 
-    /// Returns an answer with a new id and without items.
-    pub(super) fn empty_answer(&self, protocol: Protocol) -> Answer {
-        Answer {
-            id: match protocol {
-                Protocol::Chat => chat::new_answer_id(),
-                Protocol::Responses => responses::new_answer_id(),
-                Protocol::Messages => messages::new_answer_id(),
-            },
-            model: self.request.model.clone(),
-            items: Vec::new(),
-            stop: StopReason::EndOfTurn,
-            usage: Usage { prompt_tokens: self.tokens.len(), ..Usage::default() },
+    /// Compares the prediction with the count of an answer, and reports the flags that its engine seems to lack. `usage` is
+    /// the engine's JSON.
+    pub(super) fn examine(&self, engine: &Engine, answer: &Answer, usage: &Value) {
+        let (source, is_right) = (self.prompt.source, answer.usage.prompt_tokens == self.prompt.tokens.len());
+        if self.prompt.is_exact && usage["prompt_tokens"].is_u64() {
+            let result = if is_right { "right" } else { "wrong" };
+            metrics::counter!("hearth_gateway_predictions_total", "result" => result).increment(1);
+            if !is_right {
+                let next =
+                    if source == PromptSource::Files { PromptSource::Engine } else { PromptSource::Estimate };
+                self.turn.update_findings(|findings| findings.source = findings.source.max(next));
+                engine.replace_misprediction(true);
+                engine.advise(
+                    "a prompt had another number of tokens than the gateway predicted. Answers are not affected. Such sessions \
+                     use the engine's /tokenize, or stay on their engines",
+                );
+            }
+        }
+        let has_markers =
+            |item: &AnswerItem| matches!(item, AnswerItem::Text(text) if text.contains("</think>"));
+        if answer.items.first().is_some_and(has_markers) {
+            engine.advise("an answer has `</think>` in its text; if the model reasons, start the engine with --reasoning-parser NAME");
+        }
+        let is_vllm_chat = !engine.traits().is_sglang && self.request.protocol.has_conversation();
+        if is_vllm_chat && usage.is_object() && usage["prompt_tokens_details"].is_null() {
+            engine.advise(
+                "answers report no cached tokens; start the engine with --enable-prompt-tokens-details",
+            );
         }
     }
 
     /// Records the times and the tokens of an answer under the names of OpenTelemetry.
     pub(super) fn measure(&self, answer: &Answer, first_token_s: f64, total_s: f64) {
         let Usage { prompt_tokens, cached_tokens, output_tokens, .. } = answer.usage;
-        let model =
-            || [("gen_ai_operation_name", "chat".to_owned()), ("gen_ai_request_model", answer.model.clone())];
-        metrics::histogram!("gen_ai_server_time_to_first_token", &model()).record(first_token_s);
-        metrics::histogram!("gen_ai_server_request_duration", &model()).record(total_s);
-        if output_tokens > 1 {
+        let operation = match self.request.protocol {
+            Protocol::Completions => "text_completion",
+            Protocol::Embeddings => "embeddings",
+            Protocol::Chat | Protocol::Responses | Protocol::Messages => "chat",
+        };
+        let labels = || {
+            [("gen_ai_operation_name", operation.to_owned()), ("gen_ai_request_model", answer.model.clone())]
+        };
+        metrics::histogram!("gen_ai_server_request_duration", &labels()).record(total_s);
+        // An answer that is not streamed arrives as a whole.
+        if self.request.is_streamed {
+            metrics::histogram!("gen_ai_server_time_to_first_token", &labels()).record(first_token_s);
+        }
+        if self.request.is_streamed && output_tokens > 1 {
             let token_s = (total_s - first_token_s) / (output_tokens - 1) as f64;
-            metrics::histogram!("gen_ai_server_time_per_output_token", &model()).record(token_s);
+            metrics::histogram!("gen_ai_server_time_per_output_token", &labels()).record(token_s);
         }
         let span = tracing::Span::current();
+        span.record("gen_ai.operation.name", operation);
         span.record("gen_ai.usage.input_tokens", prompt_tokens);
         span.record("gen_ai.usage.cache_read.input_tokens", cached_tokens);
         span.record("gen_ai.usage.output_tokens", output_tokens);
@@ -116,63 +242,4 @@ impl EngineRequest {
             metrics::counter!("hearth_gateway_tokens_total", "kind" => kind).increment(tokens as u64);
         }
     }
-
-    /// Adds what an engine needs to render and parse the conversation itself.
-    fn add_chat_fields(&self, body: &mut Value) {
-        let request = &self.request;
-        let (messages, tools) = self.served.model.engine_input(&request.conversation);
-        body["messages"] = messages;
-        if request.continues_text() {
-            body["continue_final_message"] = true.into();
-            body["add_generation_prompt"] = false.into();
-        }
-        if !request.conversation.tools.is_empty() {
-            body["tools"] = tools;
-            body["parallel_tool_calls"] = (!request.reply.has_one_call_at_most).into();
-            body["tool_choice"] = match &request.tool_choice {
-                ToolChoice::Auto => "auto".into(),
-                ToolChoice::None => "none".into(),
-                ToolChoice::Required | ToolChoice::AnyOf(_) => "required".into(),
-                ToolChoice::Named(name) => json!({ "type": "function", "function": { "name": name } }),
-            };
-        }
-        if !request.template_arguments.is_empty() {
-            body["chat_template_kwargs"] = json!(request.template_arguments);
-        }
-    }
-}
-
-/// Returns the events in a part of the engine's answer.
-pub(super) fn read_chunk(
-    parser: &mut OutputParser,
-    call_ids: &mut CallIdWriter,
-    chunk: Chunk,
-    answer: &mut Answer,
-) -> Result<Vec<OutputEvent>, ApiError> {
-    let mut events = parser.end_calls(chunk.events);
-    if !chunk.text.is_empty() {
-        events.append(&mut parser.push(&chunk.text)?);
-    }
-    let is_last = chunk.finish_reason.is_some();
-    let is_limit = chunk.finish_reason.as_deref() == Some("length");
-    if is_last {
-        events.append(&mut parser.finish(!is_limit)?);
-    }
-    let events = call_ids.assign(events, is_last);
-    if is_last {
-        let has_calls = answer.items.iter().any(|item| matches!(item, AnswerItem::ToolCall(_)))
-            || events.iter().any(|event| matches!(event, OutputEvent::ToolCall(_)));
-        answer.stop = match chunk.stop_sequence {
-            _ if is_limit => StopReason::Length,
-            _ if has_calls => StopReason::ToolCalls,
-            Some(sequence) => StopReason::StopSequence(sequence),
-            None => StopReason::EndOfTurn,
-        };
-    }
-    if let Some(usage) = chunk.usage {
-        answer.usage.prompt_tokens = usage.prompt_tokens;
-        answer.usage.cached_tokens = usage.cached_tokens().min(usage.prompt_tokens);
-        answer.usage.output_tokens = usage.completion_tokens;
-    }
-    Ok(events)
 }

@@ -1,9 +1,11 @@
 //! Writes the events of an answer to its client.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::response::sse::Event;
+use serde_json::Value;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::protocols::{Answer, ApiError, ErrorKind, EventEncoder, OutputEvent};
 
@@ -12,23 +14,31 @@ use crate::protocols::{Answer, ApiError, ErrorKind, EventEncoder, OutputEvent};
 const GENERATING_WAIT_MAX: Duration = Duration::from_secs(5);
 /// Time for which the last events of an answer wait for a slow client. The request no longer occupies an engine then.
 const ENDING_WAIT_MAX: Duration = Duration::from_secs(60);
+/// Time for which the response headers wait for an engine to accept the request. An error within this time gets its own
+/// HTTP status; a later error is an event.
+const ACCEPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time without an event after which a ping is sent. Claude Code and Codex end a stream that is silent for five minutes.
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Receives the events of an answer. A closed channel means that the client has disconnected.
 pub struct EventWriter {
     encoder: Box<dyn EventEncoder>,
     events: mpsc::Sender<Result<Event, ApiError>>,
     has_started: bool,
+    next_ping: Instant,
     remaining_wait: Duration,
 }
 
 impl EventWriter {
     /// Returns a writer for a protocol's events.
     pub fn new(encoder: Box<dyn EventEncoder>, events: mpsc::Sender<Result<Event, ApiError>>) -> Self {
-        Self { encoder, events, has_started: false, remaining_wait: GENERATING_WAIT_MAX }
+        let next_ping = Instant::now() + ACCEPT_TIMEOUT;
+        Self { encoder, events, has_started: false, next_ping, remaining_wait: GENERATING_WAIT_MAX }
     }
 
     async fn send(&mut self, events: Vec<Event>) -> Result<(), ApiError> {
         for event in events {
+            self.next_ping = Instant::now() + PING_INTERVAL;
             let Err(refused) = self.events.try_send(Ok(event)) else { continue };
             let began = Instant::now();
             let sent =
@@ -40,6 +50,26 @@ impl EventWriter {
         Ok(())
     }
 
+    /// Waits for `work`, and sends pings meanwhile if there is a `writer`.
+    pub(super) async fn with_pings<T>(
+        writer: Option<&mut Self>,
+        answer: &Answer,
+        work: impl Future<Output = Result<T, ApiError>>,
+    ) -> Result<T, ApiError> {
+        let Some(writer) = writer else { return work.await };
+        let mut work = std::pin::pin!(work);
+        loop {
+            // The ping is due also if the engine keeps sending chunks that the client does not receive yet.
+            if writer.next_ping <= Instant::now() {
+                let events = writer.encoder.ping(answer);
+                writer.send(events).await?;
+            }
+            if let Ok(result) = tokio::time::timeout_at(writer.next_ping, &mut work).await {
+                return result;
+            }
+        }
+    }
+
     pub(super) async fn start(&mut self, answer: &Answer) -> Result<(), ApiError> {
         self.has_started = true;
         let events = self.encoder.start(answer);
@@ -49,6 +79,11 @@ impl EventWriter {
     pub(super) async fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Result<(), ApiError> {
         let events = self.encoder.push(event, answer);
         self.send(events).await
+    }
+
+    pub(super) async fn pass_on(&mut self, chunk: Value, answer: &Answer) -> Result<(), ApiError> {
+        let event = self.encoder.pass_on(chunk, answer);
+        self.send(event.into_iter().collect()).await
     }
 
     pub(super) async fn finish(&mut self, answer: &Answer) -> Result<(), ApiError> {
@@ -66,7 +101,7 @@ impl EventWriter {
             // Clients expect the first events of an answer before an error.
             let _gone = self.start(answer).await;
         }
-        let events = self.encoder.fail(error);
+        let events = self.encoder.fail(error, answer);
         let _gone = self.send(events).await;
     }
 }

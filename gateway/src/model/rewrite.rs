@@ -1,6 +1,6 @@
 //! Rewrites of messages that a chat template would refuse, leave out or move.
 //!
-//! The rewrites that a template needs are found when it is loaded, by rendering short conversations. Each rewrite changes a
+//! The rewrites that a template needs are found by letting the engine render short conversations. Each rewrite changes a
 //! message where it stands, so that the prompt of a conversation remains a prefix of the next one.
 
 use std::collections::{BTreeSet, HashMap};
@@ -8,17 +8,16 @@ use std::mem::take;
 
 use serde_json::{Value, json};
 
-use super::probe::{self, TEXT};
-use crate::protocols::conversation::Conversation;
+use super::probe;
 
-/// The field of a message in which the renderer and engines expect reasoning.
-pub(super) const REASONING_FIELD: &str = "reasoning_content";
 /// Length of the ids of calls that Mistral's templates require.
 const SHORT_ID_BYTES: usize = 9;
 
 /// A change of messages. Several changes apply in the order of this declaration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Rewrite {
+enum Rewrite {
+    /// Developer messages become system messages. vLLM would move all of them to the front.
+    DeveloperAsSystem,
     /// All system messages become user messages.
     SystemAsUser,
     /// The system messages at the start are joined. Later ones become user messages.
@@ -29,129 +28,110 @@ pub(super) enum Rewrite {
     JoinUserToResult,
     /// The ids of calls have nine letters or digits.
     ShortIds,
-    /// The ids of calls are `functions.NAME:INDEX`, as Kimi K2 generates them.
-    NamedIds,
     /// Each call has a message of its own, which its result follows.
     OneCall,
-    /// The text beside calls is joined to their reasoning.
-    TextAsReasoning,
-    /// The reasoning is in the field with this name.
-    ReasoningIn(&'static str),
-    /// The reasoning is left out. The renderer would add it to the text, which the model has not learned.
-    NoReasoning,
 }
 
-/// Conversations, as for [`probe::conversation`], each with the rewrite that is tried if a template does not show it.
-const PROBES: [(&str, Rewrite); 11] = [
+/// Conversations, as for [`probe::messages`], each with the rewrite that is tried if a template does not show it.
+const PROBES: [(&str, Rewrite); 8] = [
     ("user user", Rewrite::JoinUsers),
     ("system user", Rewrite::SystemAsUser),
     ("system system user text system user system", Rewrite::OneSystem),
+    ("developer user text developer user", Rewrite::DeveloperAsSystem),
     ("user call result", Rewrite::ShortIds),
     ("system user call result", Rewrite::SystemAsUser),
     ("user call call result result", Rewrite::OneCall),
     ("user call result user", Rewrite::JoinUserToResult),
-    ("user reasoning call result", Rewrite::ReasoningIn("reasoning")),
-    ("user reasoning call result", Rewrite::ReasoningIn("thinking")),
-    ("user reasoning call result", Rewrite::ReasoningIn("thought")),
-    ("user reasoning text call result", Rewrite::TextAsReasoning),
 ];
 
 /// The rewrites that a template needs.
-#[derive(Debug, Clone, Default)]
-pub(super) struct Rewrites(pub(super) BTreeSet<Rewrite>);
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Rewrites(BTreeSet<Rewrite>);
 
 impl Rewrites {
-    /// Adds the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
-    pub(super) fn extend_by_probing(&mut self, render: impl Fn(&Self, &Conversation) -> Option<String>) {
+    /// Returns the rewrites for a template that cannot be examined. No template moves or refuses system messages after them.
+    pub(super) fn for_unknown_template() -> Self {
+        Self([Rewrite::OneSystem].into())
+    }
+
+    /// Returns the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
+    ///
+    /// `joins_itself` means that `render` joins messages that an engine would not join.
+    pub(super) fn by_probing(joins_itself: bool, render: impl Fn(Vec<Value>) -> Option<String>) -> Self {
+        let mut found = Self::default();
         for (script, rewrite) in PROBES {
-            let (conversation, mut extended) = (probe::conversation(script), self.clone());
+            let prompt = |rewrites: &Self| {
+                render(rewrites.apply(probe::messages(script)))
+                    .filter(|prompt| probe::is_shown(script, prompt))
+            };
+            let (before, mut extended) = (prompt(&found), found.clone());
             extended.0.insert(rewrite);
-            let [before, after] = [&*self, &extended]
-                .map(|rewrites| render(rewrites, &conversation).filter(|prompt| shows(script, prompt)));
-            // The renderer applies these two by itself, but an engine that receives the messages does not.
-            let is_implicit = matches!(rewrite, Rewrite::JoinUsers | Rewrite::OneSystem) && before == after;
-            if after.is_some() && (before.is_none() || is_implicit) {
-                *self = extended;
+            let is_implicit = joins_itself && matches!(rewrite, Rewrite::JoinUsers | Rewrite::OneSystem);
+            if before.is_none() && prompt(&extended).is_some()
+                || is_implicit && before.is_some() && before == prompt(&extended)
+            {
+                found = extended;
             }
         }
+        found
     }
 
-    /// Returns the messages of a conversation for the template.
-    pub(super) fn template_messages(&self, conversation: &Conversation) -> Vec<Value> {
-        self.0.iter().fold(conversation.to_messages(), |messages, rewrite| rewrite.apply(messages))
+    /// Adds the rewrites that the template of another engine needs.
+    pub fn extend(&mut self, other: &Self) {
+        self.0.extend(&other.0);
     }
 
-    /// Returns the messages of a conversation for an engine, which accepts reasoning only as a string in its own field.
-    pub(super) fn engine_messages(&self, conversation: &Conversation) -> Vec<Value> {
-        let rewrites =
-            self.0.range(..Rewrite::TextAsReasoning).chain([&Rewrite::ReasoningIn(REASONING_FIELD)]);
-        rewrites.fold(conversation.to_messages(), |messages, rewrite| rewrite.apply(messages))
+    /// Returns the rewritten messages.
+    pub fn apply(&self, messages: Vec<Value>) -> Vec<Value> {
+        self.0.iter().fold(messages, |messages, rewrite| rewrite.apply(messages))
     }
 }
 
 impl Rewrite {
     fn apply(self, mut messages: Vec<Value>) -> Vec<Value> {
         match self {
-            Self::SystemAsUser => turn_systems_into_users(&mut messages),
-            Self::OneSystem => {
-                let leading = messages.iter().take_while(|message| message["role"] == "system").count();
-                turn_systems_into_users(&mut messages[leading..]);
-                join_messages(&mut messages, "system", "system");
+            Self::DeveloperAsSystem => {
+                change_role(&mut messages, |message| message["role"] == "developer", "system")
             }
-            Self::JoinUsers => join_messages(&mut messages, "user", "user"),
-            Self::JoinUserToResult => join_messages(&mut messages, "tool", "user"),
-            Self::ShortIds => replace_ids(&mut messages, |index, id, _| {
-                let is_short = id.len() == SHORT_ID_BYTES && id.chars().all(char::is_alphanumeric);
-                if is_short { id.to_owned() } else { format!("{index:0SHORT_ID_BYTES$}") }
-            }),
-            Self::NamedIds => {
-                replace_ids(&mut messages, |index, _, name| format!("functions.{name}:{index}"));
+            Self::SystemAsUser | Self::OneSystem => {
+                let leading = messages
+                    .iter()
+                    .take_while(|message| self == Self::OneSystem && is_system(message))
+                    .count();
+                if leading > 1 {
+                    change_role(&mut messages[..leading], is_system, "system");
+                }
+                // As a user message, a reminder after a result would begin a new turn, and templates drop the reasoning
+                // of earlier turns.
+                join_messages(&mut messages, "tool", is_system);
+                change_role(&mut messages[leading..], is_system, "user");
+                join_messages(&mut messages, "system", is_system);
             }
+            Self::JoinUsers => join_messages(&mut messages, "user", |message| message["role"] == "user"),
+            Self::JoinUserToResult => {
+                join_messages(&mut messages, "tool", |message| message["role"] == "user")
+            }
+            Self::ShortIds => shorten_ids(&mut messages),
             Self::OneCall => return split_calls(messages),
-            Self::TextAsReasoning => {
-                for message in messages.iter_mut().filter(|message| message.get("tool_calls").is_some()) {
-                    if let Some(mut reasoning) = take_reasoning(message) {
-                        append(&mut reasoning, std::mem::replace(&mut message["content"], "".into()));
-                        message[REASONING_FIELD] = reasoning;
-                    }
-                }
-            }
-            Self::ReasoningIn(field) => {
-                for message in &mut messages {
-                    if let Some(reasoning) = take_reasoning(message) {
-                        message[field] = reasoning;
-                    }
-                }
-            }
-            Self::NoReasoning => messages.iter_mut().for_each(|message| drop(take_reasoning(message))),
         }
         messages
     }
 }
 
-/// Whether a prompt contains all items of a probe, with instructions and user messages in their order.
-///
-/// Text is optional, because some models cannot generate it beside a call.
-fn shows(script: &str, prompt: &str) -> bool {
-    let mut previous = 0;
-    script.split(' ').enumerate().all(|(index, kind)| match prompt.find(&probe::marker(kind, index)) {
-        Some(position) if matches!(kind, "system" | "user") => {
-            std::mem::replace(&mut previous, position) <= position
-        }
-        found => found.is_some() || kind == TEXT,
-    })
+fn is_system(message: &Value) -> bool {
+    message["role"] == "system" || message["role"] == "developer"
 }
 
-fn turn_systems_into_users(messages: &mut [Value]) {
-    for message in messages.iter_mut().filter(|message| message["role"] == "system") {
-        message["role"] = "user".into();
+fn change_role(messages: &mut [Value], is_changed: impl Fn(&Value) -> bool, role: &str) {
+    for message in messages.iter_mut().filter(|message| is_changed(message)) {
+        message["role"] = role.into();
     }
 }
 
-/// Joins each message with the role `later` to a directly preceding one with the role `earlier`.
-fn join_messages(messages: &mut Vec<Value>, earlier: &str, later: &str) {
+/// Joins each message that `is_later` to a directly preceding one with the role `earlier`.
+fn join_messages(messages: &mut Vec<Value>, earlier: &str, is_later: impl Fn(&Value) -> bool) {
     messages.dedup_by(|next, previous| {
-        let is_joined = previous["role"] == earlier && next["role"] == later;
+        let is_joined = previous["role"] == earlier && is_later(next);
         if is_joined {
             append(&mut previous["content"], next["content"].take());
         }
@@ -180,15 +160,16 @@ fn append(content: &mut Value, added: Value) {
     }
 }
 
-/// Replaces the ids in calls and results. `new_id` receives the index, the id and the name of a call.
-fn replace_ids(messages: &mut [Value], new_id: impl Fn(usize, &str, &str) -> String) {
+/// Replaces the ids in calls and results by the numbers of the calls, unless they are short already.
+fn shorten_ids(messages: &mut [Value]) {
     let (mut replaced, mut index) = (HashMap::new(), 0);
     for message in messages {
         for call in message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten() {
-            let [id, name] =
-                [&call["id"], &call["function"]["name"]].map(|text| text.as_str().unwrap_or_default());
-            let id = Value::from(new_id(index, id, name));
-            replaced.insert(std::mem::replace(&mut call["id"], id.clone()), id);
+            let id = call["id"].as_str().unwrap_or_default();
+            if id.len() != SHORT_ID_BYTES || !id.chars().all(char::is_alphanumeric) {
+                let short = Value::from(format!("{index:0SHORT_ID_BYTES$}"));
+                replaced.insert(std::mem::replace(&mut call["id"], short.clone()), short);
+            }
             index += 1;
         }
         if let Some(id) = replaced.get(&message["tool_call_id"]) {
@@ -216,15 +197,4 @@ fn split_calls(messages: Vec<Value>) -> Vec<Value> {
         split.extend(results);
     }
     split
-}
-
-/// Removes the reasoning from a message, and returns it as one string.
-fn take_reasoning(message: &mut Value) -> Option<Value> {
-    Some(match message.as_object_mut()?.shift_remove(REASONING_FIELD)? {
-        Value::Array(parts) => {
-            let parts = parts.iter().filter_map(Value::as_str).filter(|part| !part.is_empty());
-            parts.collect::<Vec<_>>().join("\n").into()
-        }
-        text => text,
-    })
 }

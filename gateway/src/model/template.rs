@@ -1,35 +1,27 @@
 //! The chat template of a model, which turns a conversation into the text of a prompt.
 
+use std::cell::RefCell;
 use std::collections::HashMap;
 use std::path::Path;
 
-use anyhow::Context;
-use chrono::{DateTime, Local};
+use anyhow::{Context, ensure};
 use dynamo_renderer::{
     ChatTemplate, ContextMixins, OAIChatLikeRequest, PromptFormatter, kimi_k3_formatter_for,
-    may_be_fix_tool_schema, native_formatter_for,
+    native_formatter_for,
 };
 use minijinja::Value as TemplateValue;
-use serde_json::Value;
+use serde_json::{Map, Value, json};
 
-use super::rewrite::{REASONING_FIELD, Rewrite, Rewrites};
-use crate::protocols::conversation::{Conversation, ToolDefinition};
-use crate::protocols::{ApiError, GenerateRequest};
+use super::{ChatInput, template_arguments};
 
-/// The function with which templates write the current date.
-const DATE_FUNCTION: &str = "strftime_now(";
-
-/// The start of the calls of Kimi K2, which generates their ids itself.
-const NAMED_IDS_MARKER: &str = "<|tool_calls_section_begin|>";
+/// Marks the end of a text that the model continues. Real messages do not contain it.
+const TEXT_END: char = '\u{1}';
 
 /// A chat template.
 pub(super) struct Template {
     formatter: PromptFormatter,
-    /// Empty for the native formatters of the renderer.
+    /// The text of the template; empty for the native formatters of the renderer.
     source: String,
-    rewrites: Rewrites,
-    /// The formats of dates in the template. The n-th one is shown by the variable `session_date_n`.
-    dates: Vec<String>,
 }
 
 impl Template {
@@ -47,13 +39,12 @@ impl Template {
         let native = native_formatter_for(&model_type, &name)
             .or_else(|| kimi_k3_formatter_for(&model_type, &name, true));
         if let Some(formatter) = native {
-            return Ok(Self::new(formatter, String::new(), Vec::new()));
+            return Ok(Self { formatter, source: String::new() });
         }
         let mut config = read("tokenizer_config.json")?;
         if let Ok(source) = std::fs::read_to_string(folder.join("chat_template.jinja")) {
             config["chat_template"] = source.into();
         }
-        let mut dates = Vec::new();
         let sources: Vec<&mut Value> = match &mut config["chat_template"] {
             // Several templates, each with a name.
             Value::Array(named) => named.iter_mut().map(|entry| &mut entry["template"]).collect(),
@@ -64,7 +55,7 @@ impl Template {
             let text = template.as_str().with_context(|| {
                 format!("{} has no chat template; add the file chat_template.jinja", folder.display())
             })?;
-            let text = replace_list_methods(&replace_dates(text, &mut dates));
+            let text = replace_list_methods(text);
             source.push_str(&text);
             *template = text.into();
         }
@@ -79,113 +70,69 @@ impl Template {
             serde_json::from_value(config).context("tokenizer_config.json is invalid")?;
         let formatter = PromptFormatter::from_parts(config, ContextMixins::default(), false)
             .with_context(|| format!("the chat template of {} is invalid", folder.display()))?;
-        Ok(Self::new(formatter, source, dates))
+        Ok(Self { formatter, source })
     }
 
-    fn new(formatter: PromptFormatter, source: String, dates: Vec<String>) -> Self {
-        let mut rewrites = Rewrites::default();
-        if !source.is_empty() && !source.contains(REASONING_FIELD) {
-            rewrites.0.insert(Rewrite::NoReasoning);
+    /// Renders a prompt. `fields` are the other fields of the request.
+    pub(super) fn render(&self, mut input: ChatInput, fields: &Map<String, Value>) -> anyhow::Result<String> {
+        ensure!(
+            fields.get("chat_template").is_none_or(Value::is_null),
+            "the request has a template of its own"
+        );
+        self.prepare_like_vllm(&mut input);
+        let is_continued = fields.get("continue_final_message") == Some(&true.into());
+        if let Some(Value::String(text)) = input.messages.last_mut().and_then(|last| last.get_mut("content"))
+        {
+            text.extend(is_continued.then_some(TEXT_END));
         }
-        if source.contains(NAMED_IDS_MARKER) {
-            rewrites.0.insert(Rewrite::NamedIds);
-        }
-        let template = Self { formatter, source, rewrites: Rewrites::default(), dates };
-        rewrites.extend_by_probing(|rewrites, conversation| {
-            template.format(rewrites, conversation, thinking_arguments(true), true).ok()
-        });
-        Self { rewrites, ..template }
-    }
-
-    /// The text of the template.
-    pub(super) fn source(&self) -> &str {
-        &self.source
-    }
-
-    /// The changes of messages that the template needs.
-    pub(super) fn rewrites(&self) -> &Rewrites {
-        &self.rewrites
-    }
-
-    /// Renders a conversation. `is_continued` adds the start of the answer.
-    pub(super) fn render(
-        &self,
-        request: &GenerateRequest,
-        conversation: &Conversation,
-        is_continued: bool,
-        started: DateTime<Local>,
-    ) -> Result<String, ApiError> {
-        let mut arguments = request.template_arguments.clone();
-        for (index, format) in self.dates.iter().enumerate() {
-            arguments.insert(format!("session_date_{index}"), started.format(format).to_string().into());
-        }
-        let format = |conversation: &Conversation| {
-            self.format(&self.rewrites, conversation, arguments.clone(), is_continued)
-        };
-        // Templates that iterate over arguments fail on others than objects, such as those of a call that was cut off.
-        let rendered =
-            format(conversation).or_else(|error| format(&conversation.with_object_arguments().ok_or(error)?));
-        rendered.map_err(|error| {
-            ApiError::invalid(format!("the chat template of the model refuses the conversation: {error:#}"))
-        })
-    }
-
-    /// Renders a conversation without a request; `None` if the template refuses it.
-    pub(super) fn render_probe(
-        &self,
-        probe: &Conversation,
-        is_thinking: bool,
-        is_continued: bool,
-    ) -> Option<String> {
-        self.format(&self.rewrites, probe, thinking_arguments(is_thinking), is_continued).ok()
-    }
-
-    fn format(
-        &self,
-        rewrites: &Rewrites,
-        conversation: &Conversation,
-        arguments: HashMap<String, Value>,
-        is_continued: bool,
-    ) -> anyhow::Result<String> {
         let PromptFormatter::OAI(formatter) = &self.formatter;
-        formatter.render(&TemplateInput { conversation, rewrites, arguments, is_continued })
+        let mut text = formatter.render(&TemplateInput {
+            messages: RefCell::new(Some(input.messages)),
+            tools: Some(input.tools).filter(|tools| !tools.is_empty()).map(TemplateValue::from_serialize),
+            arguments: template_arguments(fields).into_iter().collect(),
+            begins_answer: !is_continued && fields.get("add_generation_prompt") != Some(&false.into()),
+        })?;
+        if is_continued {
+            text.truncate(text.rfind(TEXT_END).context("the template does not show the last message")?);
+        }
+        Ok(text)
     }
-}
 
-/// Returns the definitions of tools, with the optional fields that templates require.
-pub(super) fn template_tools(tools: &[ToolDefinition]) -> Option<TemplateValue> {
-    may_be_fix_tool_schema(tools.iter().map(ToolDefinition::to_template).collect())
-}
-
-/// Returns the variables with which templates turn reasoning on or off.
-fn thinking_arguments(is_thinking: bool) -> HashMap<String, Value> {
-    ["enable_thinking", "thinking"].map(|name| (name.to_owned(), is_thinking.into())).into()
+    /// Changes messages and tools as vLLM does before it renders them.
+    fn prepare_like_vllm(&self, input: &mut ChatInput) {
+        let is_used = |word: &str| self.source.is_empty() || self.source.contains(word);
+        let (has_reasoning, has_developer) =
+            (is_used("reasoning_content"), is_used("developer\"") || is_used("developer'"));
+        for message in input.messages.iter_mut().filter_map(Value::as_object_mut) {
+            if !has_reasoning {
+                // The renderer would add it to the text.
+                message.shift_remove("reasoning_content");
+            }
+            if let Some(role) = message.get_mut("role").filter(|role| !has_developer && *role == "developer")
+            {
+                *role = "system".into();
+            }
+            let calls = message.get_mut("tool_calls").and_then(Value::as_array_mut).into_iter().flatten();
+            for arguments in calls.filter_map(|call| call.get_mut("function")?.get_mut("arguments")) {
+                // The native formatters read the arguments as text.
+                if let Some(text) = arguments.as_str().filter(|_| !self.source.is_empty()) {
+                    *arguments = serde_json::from_str(text).unwrap_or_else(|_| json!({}));
+                }
+            }
+        }
+        for function in input.tools.iter_mut().filter_map(|tool| tool.get_mut("function")?.as_object_mut()) {
+            let names =
+                ["name", "description", "parameters", "strict", "defer_loading"].into_iter().enumerate();
+            let fields = names.filter_map(|(index, name)| {
+                Some((name.to_owned(), function.swap_remove(name).or((index < 3).then_some(Value::Null))?))
+            });
+            *function = fields.collect();
+        }
+    }
 }
 
 fn text_of(value: &Value) -> String {
     value.as_str().unwrap_or("default").to_owned()
-}
-
-/// Replaces the current date by that of the session, because a new date would change the prompts of all sessions at
-/// midnight.
-fn replace_dates(source: &str, formats: &mut Vec<String>) -> String {
-    let mut replaced = String::new();
-    let mut rest = source;
-    while let Some((before, after)) = rest.split_once(DATE_FUNCTION) {
-        replaced.push_str(before);
-        let quote = after.chars().next().filter(|quote| matches!(quote, '"' | '\''));
-        let call = quote.and_then(|quote| after[1..].split_once(&format!("{quote})")));
-        if let Some((format, following)) = call {
-            // The renderer tests templates without this variable.
-            replaced.push_str(&format!("(session_date_{}|default(''))", formats.len()));
-            formats.push(format.to_owned());
-            rest = following;
-        } else {
-            replaced.push_str(DATE_FUNCTION);
-            rest = after;
-        }
-    }
-    replaced + rest
 }
 
 /// Replaces `append` and `pop(0)` on the lists of namespaces by assignments, because MiniJinja's lists are immutable.
@@ -208,35 +155,34 @@ fn replace_list_methods(source: &str) -> String {
 }
 
 /// The variables of a template.
-struct TemplateInput<'a> {
-    conversation: &'a Conversation,
-    rewrites: &'a Rewrites,
+struct TemplateInput {
+    /// The renderer takes the messages once, which saves a copy of the whole conversation.
+    messages: RefCell<Option<Vec<Value>>>,
+    tools: Option<TemplateValue>,
     arguments: HashMap<String, Value>,
-    is_continued: bool,
+    begins_answer: bool,
 }
 
-impl OAIChatLikeRequest for TemplateInput<'_> {
+impl OAIChatLikeRequest for TemplateInput {
     fn model(&self) -> String {
         // No formatter reads it.
         String::new()
     }
 
     fn messages(&self) -> TemplateValue {
-        TemplateValue::from_serialize(self.template_messages_json_override())
+        TemplateValue::from_serialize(&*self.messages.borrow())
     }
 
     fn template_messages_json_override(&self) -> Option<Value> {
-        Some(self.rewrites.template_messages(self.conversation).into())
+        self.messages.take().map(Value::Array)
     }
 
     fn tools(&self) -> Option<TemplateValue> {
-        // Also if none may be called, because the prompt would begin differently.
-        let tools = Some(&self.conversation.tools).filter(|tools| !tools.is_empty())?;
-        template_tools(tools)
+        self.tools.clone()
     }
 
     fn should_add_generation_prompt(&self) -> bool {
-        self.is_continued
+        self.begins_answer
     }
 
     fn chat_template_args(&self) -> Option<&HashMap<String, Value>> {

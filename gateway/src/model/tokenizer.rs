@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use anyhow::Context;
-use dynamo_renderer::dynamo_tokenizers::{create_tokenizer_from_file, traits};
+use dynamo_renderer::dynamo_tokenizers::{HuggingFaceTokenizer, create_tokenizer_from_file, traits};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use serde::Deserialize;
@@ -54,8 +54,7 @@ impl CachedTokenizer {
     pub(super) fn load(folder: &Path) -> anyhow::Result<Self> {
         let file = FILES.iter().map(|name| folder.join(name)).find(|path| path.exists());
         let file = file.with_context(|| format!("{} has no tokenizer.json", folder.display()))?;
-        let path = file.to_str().with_context(|| format!("{} is not a valid path", file.display()))?;
-        let tokenizer = create_tokenizer_from_file(path)
+        let tokenizer = read_tokenizer(&file, folder)
             .with_context(|| format!("cannot read the tokenizer in {}", file.display()))?;
         let markers = read_markers(folder);
         if !markers.iter().any(Marker::begins_segment) {
@@ -105,6 +104,16 @@ impl Marker {
     fn begins_segment(&self) -> bool {
         !self.lstrip && !self.single_word && self.content.starts_with(['<', '['])
     }
+}
+
+fn read_tokenizer(file: &Path, folder: &Path) -> anyhow::Result<Arc<dyn traits::Tokenizer>> {
+    if !file.ends_with(FILES[0]) {
+        return create_tokenizer_from_file(file.to_str().context("the path is not valid text")?);
+    }
+    let mut tokenizer = tokenizers::Tokenizer::from_file(file).map_err(anyhow::Error::from_boxed)?;
+    // Many files keep these two settings from the training. Engines ignore them.
+    tokenizer.with_padding(None).with_truncation(None).map_err(anyhow::Error::from_boxed)?;
+    Ok(Arc::new(HuggingFaceTokenizer::from_tokenizer_with_model_dir(tokenizer, folder)))
 }
 
 /// Returns the markers that the tokenizer searches in the unchanged text.

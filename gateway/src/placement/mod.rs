@@ -31,6 +31,8 @@ const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
+/// Time in which a GPU typically computes a token of a prompt. It applies if the router has no estimate.
+const TOKEN_TIME: Duration = Duration::from_micros(100);
 /// Limit of the sessions whose last engine is remembered.
 const SESSIONS_MAX: u64 = 65_536;
 
@@ -57,6 +59,8 @@ pub struct Placement {
 pub struct PlacementRequest<'a> {
     /// The tokens of the prompt.
     pub tokens: &'a Arc<[u32]>,
+    /// Whether `tokens` only stand for the bytes of the prompt, so that the router knows none of their blocks.
+    pub is_estimate: bool,
     /// The name of the request's session.
     pub session: &'a str,
     /// The name of the session that has started this session as a subagent.
@@ -81,6 +85,8 @@ pub struct PlacedRequest {
     pub is_routed: bool,
     /// Tokens of the prompt that the engine has to compute, if the router knows it.
     pub computed_tokens: Option<usize>,
+    /// The expected time until the first token.
+    pub first_token_after: Duration,
     reservation: Option<Reservation>,
 }
 
@@ -136,7 +142,7 @@ impl Placement {
 
     /// Whether one of the `allowed` engines serves the model. An empty list allows all.
     pub fn has_engine(&self, allowed: &[String]) -> bool {
-        allowed.is_empty() || self.engines().iter().any(|engine| is_listed(engine, allowed))
+        allowed.is_empty() || self.engines().iter().any(|engine| engine.is_among(allowed))
     }
 
     /// The numbers of running and of waiting requests.
@@ -166,7 +172,7 @@ impl Placement {
             return Err(self.unavailable());
         }
         if !allowed.is_empty() {
-            let count = engines.iter().filter(|engine| is_listed(engine, allowed)).count().max(1);
+            let count = engines.iter().filter(|engine| engine.is_among(allowed)).count().max(1);
             let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
@@ -201,7 +207,7 @@ impl Placement {
         let is_allowed = |engine: &&Arc<Engine>| {
             engine.is_available()
                 && !request.excluded.contains(&engine.name)
-                && (request.allowed.is_empty() || is_listed(engine, request.allowed))
+                && engine.is_among(request.allowed)
         };
         let engines = self.engines();
         let choice = &request.hints.engines;
@@ -209,6 +215,10 @@ impl Placement {
         if candidates.is_empty() {
             return Err(self.unavailable());
         }
+        let fits = |engine: &Arc<Engine>| {
+            engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
+        };
+        prefer(&mut candidates, fits);
         let requests_max = self.engine_requests.load(Ordering::Relaxed);
         prefer(&mut candidates, |engine| engine.request_count() < requests_max);
         // The router receives the KV events for a prefix that was just computed only some time later, so the gateway
@@ -247,6 +257,7 @@ impl Placement {
             rank,
             is_routed: placed.is_some(),
             computed_tokens: plan.map(|plan| request.tokens.len().saturating_sub(plan.cached)),
+            first_token_after: plan.map_or(TOKEN_TIME * request.tokens.len() as u32, |plan| plan.compute),
             reservation: placed.map(|(_, reservation)| reservation),
         })
     }
@@ -272,7 +283,11 @@ impl Placement {
         request: &PlacementRequest<'_>,
         candidates: &[&Arc<Engine>],
     ) -> Option<(EngineRank, (router::PlacePromptResponse, Reservation))> {
-        let hearth = self.hearth.clone()?;
+        // Without the blocks of a prompt, the router knows only the load of the engines, and would move running sessions.
+        let hearth = self
+            .hearth
+            .clone()
+            .filter(|_| !request.is_estimate || !self.last_ranks.contains_key(request.session))?;
         let deadline = Instant::now() + self.router_timeout();
         let chain = self.chain(&hearth, request).await?;
         // The reservation is created before the call, because the router may reserve an engine even if its answer
@@ -327,7 +342,9 @@ impl Placement {
             self.block_tokens.store(chain.block_size, Ordering::Relaxed);
         }
         let salt = request.hints.cache_salt.as_deref();
-        chain.block_hashes = local_hashes(request.tokens, chain.block_size, Some(&self.adapter), salt);
+        if !request.is_estimate {
+            chain.block_hashes = local_hashes(request.tokens, chain.block_size, Some(&self.adapter), salt);
+        }
         Some(chain)
     }
 }
@@ -344,10 +361,6 @@ impl PlacementRequest<'_> {
             ..router::PlacePromptRequest::default()
         }
     }
-}
-
-fn is_listed(engine: &Engine, names: &[String]) -> bool {
-    names.iter().any(|name| is_called(&engine.name, name))
 }
 
 /// Keeps only the engines with a property, unless none has it. Returns whether one has it.
@@ -415,6 +428,7 @@ mod tests {
     fn request<'a>(tokens: &'a Arc<[u32]>, hints: &'a RequestHints) -> PlacementRequest<'a> {
         PlacementRequest {
             tokens,
+            is_estimate: false,
             session: "s",
             parent: None,
             is_first_turn: true,

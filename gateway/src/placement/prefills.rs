@@ -232,7 +232,7 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::engines::Engine;
+    use crate::engines::{Engine, EngineClient};
 
     /// A first turn with 5,000 shared tokens, and `own` others.
     fn first_turn(prefills: &Prefills, name: u32, own: usize) -> Prefill {
@@ -280,7 +280,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_later_turn_follows_only_a_computed_prefix_that_is_most_of_its_prompt() {
-        let engine = Arc::new(Engine::new("one".into(), "", Engine::http_client().expect("a client")));
+        let engine = Arc::new(Engine::new("one".into(), "", EngineClient::new(&[], None)));
         for (is_first_turn, own, is_computed, follows) in [
             (true, 90_000, true, true),
             (false, 100, true, true),

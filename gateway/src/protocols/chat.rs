@@ -1,129 +1,102 @@
-//! Chat completions: <https://platform.openai.com/docs/api-reference/chat>.
+//! Chat completions, completions and embeddings: <https://platform.openai.com/docs/api-reference/chat>.
+//!
+//! Engines serve these protocols themselves. The gateway reads the conversation of a request, and passes the answer on.
 
 use axum::response::sse::Event;
-use dynamo_protocols::types::{self as api, ChatCompletionStreamResponseDelta as Delta};
+use dynamo_protocols::types as api;
 use serde_json::{Map, Value, json};
 
-use super::{
-    Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, ReplyOptions,
-    StopReason, ToolChoice, Usage, new_id, parse_parts, to_u32, unix_seconds,
-};
+use super::{Answer, ApiError, EventEncoder, Fields, GenerateRequest, Protocol, parse_parts};
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, TOOLS_MAX, ToolCall, ToolDefinition, text_of,
 };
-use crate::protocols::hints::RequestHints;
 
-/// Sampling parameters that engines accept under the same name.
-pub(super) const SAMPLING: &[&str] = &[
-    "temperature",
-    "top_p",
-    "top_k",
-    "min_p",
-    "seed",
-    "stop",
-    "stop_token_ids",
-    "presence_penalty",
-    "frequency_penalty",
-    "repetition_penalty",
-    "logit_bias",
-    "min_tokens",
-    "ignore_eos",
-    "response_format",
-    "thinking_token_budget",
-];
-
-/// Parses a request.
-///
-/// # Errors
-/// [`ApiError`], which names the invalid field.
-pub fn parse(body: Value) -> Result<GenerateRequest, ApiError> {
-    let mut fields = Fields::new(body, "the request")?;
-    let mut conversation = Conversation::default();
-    for (index, message) in fields.list("messages")?.into_iter().enumerate() {
-        let contents = parse_message(message)?;
-        conversation.items.extend(contents.into_iter().map(|content| Item { message: Some(index), content }));
+/// Reads the fields of a request that contain its prompt.
+pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    if let Some(Value::Object(options)) = fields.take("stream_options").filter(|_| request.is_streamed) {
+        request.reply.includes_usage = options.get("include_usage") == Some(&true.into());
+        request.fields.insert("stream_options".into(), options.into());
     }
-    if conversation.items.is_empty() {
+    if request.protocol != Protocol::Chat {
+        // vLLM also embeds conversations.
+        let names =
+            if request.protocol == Protocol::Completions { &["prompt"][..] } else { &["input", "messages"] };
+        let prompt = names.iter().find_map(|name| Some(((*name).to_owned(), fields.take(name)?)));
+        request
+            .fields
+            .extend([prompt.ok_or_else(|| ApiError::invalid(format!("`{}` is missing", names[0])))?]);
+        return Ok(());
+    }
+    for mut tool in fields.list("tools")? {
+        request.hints.take_markers(&mut tool, 0);
+        request.conversation.tools.push(parse_tool(tool)?);
+    }
+    for (index, mut message) in fields.list("messages")?.into_iter().enumerate() {
+        let markers = request.hints.markers.len();
+        request.hints.take_markers(&mut message, 0);
+        request.conversation.items.extend(parse_message(index, message)?);
+        request.hints.move_markers(markers, request.conversation.items.len());
+    }
+    if request.conversation.items.is_empty() {
         return Err(ApiError::invalid("`messages` is empty"));
     }
-    for tool in fields.list("tools")? {
-        conversation.tools.extend(parse_tool(tool)?);
-    }
-    if !fields.list("functions")?.is_empty() {
+    let has_free_text = request.conversation.tools.iter().any(|tool| tool.takes_free_text);
+    if has_free_text && fields.take("n").is_some_and(|count| count != 1) {
         return Err(ApiError::invalid(
-            "`functions` is not supported; send `tools`, and read `tool_calls` in the answer",
+            "`n` is not 1 although a tool is `custom`; send one request for each answer",
         ));
     }
-    if fields.take("n").is_some_and(|count| count != 1) {
-        return Err(ApiError::invalid("`n` is not 1; send one request for each answer"));
-    }
-    let mut sampling = Map::new();
-    fields.move_to(&mut sampling, SAMPLING);
-    fields.move_to(&mut sampling, &["max_tokens"]);
-    if let Some(limit) = fields.take("max_completion_tokens") {
-        sampling.insert("max_tokens".into(), limit);
-    }
-    let mut template_arguments = std::collections::HashMap::new();
-    if let Some(Value::Object(arguments)) = fields.take("chat_template_kwargs") {
-        template_arguments.extend(arguments);
-    }
-    if let Some(effort) = fields.take("reasoning_effort") {
-        template_arguments.insert("reasoning_effort".into(), effort);
-    }
-    let stream_options = fields.take("stream_options").unwrap_or_default();
-    Ok(GenerateRequest {
-        model: fields.required("model")?,
-        tool_choice: parse_tool_choice(fields.take("tool_choice"), &conversation)?,
-        conversation,
-        sampling,
-        template_arguments,
-        is_streamed: fields.optional("stream")?.unwrap_or_default(),
-        hints: RequestHints::take_from(&mut fields),
-        reply: ReplyOptions {
-            has_one_call_at_most: fields.take("parallel_tool_calls") == Some(false.into()),
-            includes_usage: stream_options["include_usage"] == true,
-            ..ReplyOptions::default()
-        },
-        ignored: fields.into_unknown(),
-    })
+    read_tool_choice(fields.take("tool_choice"), request)
 }
 
-fn parse_message(message: Value) -> Result<Vec<ItemContent>, ApiError> {
+fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     let mut fields = Fields::new(message, "a message")?;
-    let parts = parse_parts(fields.take("content").unwrap_or_default())?;
-    match fields.required::<String>("role")?.as_str() {
-        "system" | "developer" => Ok(vec![ItemContent::System(parts)]),
-        "user" => Ok(vec![ItemContent::User(parts)]),
+    let (role, content): (String, _) = (fields.required("role")?, fields.take("content").unwrap_or_default());
+    let mut unchanged = Map::new();
+    if role == "developer" {
+        unchanged.insert("role".into(), role.clone().into());
+    } else if role == "assistant" && !content.is_string() {
+        unchanged.insert("content".into(), content.clone());
+    }
+    let parts = parse_parts(content)?;
+    let contents = match role.as_str() {
+        "system" | "developer" => vec![ItemContent::System(parts)],
+        "user" => vec![ItemContent::User(parts)],
         "tool" | "function" => {
-            let call_id = fields.optional("tool_call_id")?.or(fields.optional("name")?).unwrap_or_default();
-            Ok(vec![ItemContent::ToolResult { call_id, parts }])
+            let id_field = if role == "tool" { "tool_call_id" } else { "name" };
+            vec![ItemContent::ToolResult { call_id: fields.optional(id_field)?.unwrap_or_default(), parts }]
         }
         "assistant" => {
-            let mut contents = Vec::new();
             // Engines and their clients use both names.
-            let reasoning = fields.take("reasoning_content").or_else(|| fields.take("reasoning"));
-            if let Some(Value::String(text)) = reasoning {
-                contents.push(ItemContent::Reasoning(text));
-            }
-            let text = text_of(&parts);
-            if !text.is_empty() {
-                contents.push(ItemContent::Text(text));
-            }
+            let reasoning = fields.optional("reasoning")?.or(fields.optional("reasoning_content")?);
+            let mut contents: Vec<_> = reasoning.map(ItemContent::Reasoning).into_iter().collect();
             let mut calls = fields.list("tool_calls")?;
             // The deprecated field `function_call` has no id. Its result refers to the call by the name of the
             // function.
             if let Some(function) = fields.take("function_call").filter(|_| calls.is_empty()) {
                 calls.push(json!({ "id": function["name"], "function": function }));
             }
+            let text = text_of(&parts);
+            if !text.is_empty() || calls.is_empty() {
+                contents.push(ItemContent::Text(text));
+            }
             for call in calls {
                 contents.push(ItemContent::ToolCall(parse_call(call)?));
             }
-            Ok(contents)
+            contents
         }
-        role => Err(ApiError::invalid(format!(
-            "a message has the unknown role {role:?}; use system, developer, user, assistant or tool"
-        ))),
-    }
+        role => {
+            return Err(ApiError::invalid(format!(
+                "a message has the unknown role {role:?}; use system, developer, user, assistant or tool"
+            )));
+        }
+    };
+    unchanged.extend(fields.into_map().into_iter().filter(|(_, value)| !value.is_null()));
+    let mut fields = Some(unchanged);
+    Ok(contents
+        .into_iter()
+        .map(|content| Item { message: Some(index), content, fields: fields.take() })
+        .collect())
 }
 
 fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
@@ -146,24 +119,28 @@ fn parse_call(call: Value) -> Result<ToolCall, ApiError> {
     Ok(ToolCall { id, name, arguments })
 }
 
-/// Parses the definition of a tool; `None` for a kind that only the client's provider could run.
-pub(super) fn parse_tool(tool: Value) -> Result<Option<ToolDefinition>, ApiError> {
+/// Parses the definition of a function, or of a tool that takes free text.
+pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let mut fields = Fields::new(tool, "a tool")?;
-    let kind: String = fields.optional("type")?.unwrap_or_default();
+    let kind: String = fields.optional("type")?.unwrap_or_else(|| "function".into());
     let takes_free_text = kind == "custom";
     if kind != "function" && !takes_free_text {
-        return Ok(None);
+        return Err(ApiError::invalid(format!(
+            "a tool has the type {kind:?}, which only OpenAI's servers know; define it as a `function`"
+        )));
     }
     let mut definition = match fields.take(&kind) {
         Some(nested) => Fields::new(nested, "the definition of a tool")?,
         // The Responses API has the same fields, but does not nest them in `function`.
         None => fields,
     };
-    let format = definition.take("format").unwrap_or_default();
-    let api::FunctionObject { name, description, parameters, .. } = definition.read("tools", &[])?;
-    let parameters =
-        if takes_free_text { free_text_schema(&format) } else { parameters.unwrap_or(json!({})) };
-    Ok(Some(ToolDefinition { name, namespace: None, description, parameters, takes_free_text }))
+    let (name, format) = (definition.required("name")?, definition.take("format").unwrap_or_default());
+    let mut function = definition.into_map();
+    function.retain(|_, value| !value.is_null());
+    if takes_free_text {
+        function.insert("parameters".into(), free_text_schema(&format));
+    }
+    Ok(ToolDefinition { name, namespace: None, function, takes_free_text })
 }
 
 /// The parameters of a tool that takes free text, which models generate as the only argument.
@@ -189,78 +166,77 @@ fn chosen_name(choice: &Value, conversation: &Conversation) -> Option<String> {
     Some(tool.map_or_else(|| name.to_owned(), ToolDefinition::model_name))
 }
 
-pub(super) fn parse_tool_choice(
-    choice: Option<Value>,
-    conversation: &Conversation,
-) -> Result<ToolChoice, ApiError> {
-    let Some(choice) = choice else { return Ok(ToolChoice::Auto) };
+/// Sets the engine's `tool_choice`. Engines have no list of allowed tools, so the other tools are removed.
+pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    let (Some(choice), conversation) = (choice, &mut request.conversation) else { return Ok(()) };
     // Chat completions nest the list, and Responses does not.
     let allowed = choice.get("allowed_tools").unwrap_or(&choice);
-    match (choice.as_str(), chosen_name(&choice, conversation)) {
-        (Some("auto"), _) => Ok(ToolChoice::Auto),
-        (Some("none"), _) => Ok(ToolChoice::None),
-        (Some("required"), _) => Ok(ToolChoice::Required),
-        (None, Some(name)) => Ok(ToolChoice::Named(name)),
-        (None, None) if allowed["mode"] == "required" => {
+    let translated = match (choice.as_str(), chosen_name(&choice, conversation)) {
+        (Some("auto" | "none" | "required"), _) => choice.clone(),
+        (None, Some(name)) => json!({ "type": "function", "function": { "name": name } }),
+        (None, None) if choice["type"] == "allowed_tools" => {
             let tools = allowed["tools"].as_array().into_iter().flatten().take(TOOLS_MAX);
-            Ok(ToolChoice::AnyOf(tools.filter_map(|tool| chosen_name(tool, conversation)).collect()))
+            let names: Vec<String> = tools.filter_map(|tool| chosen_name(tool, conversation)).collect();
+            conversation.tools.retain(|tool| names.contains(&tool.model_name()));
+            allowed["mode"].as_str().unwrap_or("auto").into()
         }
-        (None, None) if choice["type"] == "allowed_tools" => Ok(ToolChoice::Auto),
-        _ => Err(ApiError::invalid(format!(
-            "`tool_choice` is {choice}; use \"auto\", \"none\", \"required\" or the name of a function"
-        ))),
-    }
-}
-
-/// Returns the body of an answer.
-pub fn to_body(answer: &Answer, conversation: &Conversation) -> Value {
-    let (mut reasoning, mut text, mut calls) = (String::new(), String::new(), Vec::new());
-    for item in &answer.items {
-        match item {
-            AnswerItem::Reasoning(part) => reasoning.push_str(part),
-            AnswerItem::Text(part) => text.push_str(part),
-            AnswerItem::ToolCall(call) => calls.push(to_call(call, conversation)),
+        _ => {
+            return Err(ApiError::invalid(format!(
+                "`tool_choice` is {choice}; use \"auto\", \"none\", \"required\" or the name of a function"
+            )));
         }
-    }
-    #[expect(deprecated, reason = "`function_call` has no default")]
-    let message = api::ChatCompletionResponseMessage {
-        role: api::Role::Assistant,
-        content: (!text.is_empty() || calls.is_empty())
-            .then_some(api::ChatCompletionMessageContent::Text(text)),
-        reasoning_content: Some(reasoning).filter(|text| !text.is_empty()),
-        tool_calls: Some(calls).filter(|calls| !calls.is_empty()),
-        refusal: None,
-        function_call: None,
-        audio: None,
     };
-    let finish_reason = Some(finish_reason(&answer.stop));
-    let body = json!(api::CreateChatCompletionResponse {
-        id: answer.id.clone(),
-        object: "chat.completion".into(),
-        created: to_u32(unix_seconds()),
-        model: answer.model.clone(),
-        choices: vec![api::ChatChoice { index: 0, message, finish_reason, logprobs: None }],
-        usage: Some(to_usage(answer.usage)),
-        service_tier: None,
-        system_fingerprint: None,
-    });
-    repeat_reasoning(body, "message")
+    if !conversation.tools.is_empty() {
+        request.fields.insert("tool_choice".into(), translated);
+    } else if translated != "auto" && translated != "none" {
+        return Err(ApiError::invalid("`tool_choice` requires a call, but there is no tool; send `tools`"));
+    }
+    Ok(())
 }
 
-/// Adds `reasoning`, which clients of vLLM read. The library writes only `reasoning_content`.
-fn repeat_reasoning(mut body: Value, field: &str) -> Value {
-    if let Some(text) = body["choices"][0][field].get("reasoning_content").cloned() {
-        body["choices"][0][field]["reasoning"] = text;
+/// Returns the engine's body or chunk with the gateway's id and counts, and with the calls of tools that take free text.
+pub(super) fn to_body(mut body: Value, answer: &Answer, tools: &Conversation) -> Value {
+    let Some(fields) = body.as_object_mut() else { return body };
+    fields.extend([("id".into(), answer.id.as_str().into()), ("model".into(), answer.model.as_str().into())]);
+    fields.retain(|name, _| !name.ends_with("_transfer_params"));
+    if let Some(Value::Object(usage)) = fields.get_mut("usage") {
+        let details = usage.get_mut("prompt_tokens_details").and_then(Value::as_object_mut);
+        let mut details = details.map(std::mem::take).unwrap_or_default();
+        details.insert("cached_tokens".into(), answer.usage.cached_tokens.into());
+        details.insert("cache_write_tokens".into(), answer.usage.written_tokens.into());
+        usage.insert("prompt_tokens_details".into(), details.into());
+    }
+    for message in messages_in(&mut body) {
+        // Clients of vLLM read the first name, and those of SGLang the second.
+        let names = ["reasoning", "reasoning_content"];
+        if let Some(text) =
+            names.iter().filter_map(|name| message.get(*name)).find(|text| text.is_string()).cloned()
+        {
+            message.extend(names.map(|name| (name.to_owned(), text.clone())));
+        }
+    }
+    let calls = body.pointer_mut("/choices/0/message/tool_calls").and_then(Value::as_array_mut);
+    for (written, call) in calls.into_iter().flatten().zip(answer.calls()) {
+        if let Some(custom) = custom_call(call, tools) {
+            *written = custom;
+        }
     }
     body
 }
 
-fn to_call(call: &ToolCall, conversation: &Conversation) -> api::ChatCompletionMessageToolCall {
-    let ToolCall { id, name, arguments } = call.clone();
-    let custom =
-        free_text_of(call, conversation).map(|input| api::CustomToolCall { name: name.clone(), input });
-    let r#type = if custom.is_some() { api::FunctionType::Custom } else { api::FunctionType::Function };
-    api::ChatCompletionMessageToolCall { id, r#type, function: api::FunctionCall { name, arguments }, custom }
+/// Returns the message or the delta of each choice.
+fn messages_in(body: &mut Value) -> impl Iterator<Item = &mut Map<String, Value>> {
+    let choices = body.get_mut("choices").and_then(Value::as_array_mut).into_iter().flatten();
+    let fields = choices.filter_map(Value::as_object_mut).flatten();
+    fields
+        .filter(|(name, _)| *name == "message" || *name == "delta")
+        .filter_map(|(_, value)| value.as_object_mut())
+}
+
+/// Returns the call of a tool that takes free text; `None` for other tools.
+fn custom_call(call: &ToolCall, tools: &Conversation) -> Option<Value> {
+    let custom = json!({ "name": call.name, "input": free_text_of(call, tools)? });
+    Some(json!({ "id": call.id, "type": "custom", "custom": custom }))
 }
 
 /// Returns the text that a call passes to a tool that takes free text; `None` for other tools.
@@ -270,143 +246,69 @@ pub(super) fn free_text_of(call: &ToolCall, conversation: &Conversation) -> Opti
     Some(arguments[FREE_TEXT_ARGUMENT].as_str().unwrap_or(&call.arguments).to_owned())
 }
 
-const fn finish_reason(stop: &StopReason) -> api::FinishReason {
-    match stop {
-        StopReason::EndOfTurn | StopReason::StopSequence(_) => api::FinishReason::Stop,
-        StopReason::ToolCalls => api::FinishReason::ToolCalls,
-        StopReason::Length => api::FinishReason::Length,
-    }
-}
-
-fn to_usage(usage: Usage) -> api::CompletionUsage {
-    let cached_tokens = Some(to_u32(usage.cached_tokens));
-    let reasoning_tokens = Some(to_u32(usage.reasoning_tokens));
-    api::CompletionUsage {
-        prompt_tokens: to_u32(usage.prompt_tokens),
-        completion_tokens: to_u32(usage.output_tokens),
-        total_tokens: to_u32(usage.prompt_tokens + usage.output_tokens),
-        prompt_tokens_details: Some(api::PromptTokensDetails { cached_tokens, ..Default::default() }),
-        completion_tokens_details: Some(api::CompletionTokensDetails {
-            reasoning_tokens,
-            ..Default::default()
-        }),
-    }
-}
-
-const EMPTY_DELTA: Delta = Delta {
-    role: None,
-    content: None,
-    reasoning_content: None,
-    tool_calls: None,
-    refusal: None,
-    function_call: None,
-};
-
-/// Writes `chat.completion.chunk` events.
-pub struct ChatEncoder {
-    conversation: Conversation,
+/// Passes the chunks of an engine on. A call with free text is sent once, in the last chunk.
+pub(super) struct ChatEncoder {
+    tools: Conversation,
     includes_usage: bool,
-    created: u64,
-    /// Number of tool calls so far.
-    calls: u32,
+    /// The engine's index of each call with free text.
+    free_text_calls: Vec<Value>,
 }
 
 impl ChatEncoder {
-    /// Returns an encoder for the answer to a request.
-    pub fn new(request: &GenerateRequest) -> Self {
-        Self {
-            conversation: request.conversation.only_tools(),
-            includes_usage: request.reply.includes_usage,
-            created: unix_seconds(),
-            calls: 0,
-        }
+    pub(super) fn new(request: &GenerateRequest) -> Self {
+        let tools = request.conversation.tools.iter().filter(|tool| tool.takes_free_text).cloned().collect();
+        let tools = Conversation { tools, items: Vec::new() };
+        Self { tools, includes_usage: request.reply.includes_usage, free_text_calls: Vec::new() }
     }
 
-    fn chunk(&self, answer: &Answer, choices: Vec<api::ChatChoiceStream>) -> Event {
-        let chunk = json!(api::CreateChatCompletionStreamResponse {
-            id: answer.id.clone(),
-            object: "chat.completion.chunk".into(),
-            created: to_u32(self.created),
-            model: answer.model.clone(),
-            // The only chunk without choices is the one with the usage.
-            usage: choices.is_empty().then(|| to_usage(answer.usage)),
-            choices,
-            service_tier: None,
-            system_fingerprint: None,
+    fn replace_free_text_calls(&mut self, delta: &mut Map<String, Value>, finished: Option<&Answer>) {
+        let mut calls = match delta.shift_remove("tool_calls") {
+            Some(Value::Array(calls)) => calls,
+            _ => Vec::new(),
+        };
+        calls.retain(|call| {
+            let is_known = self.free_text_calls.contains(&call["index"]);
+            let name = call["function"]["name"].as_str().unwrap_or_default();
+            let is_new = !is_known && self.tools.tool(name).is_some();
+            self.free_text_calls.extend(is_new.then(|| call["index"].clone()));
+            !is_known && !is_new
         });
-        Event::default().data(repeat_reasoning(chunk, "delta").to_string())
-    }
-
-    fn delta(&self, answer: &Answer, delta: Delta, finish_reason: Option<api::FinishReason>) -> Event {
-        self.chunk(answer, vec![api::ChatChoiceStream { index: 0, delta, finish_reason, logprobs: None }])
-    }
-
-    /// Returns what an event adds to the last call. A call with free text is sent once, when it is complete.
-    fn call_delta(&self, event: &OutputEvent, answer: &Answer) -> Option<Delta> {
-        let AnswerItem::ToolCall(call) = answer.items.last()? else { return None };
-        let takes_free_text = self.conversation.tool(&call.name).is_some_and(|tool| tool.takes_free_text);
-        let name = Some(call.name.clone());
-        let mut chunk =
-            api::ChatCompletionMessageToolCallChunk { index: self.calls - 1, ..Default::default() };
-        match (event, takes_free_text) {
-            (OutputEvent::ToolCall(_), false) => {
-                (chunk.id, chunk.r#type) = (Some(call.id.clone()), Some(api::FunctionType::Function));
-                chunk.function = Some(api::FunctionCallStream { name, arguments: Some(String::new()) });
-            }
-            (OutputEvent::Arguments(text), false) => {
-                chunk.function = Some(api::FunctionCallStream { name: None, arguments: Some(text.clone()) });
-            }
-            (OutputEvent::CallDone, true) => {
-                (chunk.id, chunk.r#type) = (Some(call.id.clone()), Some(api::FunctionType::Custom));
-                let input = free_text_of(call, &self.conversation);
-                chunk.custom = Some(api::CustomToolCallStream { name, input });
-            }
-            _ => return None,
+        let complete =
+            finished.into_iter().flat_map(Answer::calls).filter_map(|call| custom_call(call, &self.tools));
+        for (mut call, index) in complete.zip(&self.free_text_calls) {
+            call["index"] = index.clone();
+            calls.push(call);
         }
-        Some(Delta { tool_calls: Some(vec![chunk]), ..EMPTY_DELTA })
+        if !calls.is_empty() {
+            delta.insert("tool_calls".into(), calls.into());
+        }
     }
-}
-
-fn text_delta(text: &str) -> Delta {
-    Delta { content: Some(api::ChatCompletionMessageContent::Text(text.into())), ..EMPTY_DELTA }
 }
 
 impl EventEncoder for ChatEncoder {
-    fn start(&mut self, answer: &Answer) -> Vec<Event> {
-        vec![self.delta(answer, Delta { role: Some(api::Role::Assistant), ..text_delta("") }, None)]
-    }
-
-    fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
-        self.calls += u32::from(matches!(event, OutputEvent::ToolCall(_)));
-        let delta = match event {
-            OutputEvent::Reasoning(text) => {
-                Some(Delta { reasoning_content: Some(text.clone()), ..EMPTY_DELTA })
-            }
-            OutputEvent::Text(text) => Some(text_delta(text)),
-            _ => self.call_delta(event, answer),
-        };
-        delta.into_iter().map(|delta| self.delta(answer, delta, None)).collect()
-    }
-
-    fn finish(&mut self, answer: &Answer) -> Vec<Event> {
-        let mut events = vec![self.delta(answer, EMPTY_DELTA, Some(finish_reason(&answer.stop)))];
-        if self.includes_usage {
-            events.push(self.chunk(answer, Vec::new()));
+    fn pass_on(&mut self, mut chunk: Value, answer: &Answer) -> Option<Event> {
+        // The gateway always requests the usage from the engine.
+        if !self.includes_usage
+            && chunk.as_object_mut()?.shift_remove("usage").is_some_and(|_| chunk["choices"][0].is_null())
+        {
+            return None;
         }
-        events.push(Event::default().data("[DONE]"));
-        events
+        let finished = chunk["choices"][0]["finish_reason"].is_string().then_some(answer);
+        if let Some(delta) = messages_in(&mut chunk).next().filter(|_| !self.tools.tools.is_empty()) {
+            self.replace_free_text_calls(delta, finished);
+        }
+        Some(Event::default().data(to_body(chunk, answer, &self.tools).to_string()))
     }
 
-    fn fail(&mut self, error: &ApiError) -> Vec<Event> {
+    fn finish(&mut self, _: &Answer) -> Vec<Event> {
+        vec![Event::default().data("[DONE]")]
+    }
+
+    fn fail(&mut self, error: &ApiError, _: &Answer) -> Vec<Event> {
         vec![Event::default().data(error.to_body(Protocol::Chat).to_string())]
     }
 
-    fn ping(&self) -> Event {
-        Event::default().comment("ping")
+    fn ping(&mut self, _: &Answer) -> Vec<Event> {
+        vec![Event::default().comment("ping")]
     }
-}
-
-/// Returns a new id for a chat completion, with OpenAI's prefix `chatcmpl-`.
-pub fn new_answer_id() -> String {
-    new_id("chatcmpl-")
 }

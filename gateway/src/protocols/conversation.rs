@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value, json};
 
-use super::ApiError;
+use super::{ApiError, parse_json};
 
 /// Limit of the tools of a request, and of those that a session remembers.
 pub const TOOLS_MAX: usize = 1_024;
@@ -29,6 +29,16 @@ pub struct Item {
     pub message: Option<usize>,
     /// The kind and the content of the item.
     pub content: ItemContent,
+    /// For the first item of a message of chat completions: the fields of that message that the engine receives unchanged,
+    /// such as `name`.
+    pub fields: Option<Map<String, Value>>,
+}
+
+impl Item {
+    /// Returns an item without further fields.
+    pub const fn new(message: Option<usize>, content: ItemContent) -> Self {
+        Self { message, content, fields: None }
+    }
 }
 
 /// One step of a conversation, such as instructions, a tool call or a tool's result.
@@ -80,10 +90,8 @@ pub struct ToolDefinition {
     pub name: String,
     /// The namespace of clients that group their tools.
     pub namespace: Option<String>,
-    /// The description for the model.
-    pub description: Option<String>,
-    /// JSON schema of the arguments.
-    pub parameters: Value,
+    /// The other fields of the function in chat completions, such as `description`, `parameters` and `strict`.
+    pub function: Map<String, Value>,
     /// Whether the client expects free text instead of JSON. The model then generates it as the argument
     /// [`FREE_TEXT_ARGUMENT`].
     pub takes_free_text: bool,
@@ -95,9 +103,9 @@ pub const FREE_TEXT_ARGUMENT: &str = "input";
 impl ToolCall {
     /// Returns the arguments as an object. Other text becomes the value of `INVALID_JSON`, so that the model sees its mistake.
     pub fn arguments_object(&self) -> Value {
-        let parsed = match serde_json::from_str(&self.arguments) {
+        let parsed = match parse_json(self.arguments.as_bytes()) {
             // Some models encode the object twice.
-            Ok(Value::String(inner)) => serde_json::from_str(&inner),
+            Ok(Value::String(inner)) => parse_json(inner.as_bytes()),
             other => other,
         };
         match parsed {
@@ -115,7 +123,7 @@ impl ToolCall {
 
     /// Whether the arguments are a complete object.
     pub(super) fn has_object(&self) -> bool {
-        self.begins_object() && serde_json::from_str::<serde::de::IgnoredAny>(&self.arguments).is_ok()
+        serde_json::from_str::<Map<String, Value>>(&self.arguments).is_ok()
     }
 }
 
@@ -128,14 +136,10 @@ impl ToolDefinition {
         }
     }
 
-    /// The definition in the form of chat completions, which templates read.
-    pub fn to_template(&self) -> Value {
-        let mut function = Map::new();
-        function.insert("name".into(), self.model_name().into());
-        if let Some(description) = &self.description {
-            function.insert("description".into(), description.clone().into());
-        }
-        function.insert("parameters".into(), self.parameters.clone());
+    /// The definition in the form of chat completions.
+    pub fn to_json(&self) -> Value {
+        let name = ("name".to_owned(), self.model_name().into());
+        let function: Map<String, Value> = std::iter::once(name).chain(self.function.clone()).collect();
         object([("type", "function".into()), ("function", function.into())])
     }
 }
@@ -190,7 +194,7 @@ impl Conversation {
         }
         let places: Vec<usize> = results.iter().map(|(.., index)| *index).collect();
         results.sort_unstable();
-        let empty = || Item { message: None, content: ItemContent::Text(String::new()) };
+        let empty = || Item::new(None, ItemContent::Text(String::new()));
         let sorted: Vec<Item> =
             results.iter().map(|(.., index)| std::mem::replace(&mut self.items[*index], empty())).collect();
         for (place, item) in places.into_iter().zip(sorted) {
@@ -199,24 +203,20 @@ impl Conversation {
         Ok(())
     }
 
-    /// Returns a copy in which all calls have a [`ToolCall::arguments_object`]; `None` if they all have an object already.
-    pub fn with_object_arguments(&self) -> Option<Self> {
-        let mut copy = None;
-        for (index, item) in self.items.iter().enumerate() {
-            if let ItemContent::ToolCall(call) = &item.content
+    /// Replaces the arguments of calls by their [`ToolCall::arguments_object`], because engines refuse or drop others.
+    pub fn repair_arguments(&mut self) {
+        for item in &mut self.items {
+            if let ItemContent::ToolCall(call) = &mut item.content
                 && !call.has_object()
             {
-                let call = ToolCall { arguments: call.arguments_object().to_string(), ..call.clone() };
-                copy.get_or_insert_with(|| self.clone()).items[index].content = ItemContent::ToolCall(call);
+                call.arguments = call.arguments_object().to_string();
             }
         }
-        copy
     }
 
-    /// Whether the conversation has results of tools after the last answer of the model.
-    pub fn ends_with_results(&self) -> bool {
-        let mut new = self.items.iter().rev().take_while(|item| !item.content.is_generated());
-        new.any(|item| matches!(item.content, ItemContent::ToolResult { .. }))
+    /// Returns the number of system messages at the start.
+    pub fn count_instructions(&self) -> usize {
+        self.items.iter().take_while(|item| matches!(item.content, ItemContent::System(_))).count()
     }
 
     /// Whether an engine has to process images or other media.
@@ -229,17 +229,55 @@ impl Conversation {
         })
     }
 
-    /// Returns the messages in the form of chat completions, which templates read.
-    pub fn to_messages(&self) -> Vec<Value> {
-        let mut messages = Vec::new();
-        for turn in self.items.chunk_by(|a, b| a.content.is_generated() == b.content.is_generated()) {
-            if turn[0].content.is_generated() {
-                messages.push(assistant_message(turn));
+    /// Returns the number of first items whose media may be omitted if an engine refuses them. A user who has just sent an
+    /// image receives the refusal, except in an agent, which would keep the image in its conversation.
+    pub fn count_omissible_items(&self) -> usize {
+        let is_question = matches!(self.items.last(), Some(Item { content: ItemContent::User(_), .. }));
+        self.items.len() - usize::from(is_question && self.tools.is_empty())
+    }
+
+    /// Replaces the media in the first `items` items by texts. Returns whether there were any.
+    pub fn replace_media(&mut self, items: usize, mut text_for: impl FnMut(&Value) -> String) -> bool {
+        let mut is_replaced = false;
+        for item in self.items.iter_mut().take(items) {
+            let (ItemContent::System(parts)
+            | ItemContent::User(parts)
+            | ItemContent::ToolResult { parts, .. }) = &mut item.content
+            else {
                 continue;
+            };
+            for part in parts {
+                if let Part::Media(media) = part {
+                    (*part, is_replaced) = (Part::Text(text_for(media)), true);
+                }
             }
-            messages.append(&mut input_messages(turn));
         }
-        messages
+        is_replaced
+    }
+
+    /// Returns the messages in the form of chat completions.
+    pub fn to_messages(&self) -> Vec<Value> {
+        let is_one_message =
+            |a: &Item, b: &Item| a.content.is_generated() && b.content.is_generated() && b.fields.is_none();
+        let messages = self.items.chunk_by(is_one_message).map(|items| {
+            let role = ("role", items[0].content.role().into());
+            let mut message = match &items[0].content {
+                ItemContent::ToolResult { call_id, parts } => {
+                    object([role, ("tool_call_id", call_id.as_str().into()), ("content", content_of(parts))])
+                }
+                ItemContent::System(parts) | ItemContent::User(parts) => {
+                    object([role, ("content", content_of(parts))])
+                }
+                ItemContent::Reasoning(_) | ItemContent::Text(_) | ItemContent::ToolCall(_) => {
+                    assistant_message(items)
+                }
+            };
+            for (name, value) in items[0].fields.iter().flatten() {
+                message[name] = value.clone();
+            }
+            message
+        });
+        messages.collect()
     }
 }
 
@@ -258,44 +296,6 @@ impl ItemContent {
             Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_) => "assistant",
         }
     }
-
-    /// Returns the message of an item that the model did not generate.
-    fn into_message(self) -> Value {
-        let role = ("role", self.role().into());
-        match self {
-            Self::ToolResult { call_id, parts } => {
-                object([role, ("tool_call_id", call_id.into()), ("content", content_of(parts))])
-            }
-            Self::System(parts) | Self::User(parts) => object([role, ("content", content_of(parts))]),
-            Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_) => Value::Null,
-        }
-    }
-}
-
-/// Returns the messages between two turns of the model.
-///
-/// Templates expect the results of tools directly after the calls. Instructions that a client inserts there become a part of
-/// the last result: as a message of their own, they would begin a new turn in some templates, which then leave out the
-/// reasoning before it.
-fn input_messages(turn: &[Item]) -> Vec<Value> {
-    let is_result = |item: &&Item| matches!(item.content, ItemContent::ToolResult { .. });
-    let (results, others): (Vec<&Item>, Vec<&Item>) = turn.iter().partition(is_result);
-    let mut contents: Vec<ItemContent> = results.into_iter().map(|item| item.content.clone()).collect();
-    let mut others = others.into_iter().map(|item| &item.content).peekable();
-    let is_system = |content: &&ItemContent| matches!(content, ItemContent::System(_));
-    if let Some(ItemContent::ToolResult { parts, .. }) = contents.last_mut()
-        && others.peek().is_some_and(is_system)
-    {
-        let mut text = text_of(parts);
-        while let Some(ItemContent::System(added)) = others.next_if(is_system) {
-            text.push_str("\n\n");
-            text.push_str(&text_of(added));
-        }
-        parts.retain(|part| matches!(part, Part::Media(_)));
-        parts.insert(0, Part::Text(text));
-    }
-    contents.extend(others.cloned());
-    contents.into_iter().map(ItemContent::into_message).collect()
 }
 
 /// Returns an object with these fields. `json!` would copy their values.
@@ -303,28 +303,24 @@ fn object<const N: usize>(fields: [(&str, Value); N]) -> Value {
     fields.into_iter().collect()
 }
 
-fn content_of(mut parts: Vec<Part>) -> Value {
-    match parts.as_mut_slice() {
+fn content_of(parts: &[Part]) -> Value {
+    let part_of = |part: &Part| match part {
+        Part::Text(text) => object([("type", "text".into()), ("text", text.as_str().into())]),
+        Part::Media(media) => media.clone(),
+    };
+    match parts {
         [] => "".into(),
-        [Part::Text(text)] => std::mem::take(text).into(),
-        _ => parts
-            .into_iter()
-            .map(|part| match part {
-                Part::Text(text) => object([("type", "text".into()), ("text", text.into())]),
-                Part::Media(media) => media,
-            })
-            .collect(),
+        [Part::Text(text)] => text.as_str().into(),
+        _ => parts.iter().map(part_of).collect(),
     }
 }
 
 /// Returns the message for everything that the model generated in one turn.
-///
-/// Reasoning in several places becomes a list, in which the n-th entry stands before the n-th tool call.
 fn assistant_message(turn: &[Item]) -> Value {
-    let (mut text, mut calls, mut reasoning) = (String::new(), Vec::new(), vec![String::new()]);
+    let (mut text, mut calls, mut reasoning) = (String::new(), Vec::new(), Vec::new());
     for item in turn {
         match &item.content {
-            ItemContent::Reasoning(part) => reasoning[calls.len()].push_str(part),
+            ItemContent::Reasoning(part) => reasoning.push(part.as_str()),
             ItemContent::Text(part) => text.push_str(part),
             ItemContent::ToolCall(call) => {
                 let function = json!({ "name": call.name, "arguments": call.arguments });
@@ -333,27 +329,19 @@ fn assistant_message(turn: &[Item]) -> Value {
                     ("type", "function".into()),
                     ("function", function),
                 ]));
-                reasoning.push(String::new());
             }
             _ => {}
         }
     }
-    let mut message = Map::new();
-    message.insert("role".into(), "assistant".into());
-    message.insert("content".into(), text.into());
-    match reasoning.iter().rposition(|part| !part.is_empty()) {
-        None => {}
-        Some(0) => {
-            message.insert("reasoning_content".into(), reasoning.swap_remove(0).into());
-        }
-        Some(_) => {
-            message.insert("reasoning_content".into(), reasoning.into());
-        }
+    let mut message = object([("role", "assistant".into()), ("content", text.into())]);
+    // vLLM's `/tokenize` reads only the first name, and SGLang only the second.
+    for name in ["reasoning", "reasoning_content"].into_iter().filter(|_| !reasoning.is_empty()) {
+        message[name] = reasoning.join("\n").into();
     }
     if !calls.is_empty() {
-        message.insert("tool_calls".into(), calls.into());
+        message["tool_calls"] = calls.into();
     }
-    Value::Object(message)
+    message
 }
 
 /// Returns the text of a content, for places where engines accept no media.

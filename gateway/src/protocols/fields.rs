@@ -1,10 +1,6 @@
-//! The fields of a JSON object, which are taken out one by one, and the JSON of tool arguments.
+//! The fields of a JSON object, which are taken out one by one, and the JSON of clients.
 
-use std::io;
-
-use serde::Serialize;
 use serde::de::DeserializeOwned;
-use serde_json::ser::{Formatter, Serializer};
 use serde_json::{Map, Value};
 
 use super::ApiError;
@@ -69,15 +65,6 @@ impl Fields {
         }
     }
 
-    /// Moves fields to another object, without their values being checked: the engine does it.
-    pub(crate) fn move_to(&mut self, target: &mut Map<String, Value>, names: &[&str]) {
-        for name in names {
-            if let Some(value) = self.take(name) {
-                target.insert((*name).to_owned(), value);
-            }
-        }
-    }
-
     /// The field `type`, which stays in the object.
     pub(crate) fn kind(&self) -> Option<&str> {
         self.0.get("type")?.as_str()
@@ -97,9 +84,18 @@ impl Fields {
         }
     }
 
-    /// The names of the remaining fields.
-    pub(crate) fn into_unknown(self) -> Vec<String> {
-        self.0.into_iter().filter(|(_, value)| !value.is_null()).map(|(name, _)| name).collect()
+    /// Returns the remaining fields.
+    pub(crate) fn into_map(self) -> Map<String, Value> {
+        self.0
+    }
+
+    /// Refuses the remaining fields of the object at `path`, except for those that are `harmless`.
+    pub(crate) fn refuse_rest(self, path: &str, harmless: &[&str]) -> Result<(), ApiError> {
+        let mut rest =
+            self.0.iter().filter(|(name, value)| !value.is_null() && !harmless.contains(&name.as_str()));
+        let advice = "engines have no equivalent; remove it";
+        rest.next()
+            .map_or(Ok(()), |(name, _)| Err(ApiError::unsupported(&format!("{path}.{name:.100}"), advice)))
     }
 }
 
@@ -120,26 +116,27 @@ fn shorten(value: impl ToString) -> String {
     }
 }
 
-/// Formats arguments with the spaces that Python writes, which models have learned.
-pub(crate) fn format_arguments(value: &Value) -> String {
-    let mut text = Vec::new();
-    let written = value.serialize(&mut Serializer::with_formatter(&mut text, PythonFormatter));
-    written.expect("a JSON value can be written to memory");
-    String::from_utf8(text).expect("JSON is UTF-8")
+/// Parses JSON. Text that is no valid Unicode becomes U+FFFD: clients cut long outputs of tools within a character, and
+/// would repeat the invalid text in every later request.
+pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
+    serde_json::from_slice(json)
+        .or_else(|_| serde_json::from_str(&replace_lone_surrogates(&String::from_utf8_lossy(json))))
 }
 
-struct PythonFormatter;
-
-impl Formatter for PythonFormatter {
-    fn begin_array_value<W: ?Sized + io::Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
-        writer.write_all(if first { b"" } else { b", " })
+/// Replaces the escapes `\uD800` to `\uDFFF` that are not part of a pair.
+fn replace_lone_surrogates(json: &str) -> String {
+    let unit = |text: &str| u16::from_str_radix(text.strip_prefix("\\u")?.get(..4)?, 16).ok();
+    let (mut replaced, mut rest) = (String::with_capacity(json.len()), json);
+    while let Some(start) = rest.find('\\') {
+        replaced.push_str(&rest[..start]);
+        rest = &rest[start..];
+        let (length, is_lone) = match unit(rest) {
+            Some(0xD800..0xDC00) if matches!(unit(&rest[6..]), Some(0xDC00..0xE000)) => (12, false),
+            Some(0xD800..0xE000) => (6, true),
+            _ => (if rest.starts_with("\\\\") { 2 } else { 1 }, false),
+        };
+        replaced.push_str(if is_lone { "\u{FFFD}" } else { &rest[..length] });
+        rest = &rest[length..];
     }
-
-    fn begin_object_key<W: ?Sized + io::Write>(&mut self, writer: &mut W, first: bool) -> io::Result<()> {
-        writer.write_all(if first { b"" } else { b", " })
-    }
-
-    fn begin_object_value<W: ?Sized + io::Write>(&mut self, writer: &mut W) -> io::Result<()> {
-        writer.write_all(b": ")
-    }
+    replaced + rest
 }

@@ -16,12 +16,13 @@ const CACHE_DURATION: Duration = Duration::from_secs(300);
 const CACHE_DURATION_MAX: Duration = Duration::from_secs(24 * 3_600);
 /// Limit of a session's name in bytes. Longer names are replaced by their digest.
 const SESSION_BYTES_MAX: usize = 256;
-/// Eviction priority of prefixes that clients mark. The default of a block is 35.
-const MARKED_PRIORITY: u32 = 50;
-const DEFAULT_PRIORITY: u32 = 35;
+/// Duration of OpenAI's `prompt_cache_options` and `prompt_cache_breakpoint` without a `ttl`.
+const BREAKPOINT_DURATION: Duration = Duration::from_secs(1_800);
+/// The eviction priority of blocks without a retention.
+const DEFAULT_PRIORITY: u64 = 35;
 /// Limit of the ranges in a request.
 const RANGES_MAX: usize = 32;
-/// Limit of the tool durations in a request, as in Claude Code, and of the names of engines.
+/// Limit of the names of engines in a request.
 const NAMES_MAX: usize = 32;
 /// The fields of `nvext` and of its objects that have an effect. Others are counted as ignored.
 const NVEXT_FIELDS: [(&str, &[&str]); 5] = [
@@ -62,12 +63,10 @@ pub struct RequestHints {
     pub is_final: bool,
     /// Whether a summary has replaced the earlier conversation of the session.
     pub follows_compaction: bool,
-    /// The kind of a subagent. All of one kind have the same instructions.
+    /// The kind of a subagent, for traces.
     pub agent_type: Option<String>,
     /// Identifies the input of the user that has caused the request.
     pub prompt_id: Option<String>,
-    /// The names and durations of the tools since the last answer.
-    pub tool_durations: Vec<(String, Duration)>,
     /// Sort key of the request in its tenant's queue.
     pub precedence: Precedence,
     /// The engines that the request requires or prefers.
@@ -78,12 +77,8 @@ pub struct RequestHints {
     pub output_tokens: Option<u32>,
     /// Separates the cache of this client from those of others.
     pub cache_salt: Option<String>,
-    /// Prefixes that the client marked for caching, such as with `cache_control`. Ignored without `--hints marked`.
-    pub retained: Vec<RetainedPrefix>,
-    /// Token ranges with an eviction priority, as in TensorRT-LLM. Ignored without `--hints marked`.
-    pub ranges: Vec<RetainedRange>,
-    /// Parameters for the KV connector of the engine.
-    pub transfer_parameters: Option<Value>,
+    /// Prefixes that the client marked for caching, such as with `cache_control`.
+    pub markers: Vec<CacheMarker>,
     /// Whether the engine computes the start of the next prompt right after the answer.
     pub computes_next_prompt: bool,
 }
@@ -144,81 +139,44 @@ pub enum RequestClass {
     Auxiliary,
 }
 
-/// The tokens of a prompt with an eviction priority of their own, as in TensorRT-LLM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetainedRange {
-    /// Index of the first token of the range.
-    pub start: usize,
-    /// Index after the last token of the range; `None` extends the range to the end of the answer.
-    pub end: Option<usize>,
-    /// 0 to 100. Blocks with a lower priority are evicted first; the default is 35.
-    pub priority: u32,
-    /// How long the priority or the pin applies.
-    pub duration: Duration,
-    /// Whether the blocks of the range are protected from eviction for `duration`.
-    pub is_pinned: bool,
-}
-
-impl RetainedRange {
-    /// Returns the range from the first token to `end`.
-    pub const fn prefix(end: Option<usize>, priority: u32, duration: Duration) -> Self {
-        Self { start: 0, end, priority, duration, is_pinned: false }
-    }
-
-    /// Reads `kv_cache_retention_config` of TensorRT-LLM, or the `retention_directives` that are proposed for vLLM. Their
-    /// durations have different units.
-    fn read(config: &Value, directives: &Value) -> Vec<Self> {
-        let number = |value: &Value| value.as_u64().and_then(|number| usize::try_from(number).ok());
-        let read = |range: &Value, names: [&str; 3], unit: Duration| {
-            let priority =
-                u32::try_from(range["priority"].as_u64()?).ok().filter(|priority| *priority <= 100)?;
-            let duration = match &range[names[2]] {
-                Value::Null => CACHE_DURATION_MAX,
-                count => Duration::try_from_secs_f64(count.as_f64()? * unit.as_secs_f64()).ok()?,
-            };
-            let (start, end) = (number(&range[names[0]]).unwrap_or_default(), number(&range[names[1]]));
-            let duration = duration.min(CACHE_DURATION_MAX);
-            end.is_none_or(|end| end > start)
-                .then_some(Self { start, ..Self::prefix(end, priority, duration) })
-        };
-        let configured = config["token_range_retention_configs"].as_array().into_iter().flatten();
-        let configured = configured.filter_map(|range| {
-            read(range, ["token_start", "token_end", "duration_ms"], Duration::from_millis(1))
-        });
-        let directed = directives.as_array().into_iter().flatten();
-        let directed =
-            directed.filter_map(|range| read(range, ["start", "end", "duration"], Duration::from_secs(1)));
-        configured.chain(directed).take(RANGES_MAX).collect()
-    }
-
-    /// Whether the blocks of the range are evicted later than blocks with the default priority.
-    pub const fn is_raised(&self) -> bool {
-        self.priority > DEFAULT_PRIORITY
-    }
-}
-
 /// A prefix of a prompt that the client marked for caching.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetainedPrefix {
-    /// Number of items in the prefix. All tools come before them.
-    pub items: usize,
+pub struct CacheMarker {
+    /// Where the prefix ends.
+    pub end: MarkerPosition,
     /// How long the prefix is retained.
     pub duration: Duration,
-    /// Whether the client asks for a pin.
-    pub is_pinned: bool,
 }
 
-impl RetainedPrefix {
-    /// Reads Anthropic's `cache_control`, with a `ttl` such as `5m`, `1h` or `90s`.
-    pub fn from_cache_control(items: usize, marker: &Value) -> Self {
-        let duration = marker["ttl"].as_str().and_then(parse_duration).unwrap_or(CACHE_DURATION);
-        Self { items, duration: duration.min(CACHE_DURATION_MAX), is_pinned: false }
+/// The end of a marked prefix.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MarkerPosition {
+    /// After the tools and this number of items.
+    Items(usize),
+    /// After this number of tokens.
+    Tokens(usize),
+    /// At the end of the prompt.
+    Prompt,
+}
+
+impl CacheMarker {
+    /// Returns a marker with a `ttl` such as `5m`, `1h` or `90s`.
+    fn new(end: MarkerPosition, ttl: &Value, default: Duration) -> Self {
+        let duration = ttl.as_str().and_then(parse_duration).unwrap_or(default);
+        Self { end, duration: duration.min(CACHE_DURATION_MAX) }
     }
 
-    /// Returns the range of the prefix, which has `tokens` tokens.
-    pub const fn to_range(self, tokens: usize) -> RetainedRange {
-        let range = RetainedRange::prefix(Some(tokens), MARKED_PRIORITY, self.duration);
-        RetainedRange { is_pinned: self.is_pinned, ..range }
+    /// Reads a range of TensorRT-LLM's `kv_cache_retention_config`, or of the `retention_directives` that are proposed for
+    /// vLLM. It marks the prefix up to its end, because a block is useless without the earlier ones.
+    fn from_range(range: &Value, [end, duration]: [&str; 2], unit: Duration) -> Option<Self> {
+        range["priority"].as_u64().filter(|priority| (DEFAULT_PRIORITY + 1..=100).contains(priority))?;
+        let duration = match &range[duration] {
+            Value::Null => CACHE_DURATION_MAX,
+            count => Duration::try_from_secs_f64(count.as_f64()? * unit.as_secs_f64()).ok()?,
+        };
+        let end =
+            number_of(&range[end]).map_or(MarkerPosition::Prompt, |end| MarkerPosition::Tokens(end as usize));
+        Some(Self::new(end, &Value::Null, duration))
     }
 }
 
@@ -253,20 +211,34 @@ impl RequestHints {
         }
         let mut take = |name| fields.take(name).unwrap_or_default();
         let mut hints = Self::from_nvext(&nvext);
-        hints.transfer_parameters = Some(take("kv_transfer_params")).filter(Value::is_object);
         hints.precedence.priority = take("priority").as_i64().unwrap_or(hints.precedence.priority);
         hints.cache_salt = text_of(&take("cache_salt")).or(hints.cache_salt);
-        if let marker @ Value::Object(_) = take("cache_control") {
-            hints.retained.push(RetainedPrefix::from_cache_control(usize::MAX, &marker));
+        let (control, options) = (take("cache_control"), take("prompt_cache_options"));
+        let retention = take("prompt_cache_retention");
+        for (is_set, ttl, default) in [
+            (control.is_object(), &control["ttl"], CACHE_DURATION),
+            (nvext["cache_control"].is_object(), &nvext["cache_control"]["ttl"], CACHE_DURATION),
+            (retention.is_string(), &retention, CACHE_DURATION),
+            (options.is_object() && options["mode"] != "explicit", &options["ttl"], BREAKPOINT_DURATION),
+        ] {
+            hints.markers.extend(is_set.then(|| CacheMarker::new(MarkerPosition::Prompt, ttl, default)));
         }
-        hints.ranges = RetainedRange::read(&take("kv_cache_retention_config"), &take("retention_directives"));
-        let (conversation, client, metadata) =
-            (take("conversation"), take("client_metadata"), take("metadata"));
+        let (config, directives) = (take("kv_cache_retention_config"), take("retention_directives"));
+        for (ranges, names, unit) in [
+            (
+                &config["token_range_retention_configs"],
+                ["token_end", "duration_ms"],
+                Duration::from_millis(1),
+            ),
+            (&directives, ["end", "duration"], Duration::from_secs(1)),
+        ] {
+            let ranges = ranges.as_array().into_iter().flatten().take(RANGES_MAX);
+            hints.markers.extend(ranges.filter_map(|range| CacheMarker::from_range(range, names, unit)));
+        }
+        let (client, metadata) = (take("client_metadata"), take("metadata"));
         let names = [
             &take("session_id"),
             &nvext["session_control"]["session_id"],
-            &conversation,
-            &conversation["id"],
             &client["thread_id"],
             &client["session_id"],
             &metadata["session_id"],
@@ -275,6 +247,37 @@ impl RequestHints {
         ];
         hints.session = names.into_iter().find_map(text_of);
         hints
+    }
+
+    /// Takes the cache markers out of a tool, a message or a block, and out of the parts of its content. They mark the
+    /// first `items` items of the conversation.
+    pub(super) fn take_markers(&mut self, value: &mut Value, items: usize) {
+        let Value::Object(fields) = value else { return };
+        for (name, default) in
+            [("cache_control", CACHE_DURATION), ("prompt_cache_breakpoint", BREAKPOINT_DURATION)]
+        {
+            if let Some(marker @ Value::Object(_)) = fields.shift_remove(name) {
+                self.markers.push(CacheMarker::new(MarkerPosition::Items(items), &marker["ttl"], default));
+            }
+        }
+        let contents = fields.iter_mut().filter(|(name, _)| *name == "content" || *name == "output");
+        for part in contents.filter_map(|(_, parts)| parts.as_array_mut()).flatten() {
+            self.take_markers(part, items);
+        }
+    }
+
+    /// Moves the markers from the index `first` on to the end of the first `items` items.
+    pub(super) fn move_markers(&mut self, first: usize, items: usize) {
+        self.markers[first..].iter_mut().for_each(|marker| marker.end = MarkerPosition::Items(items));
+    }
+
+    /// Moves the markers of items behind `count` items that are inserted before them.
+    pub fn shift_markers(&mut self, count: usize) {
+        for marker in &mut self.markers {
+            if let MarkerPosition::Items(items) = &mut marker.end {
+                *items += count;
+            }
+        }
     }
 
     /// Reads the request extension of Dynamo.
@@ -301,13 +304,11 @@ impl RequestHints {
             hints.sampling.insert("thinking_token_budget".into(), limit.into());
         }
         if let Some(seconds) = control["timeout"].as_u64() {
-            let duration = Duration::from_secs(seconds).min(CACHE_DURATION_MAX);
-            hints.retained.push(RetainedPrefix { items: usize::MAX, duration, is_pinned: false });
-        }
-        if nvext["cache_control"].is_object() {
-            // In Dynamo, the marker pins the prefix.
-            let prefix = RetainedPrefix::from_cache_control(usize::MAX, &nvext["cache_control"]);
-            hints.retained.push(RetainedPrefix { is_pinned: true, ..prefix });
+            hints.markers.push(CacheMarker::new(
+                MarkerPosition::Prompt,
+                &Value::Null,
+                Duration::from_secs(seconds),
+            ));
         }
         hints
     }
@@ -333,12 +334,6 @@ impl RequestHints {
             _ if turn.is_some_and(|turn| turn["request_kind"] == "compaction") => RequestClass::Compaction,
             _ => RequestClass::Turn,
         };
-        let durations = first_header(headers, &["x-claude-code-prev-tool-durations"]).unwrap_or_default();
-        let durations = durations.split(';').take(NAMES_MAX).filter_map(|entry| {
-            let (tool, ms) = entry.trim().rsplit_once('=')?;
-            Some((tool.to_owned(), Duration::from_millis(ms.parse().ok()?)))
-        });
-        self.tool_durations = durations.collect();
         if let Some(priority) = text(&["x-dynamo-request-priority"]).and_then(|value| value.parse().ok()) {
             self.precedence.priority = priority;
         }
@@ -411,19 +406,21 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::protocols::{GenerateRequest, Protocol};
 
     #[test]
-    fn invalid_ranges_are_ignored() {
+    fn only_valid_ranges_with_a_raised_priority_are_markers() {
         let config = json!({ "token_range_retention_configs": [
-            { "token_start": 0, "token_end": 100, "priority": 80 },
             { "token_start": 50, "token_end": 150, "priority": 60, "duration_ms": 1_000 },
             { "token_start": 200, "token_end": 300, "priority": 10 },
             { "token_start": 300, "priority": 90 },
             { "token_start": 0, "token_end": 900, "priority": 90, "duration_ms": -5 },
         ] });
-        let ranges = RetainedRange::read(&config, &json!([{ "start": 0, "end": 900, "priority": 101 }]));
-        assert_eq!(ranges.len(), 4);
-        assert_eq!(ranges[1].duration, Duration::from_secs(1));
+        let body =
+            json!({ "kv_cache_retention_config": config, "retention_directives": [{ "priority": 101 }] });
+        let markers = RequestHints::take_from(&mut Fields::new(body, "").expect("an object")).markers;
+        let found: Vec<_> = markers.iter().map(|marker| (marker.end, marker.duration.as_secs())).collect();
+        assert_eq!(found, [(MarkerPosition::Tokens(150), 1), (MarkerPosition::Prompt, 86_400)]);
     }
 
     #[test]
@@ -458,9 +455,9 @@ mod tests {
         assert_eq!(hints.session.as_deref(), Some("d"));
     }
 
-    fn parse_nvext(nvext: &Value) -> crate::protocols::GenerateRequest {
+    fn parse_nvext(nvext: &Value) -> GenerateRequest {
         let body = json!({ "model": "m", "messages": [{ "role": "user", "content": "u" }], "nvext": nvext });
-        crate::protocols::chat::parse(body).expect("a valid request")
+        GenerateRequest::parse(Protocol::Chat, body, &[]).expect("a valid request")
     }
 
     #[test]
@@ -488,9 +485,8 @@ mod tests {
 
     #[test]
     fn the_hints_of_dynamo_are_read_from_the_body() {
-        let body = json!({ "model": "m", "messages": [{ "role": "user", "content": "u" }],
-            "nvext": { "agent_hints": { "osl": 900, "priority": -2 }, "session_control": { "action": "close" } } });
-        let hints = crate::protocols::chat::parse(body).expect("a valid request").hints;
+        let nvext = json!({ "agent_hints": { "osl": 900, "priority": -2 }, "session_control": { "action": "close" } });
+        let hints = parse_nvext(&nvext).hints;
         assert_eq!(
             (hints.output_tokens, hints.urgency(), hints.is_final),
             (Some(900), Urgency::Background, true)

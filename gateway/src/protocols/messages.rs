@@ -1,7 +1,5 @@
 //! Messages: <https://docs.claude.com/en/api/messages>.
 
-use std::collections::HashMap;
-
 use axum::response::sse::Event;
 use dynamo_protocols::types::anthropic::{
     self as api, AnthropicContentBlock as InputBlock, AnthropicDelta as Delta,
@@ -9,25 +7,20 @@ use dynamo_protocols::types::anthropic::{
 };
 use serde_json::{Map, Value, json};
 
+use super::chat::read_tool_choice;
 use super::{
-    Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, ReplyOptions,
-    StopReason, ToolChoice, Usage, format_arguments, new_id, parse_part, parse_parts, to_u32, typed_event,
+    Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, Protocol, StopReason,
+    Usage, parse_part, parse_parts, to_u32, typed_event,
 };
 use crate::protocols::conversation::{Conversation, Item, ItemContent, ToolCall, ToolDefinition};
-use crate::protocols::hints::{RequestHints, RetainedPrefix};
 
-/// Parses a request.
-///
-/// # Errors
-/// [`ApiError`], which names the invalid field.
-pub fn parse(body: Value) -> Result<GenerateRequest, ApiError> {
-    let mut fields = Fields::new(body, "the request")?;
-    let mut parser = Parser::default();
-    for tool in fields.list("tools")? {
-        parser.read_tool(tool)?;
+/// Reads the fields of a request that chat completions do not have, and translates them.
+pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    for mut tool in fields.list("tools")? {
+        request.hints.take_markers(&mut tool, 0);
+        request.conversation.tools.push(parse_tool(tool)?);
     }
-    let system = fields.take("system").unwrap_or_default();
-    parser.read_content(None, &Role::System, system)?;
+    read_content(request, None, &Role::System, fields.take("system").unwrap_or_default())?;
     let messages = fields.list("messages")?;
     if messages.is_empty() {
         return Err(ApiError::invalid("`messages` is empty"));
@@ -35,109 +28,135 @@ pub fn parse(body: Value) -> Result<GenerateRequest, ApiError> {
     for (index, message) in messages.into_iter().enumerate() {
         let mut message = Fields::new(message, "a message")?;
         let (role, content) = (message.required("role")?, message.take("content").unwrap_or_default());
-        parser.read_content(Some(index), &role, content)?;
+        read_content(request, Some(index), &role, content)?;
     }
-    let mut sampling = Map::new();
-    fields.move_to(&mut sampling, super::chat::SAMPLING);
-    fields.move_to(&mut sampling, &["max_tokens"]);
-    if let Some(stop) = fields.take("stop_sequences") {
-        sampling.insert("stop".into(), stop);
+    let engine = &mut request.fields;
+    // A text of the model at the end of the conversation is the start of the answer.
+    if let Some(Item { content: ItemContent::Text(_), .. }) = request.conversation.items.last() {
+        engine.insert("continue_final_message".into(), true.into());
+        engine.insert("add_generation_prompt".into(), false.into());
     }
-    let mut template_arguments = HashMap::new();
+    engine.extend(fields.take("stop_sequences").map(|stop| ("stop".into(), stop)));
+    engine.extend(fields.take("max_tokens").map(|limit| ("max_tokens".into(), limit)));
+    read_output_config(fields, engine)?;
     if let Some(thinking) = fields.take("thinking") {
-        template_arguments.insert("enable_thinking".into(), (thinking["type"] != "disabled").into());
+        read_thinking(&thinking, fields, engine)?;
     }
-    if let Some(mut output) = fields.take("output_config") {
-        if let Some(effort) = output.get_mut("effort").map(Value::take).filter(Value::is_string) {
-            template_arguments.insert("reasoning_effort".into(), effort);
-        }
-        if output["format"]["type"] == "json_schema" {
-            let schema = json!({ "name": "answer", "schema": output["format"]["schema"] });
-            let format = json!({ "type": "json_schema", "json_schema": schema });
-            sampling.insert("response_format".into(), format);
-        }
+    for edit in
+        fields.take("context_management").unwrap_or_default()["edits"].as_array().into_iter().flatten()
+    {
+        apply_edit(edit, &mut request.conversation)?;
     }
-    let mut hints = RequestHints::take_from(&mut fields);
-    hints.retained.append(&mut parser.retained);
-    let tool_choice = fields.take("tool_choice");
-    let has_one_call_at_most =
-        tool_choice.as_ref().is_some_and(|choice| choice["disable_parallel_tool_use"] == true);
-    Ok(GenerateRequest {
-        model: fields.required("model")?,
-        conversation: parser.conversation,
-        tool_choice: parse_tool_choice(tool_choice)?,
-        sampling,
-        template_arguments,
-        is_streamed: fields.optional("stream")?.unwrap_or_default(),
-        hints,
-        reply: ReplyOptions { has_one_call_at_most, continues_last_text: true, ..ReplyOptions::default() },
-        ignored: fields.into_unknown(),
-    })
+    let Some(choice) = fields.take("tool_choice") else { return Ok(()) };
+    if choice["disable_parallel_tool_use"] == true {
+        engine.insert("parallel_tool_calls".into(), false.into());
+    }
+    read_tool_choice(Some(translate_tool_choice(choice)?), request)
 }
 
-/// Collects the items of a conversation, and the places up to which the client wants it to be cached.
-#[derive(Default)]
-struct Parser {
-    conversation: Conversation,
-    retained: Vec<RetainedPrefix>,
+fn read_output_config(fields: &mut Fields, engine: &mut Map<String, Value>) -> Result<(), ApiError> {
+    let mut config = Fields::new(fields.take("output_config").unwrap_or(json!({})), "`output_config`")?;
+    engine.extend(config.take("effort").map(|effort| ("reasoning_effort".into(), effort)));
+    if let Some(format) = config.take("format").or(fields.take("output_format")) {
+        let schema = json!({ "name": "answer", "schema": format["schema"] });
+        engine.insert("response_format".into(), json!({ "type": format["type"], "json_schema": schema }));
+    }
+    config.refuse_rest("output_config", &[])
 }
 
-impl Parser {
-    fn read_tool(&mut self, tool: Value) -> Result<(), ApiError> {
-        let mut tool = Fields::new(tool, "a tool")?;
-        self.read_cache_control(tool.take("cache_control"));
-        let api::AnthropicTool { name, tool_type, description, input_schema, .. } =
-            tool.read("tools", &[])?;
-        if let Some(kind) = tool_type.filter(|kind| kind != "custom") {
-            return Err(ApiError::invalid(format!(
-                "the tool {name:?} has the type {kind:?}, which only Anthropic's servers run; define it with an \
-                 `input_schema`"
-            )));
+fn read_thinking(
+    thinking: &Value,
+    fields: &mut Fields,
+    engine: &mut Map<String, Value>,
+) -> Result<(), ApiError> {
+    match thinking["type"].as_str().unwrap_or_default() {
+        // The model decides.
+        "adaptive" => {}
+        "disabled" => engine.extend([("reasoning_effort".into(), "none".into())]),
+        "enabled" => {
+            let mut arguments: Map<String, Value> =
+                fields.optional("chat_template_kwargs")?.unwrap_or_default();
+            arguments.entry("enable_thinking").or_insert(true.into());
+            engine.insert("chat_template_kwargs".into(), arguments.into());
+            // Claude Code's budget is one token less than the answer. It is omitted, because it limits nothing and
+            // because vLLM refuses budgets for models that do not reason.
+            let limit = engine.get("max_tokens").and_then(Value::as_u64).unwrap_or(u64::MAX);
+            let budget =
+                thinking["budget_tokens"].as_u64().filter(|budget| *budget < limit.saturating_sub(1));
+            engine.extend(budget.map(|budget| ("thinking_token_budget".into(), budget.into())));
         }
-        let parameters = input_schema.unwrap_or(json!({}));
-        let tool = ToolDefinition { name, namespace: None, description, parameters, takes_free_text: false };
-        self.conversation.tools.push(tool);
-        Ok(())
+        _ => return Err(ApiError::unsupported("thinking.type", "use `enabled`, `adaptive` or `disabled`")),
     }
+    Ok(())
+}
 
-    fn read_content(&mut self, message: Option<usize>, role: &Role, content: Value) -> Result<(), ApiError> {
-        let blocks = match content {
-            Value::Null => return Ok(()),
-            Value::Array(blocks) => blocks,
-            // `json!` would copy the text.
-            text => vec![Value::from_iter([("type", "text".into()), ("text", text)])],
-        };
-        for block in blocks {
-            let mut block = Fields::new(block, "a content block")?;
-            let marker = block.take("cache_control");
-            if let Some(content) = read_block(role, block)? {
-                self.push(message, content);
-            }
-            self.read_cache_control(marker);
-        }
-        Ok(())
+/// Applies an edit of `context_management`. Only the one that removes earlier reasoning is supported.
+fn apply_edit(edit: &Value, conversation: &mut Conversation) -> Result<(), ApiError> {
+    if !edit["type"].as_str().is_some_and(|kind| kind.starts_with("clear_thinking")) {
+        return Err(ApiError::unsupported("context_management", "shorten the conversation in the client"));
     }
+    let keeps_all = edit["keep"] == "all" || edit["keep"]["type"] == "all";
+    let mut turns = if keeps_all { u64::MAX } else { edit["keep"]["value"].as_u64().unwrap_or(1) };
+    // A turn begins with the input of the user, and includes all calls of tools after it.
+    let mut has_reasoning = false;
+    for item in conversation.items.iter_mut().rev() {
+        match &mut item.content {
+            ItemContent::Reasoning(text) if turns == 0 => text.clear(),
+            ItemContent::Reasoning(_) => has_reasoning = true,
+            ItemContent::User(_) => turns -= u64::from(std::mem::take(&mut has_reasoning)),
+            _ => {}
+        }
+    }
+    Ok(())
+}
 
-    /// Appends an item. Adjacent inputs of a message become one.
-    fn push(&mut self, message: Option<usize>, content: ItemContent) {
-        let items = &mut self.conversation.items;
-        if let Some(last) = items.last_mut().filter(|last| last.message == message) {
-            match (&mut last.content, content) {
-                (ItemContent::System(parts), ItemContent::System(more))
-                | (ItemContent::User(parts), ItemContent::User(more)) => parts.extend(more),
-                (_, content) => items.push(Item { message, content }),
-            }
-        } else {
-            items.push(Item { message, content });
-        }
+fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
+    let mut tool = Fields::new(tool, "a tool")?;
+    let (strict, examples) = (tool.take("strict"), tool.take("input_examples"));
+    // The schema is taken out first, because the conversion would copy it.
+    let mut parameters = tool.take("input_schema");
+    let api::AnthropicTool { name, tool_type, description, .. } = tool.read("tools", &[])?;
+    if let Some(kind) = tool_type.filter(|kind| kind != "custom") {
+        return Err(ApiError::invalid(format!(
+            "the tool {name:?} has the type {kind:?}, which only Anthropic's servers run; define it with an \
+             `input_schema`"
+        )));
     }
+    if let (Some(Value::Object(schema)), Some(examples)) = (&mut parameters, examples) {
+        schema.insert("examples".into(), examples);
+    }
+    let fields =
+        [("description", description.map(Value::from)), ("parameters", parameters), ("strict", strict)];
+    let function = fields.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
+    Ok(ToolDefinition { name, namespace: None, function, takes_free_text: false })
+}
 
-    fn read_cache_control(&mut self, marker: Option<Value>) {
-        if let Some(marker) = marker {
-            let items = self.conversation.items.len();
-            self.retained.push(RetainedPrefix::from_cache_control(items, &marker));
+/// Appends the blocks of a message to the conversation. Adjacent inputs become one item.
+fn read_content(
+    request: &mut GenerateRequest,
+    message: Option<usize>,
+    role: &Role,
+    content: Value,
+) -> Result<(), ApiError> {
+    let blocks = match content {
+        Value::Null => return Ok(()),
+        Value::Array(blocks) => blocks,
+        // `json!` would copy the text.
+        text => vec![Value::from_iter([("type", "text".into()), ("text", text)])],
+    };
+    let (items, hints) = (&mut request.conversation.items, &mut request.hints);
+    for mut block in blocks {
+        let markers = hints.markers.len();
+        hints.take_markers(&mut block, 0);
+        let last = items.last_mut().filter(|last| last.message == message).map(|last| &mut last.content);
+        match (last, read_block(role, Fields::new(block, "a content block")?)?) {
+            (Some(ItemContent::System(parts)), Some(ItemContent::System(more)))
+            | (Some(ItemContent::User(parts)), Some(ItemContent::User(more))) => parts.extend(more),
+            (_, content) => items.extend(content.map(|content| Item::new(message, content))),
         }
+        hints.move_markers(markers, items.len());
     }
+    Ok(())
 }
 
 fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, ApiError> {
@@ -147,7 +166,7 @@ fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, Api
                 InputBlock::Thinking { thinking, .. } => ItemContent::Reasoning(thinking),
                 InputBlock::Text { text, .. } => ItemContent::Text(text),
                 InputBlock::ToolUse { id, name, input, .. } => {
-                    ItemContent::ToolCall(ToolCall { id, name, arguments: format_arguments(&input) })
+                    ItemContent::ToolCall(ToolCall { id, name, arguments: input.to_string() })
                 }
                 _ => return Ok(None),
             }
@@ -164,23 +183,23 @@ fn read_block(role: &Role, mut block: Fields) -> Result<Option<ItemContent>, Api
     }))
 }
 
-fn parse_tool_choice(choice: Option<Value>) -> Result<ToolChoice, ApiError> {
-    let Some(choice) = choice else { return Ok(ToolChoice::Auto) };
+/// Returns a choice in the form of chat completions.
+fn translate_tool_choice(choice: Value) -> Result<Value, ApiError> {
     let api::AnthropicToolChoiceNamed { choice_type, name, .. } =
         Fields::new(choice, "`tool_choice`")?.read("tool_choice", &[("name", "")])?;
     Ok(match choice_type {
-        api::AnthropicToolChoiceMode::Auto => ToolChoice::Auto,
-        api::AnthropicToolChoiceMode::None => ToolChoice::None,
-        api::AnthropicToolChoiceMode::Any => ToolChoice::Required,
+        api::AnthropicToolChoiceMode::Auto => "auto".into(),
+        api::AnthropicToolChoiceMode::None => "none".into(),
+        api::AnthropicToolChoiceMode::Any => "required".into(),
         api::AnthropicToolChoiceMode::Tool if name.is_empty() => {
             return Err(ApiError::invalid("`tool_choice.name` is missing"));
         }
-        api::AnthropicToolChoiceMode::Tool => ToolChoice::Named(name),
+        api::AnthropicToolChoiceMode::Tool => json!({ "name": name }),
     })
 }
 
 /// Returns the body of an answer.
-pub fn to_body(answer: &Answer) -> Value {
+pub(super) fn to_body(answer: &Answer) -> Value {
     json!(to_message(answer))
 }
 
@@ -228,19 +247,19 @@ fn to_stop(stop: &StopReason) -> api::AnthropicMessageDeltaBody {
     api::AnthropicMessageDeltaBody { stop_reason: Some(reason), stop_sequence }
 }
 
-/// In this protocol the tokens of the prompt do not include the cached ones.
+/// In this protocol the tokens of the prompt include neither the cached ones nor those that were written to the cache.
 fn to_usage(usage: Usage) -> api::AnthropicUsage {
     api::AnthropicUsage {
-        input_tokens: to_u32(usage.prompt_tokens - usage.cached_tokens),
+        input_tokens: to_u32(usage.prompt_tokens - usage.cached_tokens - usage.written_tokens),
         cache_read_input_tokens: Some(to_u32(usage.cached_tokens)),
-        cache_creation_input_tokens: Some(0),
+        cache_creation_input_tokens: Some(to_u32(usage.written_tokens)),
         output_tokens: to_u32(usage.output_tokens),
     }
 }
 
 /// Writes the events of a message. One content block is open at a time.
 #[derive(Default)]
-pub struct MessagesEncoder {
+pub(super) struct MessagesEncoder {
     /// Number of blocks so far.
     blocks: u32,
 }
@@ -299,7 +318,7 @@ impl EventEncoder for MessagesEncoder {
                 matches!(answer.items.last(), Some(AnswerItem::ToolCall(call)) if call.begins_object())
                     .then_some(Delta::InputJsonDelta { partial_json })
             }
-            OutputEvent::ToolCall(_) | OutputEvent::CallDone => None,
+            OutputEvent::ToolCall(_) => None,
         };
         events.extend(delta.map(|delta| StreamEvent::ContentBlockDelta { index: self.blocks - 1, delta }));
         events.into_iter().map(encode).collect()
@@ -313,16 +332,11 @@ impl EventEncoder for MessagesEncoder {
         events.into_iter().map(encode).collect()
     }
 
-    fn fail(&mut self, error: &ApiError) -> Vec<Event> {
+    fn fail(&mut self, error: &ApiError, _: &Answer) -> Vec<Event> {
         vec![typed_event(&error.to_body(Protocol::Messages))]
     }
 
-    fn ping(&self) -> Event {
-        encode(StreamEvent::Ping {})
+    fn ping(&mut self, _: &Answer) -> Vec<Event> {
+        vec![encode(StreamEvent::Ping {})]
     }
-}
-
-/// Returns a new id of an answer. Clients repeat requests if ids are not unique.
-pub fn new_answer_id() -> String {
-    new_id("msg_")
 }

@@ -1,20 +1,20 @@
-//! The protocols of agents: chat completions, Responses and Messages.
+//! The protocols of clients: chat completions, Responses and Messages, and also completions and embeddings.
 //!
-//! Each module parses requests into a [`GenerateRequest`], and turns the [`OutputEvent`]s of a model into the events or
-//! the body that clients of that protocol expect. The types of the protocols come from `dynamo-protocols`, which only
-//! this module uses. A request is converted to them element by element, so that unknown fields and kinds do not invalidate
-//! it. ADR 33 lists the parts that these types cannot represent.
+//! Each module parses requests into a [`GenerateRequest`], which becomes a chat completion of the engine. Clients of chat
+//! completions receive the engine's own JSON. For Responses and Messages, the [`OutputEvent`]s in that JSON become the events
+//! or the body of the protocol. A request is converted to the types of `dynamo-protocols` element by element, so that
+//! unknown fields and kinds do not invalidate it.
 
 pub mod chat;
 pub mod conversation;
+mod field_lists;
 mod fields;
 pub mod hints;
 pub mod messages;
+mod output;
 pub mod responses;
 #[cfg(test)]
 mod tests;
-
-use std::collections::HashMap;
 
 use axum::http::StatusCode;
 use axum::response::sse::Event;
@@ -23,9 +23,11 @@ use dynamo_protocols::types::anthropic;
 use dynamo_protocols::types::responses::CountInputTokensResponse;
 use serde_json::{Map, Value, json};
 
-use conversation::{Conversation, ItemContent, Part, ToolCall};
-pub(crate) use fields::{Fields, format_arguments};
+use conversation::{Conversation, Part};
+pub use field_lists::is_own_field;
+pub(crate) use fields::{Fields, parse_json};
 use hints::RequestHints;
+pub use output::{Answer, AnswerItem, OutputEvent, OutputReader, StopReason, Usage};
 
 /// The protocol of a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,6 +38,10 @@ pub enum Protocol {
     Responses,
     /// `/v1/messages`
     Messages,
+    /// `/v1/completions`
+    Completions,
+    /// `/v1/embeddings`
+    Embeddings,
 }
 
 impl Protocol {
@@ -45,14 +51,46 @@ impl Protocol {
             Self::Chat => "chat",
             Self::Responses => "responses",
             Self::Messages => "messages",
+            Self::Completions => "completions",
+            Self::Embeddings => "embeddings",
         }
+    }
+
+    /// The path at which an engine serves a request of the protocol.
+    pub const fn engine_path(self) -> &'static str {
+        match self {
+            Self::Chat | Self::Responses | Self::Messages => "/v1/chat/completions",
+            Self::Completions => "/v1/completions",
+            Self::Embeddings => "/v1/embeddings",
+        }
+    }
+
+    /// The start of the ids of answers.
+    pub const fn id_prefix(self) -> &'static str {
+        match self {
+            Self::Chat => "chatcmpl-",
+            Self::Responses => "resp_",
+            Self::Messages => "msg_",
+            Self::Completions => "cmpl-",
+            Self::Embeddings => "embd-",
+        }
+    }
+
+    /// Whether the gateway writes the answers. Otherwise clients receive the engine's JSON.
+    pub const fn is_translated(self) -> bool {
+        matches!(self, Self::Responses | Self::Messages)
+    }
+
+    /// Whether the prompt of a request is a conversation.
+    pub const fn has_conversation(self) -> bool {
+        !matches!(self, Self::Completions | Self::Embeddings)
     }
 
     /// Returns the body of the answer to a request that counts tokens.
     pub fn token_count_body(self, tokens: usize) -> Value {
         match self {
             Self::Messages => json!(anthropic::AnthropicCountTokensResponse { input_tokens: to_u32(tokens) }),
-            Self::Chat | Self::Responses => json!(CountInputTokensResponse::new(to_u32(tokens))),
+            _ => json!(CountInputTokensResponse::new(to_u32(tokens))),
         }
     }
 }
@@ -60,182 +98,136 @@ impl Protocol {
 /// A parsed request.
 #[derive(Debug, Clone)]
 pub struct GenerateRequest {
+    /// The protocol of the client.
+    pub protocol: Protocol,
     /// The name of the model.
     pub model: String,
-    /// The prompt.
+    /// The prompt. It is empty for completions and embeddings.
     pub conversation: Conversation,
-    /// Which tools the model must call.
-    pub tool_choice: ToolChoice,
-    /// Sampling parameters, in the form of the engine's completions.
-    pub sampling: Map<String, Value>,
-    /// Arguments of the chat template, such as `enable_thinking`.
-    pub template_arguments: HashMap<String, Value>,
+    /// The other fields that the engine receives, such as sampling parameters and `tool_choice`.
+    pub fields: Map<String, Value>,
     /// Whether the client wants events and not one body.
     pub is_streamed: bool,
     /// What the client reports about the request and its session.
     pub hints: RequestHints,
-    /// Names of the fields that were ignored.
+    /// Names of the fields that the gateway does not know.
     pub ignored: Vec<String>,
     /// What the protocol needs for its answer.
     pub reply: ReplyOptions,
 }
 
 impl GenerateRequest {
-    /// Whether the conversation ends with the start of the answer, which the model continues.
-    pub fn continues_text(&self) -> bool {
-        let last = self.conversation.items.last().map(|item| &item.content);
-        self.reply.continues_last_text && matches!(last, Some(ItemContent::Text(_)))
+    /// Parses the body of a request. `also_passed` are the fields that the operator adds to those that engines receive.
+    ///
+    /// # Errors
+    /// [`ApiError`], which names the invalid or unsupported field.
+    pub fn parse(protocol: Protocol, body: Value, also_passed: &[String]) -> Result<Self, ApiError> {
+        let mut reply = ReplyOptions::default();
+        if protocol == Protocol::Responses {
+            reply.repeated = responses::repeated_fields(&body);
+        }
+        let mut fields = Fields::new(body, "the request")?;
+        let mut request = Self {
+            protocol,
+            model: fields.required("model")?,
+            conversation: Conversation::default(),
+            fields: Map::new(),
+            is_streamed: fields.optional("stream")?.unwrap_or_default() && protocol != Protocol::Embeddings,
+            hints: RequestHints::take_from(&mut fields),
+            ignored: Vec::new(),
+            reply,
+        };
+        request.fields.append(&mut request.hints.sampling);
+        match protocol {
+            Protocol::Responses => responses::parse(&mut fields, &mut request)?,
+            Protocol::Messages => messages::parse(&mut fields, &mut request)?,
+            Protocol::Chat | Protocol::Completions | Protocol::Embeddings => {
+                chat::parse(&mut fields, &mut request)?
+            }
+        }
+        request.ignored =
+            field_lists::pass_on(fields.into_map(), protocol, also_passed, &mut request.fields)?;
+        match request.limit_field().filter(|_| protocol.has_conversation()) {
+            Some(limit) if limit.as_u64().is_none_or(|limit| limit == 0) => {
+                Err(ApiError::invalid(format!("`max_tokens` is {limit}; send a positive whole number")))
+            }
+            _ => Ok(request),
+        }
+    }
+
+    /// The largest number of tokens that the client wants in the answer.
+    pub fn max_tokens(&self) -> Option<u64> {
+        self.limit_field()?.as_u64()
+    }
+
+    /// Removes the limit of the answer from a copy of the `fields`. The engine then limits it to the rest of the context.
+    pub fn remove_max_tokens(fields: &mut Map<String, Value>) {
+        fields.retain(|name, _| !LIMIT_FIELDS.contains(&name.as_str()));
+    }
+
+    fn limit_field(&self) -> Option<&Value> {
+        LIMIT_FIELDS.iter().filter_map(|name| self.fields.get(*name)).find(|limit| !limit.is_null())
+    }
+
+    /// Returns the writer of the events for this request.
+    pub fn encoder(&self) -> Box<dyn EventEncoder> {
+        match self.protocol {
+            Protocol::Responses => Box::new(responses::ResponsesEncoder::new(self)),
+            Protocol::Messages => Box::<messages::MessagesEncoder>::default(),
+            _ => Box::new(chat::ChatEncoder::new(self)),
+        }
+    }
+
+    /// Returns the body of a complete answer. `engine_body` is the JSON from which the answer was read.
+    pub fn to_body(&self, answer: &Answer, engine_body: Value) -> Value {
+        match self.protocol {
+            Protocol::Responses => responses::to_body(answer, &self.reply, &self.conversation),
+            Protocol::Messages => messages::to_body(answer),
+            _ => chat::to_body(engine_body, answer, &self.conversation),
+        }
     }
 }
+
+/// The names of the limit of an answer's length, in the order of their precedence.
+const LIMIT_FIELDS: [&str; 2] = ["max_completion_tokens", "max_tokens"];
 
 /// Parameters of a request that its answer contains or depends on.
 #[derive(Debug, Clone, Default)]
 pub struct ReplyOptions {
-    /// Whether the client has turned off parallel tool calls.
-    pub has_one_call_at_most: bool,
-    /// Messages: whether a text of the model at the end of the conversation is the start of the answer.
-    pub continues_last_text: bool,
-    /// Chat completions: whether the last event contains the usage.
+    /// Chat completions and completions: whether the last event contains the usage.
     pub includes_usage: bool,
     /// Responses: the fields of the request that the answer repeats.
     pub repeated: Map<String, Value>,
-    /// Responses: whether the answer can be continued by its id.
+    /// Responses: whether the answer can be read and continued by its id.
     pub is_stored: bool,
     /// Responses: the id of the answer that this request continues.
     pub previous_response: Option<String>,
 }
 
-/// Which tools a model must call.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum ToolChoice {
-    /// The model decides.
-    #[default]
-    Auto,
-    /// The model must not call a tool.
-    None,
-    /// The model must call at least one tool.
-    Required,
-    /// The model must call the tool with this name.
-    Named(String),
-    /// The model must call at least one of the tools with these names.
-    AnyOf(Vec<String>),
-}
-
-/// What a model generates, in its order.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum OutputEvent {
-    /// More of the reasoning.
-    Reasoning(String),
-    /// More of the text.
-    Text(String),
-    /// The start of a tool call. Its arguments are empty and follow.
-    ToolCall(ToolCall),
-    /// More of the arguments of the last tool call.
-    Arguments(String),
-    /// The end of the last tool call.
-    CallDone,
-}
-
-/// Why a model stopped.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum StopReason {
-    /// The answer is complete.
-    EndOfTurn,
-    /// The answer ends with tool calls.
-    ToolCalls,
-    /// The limit of tokens is reached.
-    Length,
-    /// One of the stop sequences of the request was generated.
-    StopSequence(String),
-}
-
-/// Tokens of a request.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Usage {
-    /// Length of the whole prompt in tokens, including cached tokens.
-    pub prompt_tokens: usize,
-    /// Tokens of the prompt that the engine found in a cache and did not compute.
-    pub cached_tokens: usize,
-    /// Generated tokens.
-    pub output_tokens: usize,
-    /// Generated tokens that are reasoning, estimated from the length of the text.
-    pub reasoning_tokens: usize,
-}
-
-impl Usage {
-    /// Tokens that the engine computed or generated.
-    pub const fn computed_tokens(&self) -> usize {
-        self.prompt_tokens.saturating_sub(self.cached_tokens) + self.output_tokens
-    }
-}
-
-/// A complete answer.
-#[derive(Debug, Clone)]
-pub struct Answer {
-    /// The id of the answer, in the form of the protocol.
-    pub id: String,
-    /// The name of the model in the request.
-    pub model: String,
-    /// What the model generated: reasoning, text and tool calls.
-    pub items: Vec<AnswerItem>,
-    /// Why the model stopped.
-    pub stop: StopReason,
-    /// Token counts of the prompt and the answer.
-    pub usage: Usage,
-}
-
-/// A part of an answer. Adjacent parts have different kinds, except tool calls.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum AnswerItem {
-    /// Reasoning that precedes a text or a tool call.
-    Reasoning(String),
-    /// Text for the user.
-    Text(String),
-    /// A call of a tool, with its complete arguments.
-    ToolCall(ToolCall),
-}
-
-impl From<&AnswerItem> for ItemContent {
-    fn from(item: &AnswerItem) -> Self {
-        match item {
-            AnswerItem::Reasoning(text) => Self::Reasoning(text.clone()),
-            AnswerItem::Text(text) => Self::Text(text.clone()),
-            AnswerItem::ToolCall(call) => Self::ToolCall(call.clone()),
-        }
-    }
-}
-
-impl Answer {
-    /// Appends an event.
-    pub fn push(&mut self, event: &OutputEvent) {
-        match (event, self.items.last_mut()) {
-            (OutputEvent::Reasoning(more), Some(AnswerItem::Reasoning(text)))
-            | (OutputEvent::Text(more), Some(AnswerItem::Text(text))) => text.push_str(more),
-            (OutputEvent::Arguments(more), Some(AnswerItem::ToolCall(call))) => call.arguments.push_str(more),
-            (OutputEvent::Reasoning(text), _) => self.items.push(AnswerItem::Reasoning(text.clone())),
-            (OutputEvent::Text(text), _) => self.items.push(AnswerItem::Text(text.clone())),
-            (OutputEvent::ToolCall(call), _) => self.items.push(AnswerItem::ToolCall(call.clone())),
-            // Arguments always follow their call.
-            (OutputEvent::Arguments(_) | OutputEvent::CallDone, _) => {}
-        }
-    }
-}
-
 /// Writes the events of one answer.
 ///
-/// Call [`start`](Self::start) once, [`push`](Self::push) for each event of the model, and then either
-/// [`finish`](Self::finish) or [`fail`](Self::fail). The answer that is passed contains all events so far.
+/// Call [`start`](Self::start) once. For each chunk of the engine, call [`push`](Self::push) with each of its events, and
+/// then [`pass_on`](Self::pass_on). At last, call either [`finish`](Self::finish) or [`fail`](Self::fail). The answer that
+/// is passed contains all events so far.
 pub trait EventEncoder: Send + Sync {
     /// Returns the events that begin the answer.
-    fn start(&mut self, answer: &Answer) -> Vec<Event>;
+    fn start(&mut self, _answer: &Answer) -> Vec<Event> {
+        Vec::new()
+    }
     /// Returns the events for one output event of the model.
-    fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event>;
+    fn push(&mut self, _event: &OutputEvent, _answer: &Answer) -> Vec<Event> {
+        Vec::new()
+    }
+    /// Returns the event for a chunk of the engine, if clients of the protocol receive chunks.
+    fn pass_on(&mut self, _chunk: Value, _answer: &Answer) -> Option<Event> {
+        None
+    }
     /// Returns the events that end a complete answer.
     fn finish(&mut self, answer: &Answer) -> Vec<Event>;
     /// Returns the events that end the answer with an error.
-    fn fail(&mut self, error: &ApiError) -> Vec<Event>;
-    /// An event without content, which prevents timeouts.
-    fn ping(&self) -> Event;
+    fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event>;
+    /// Returns events that add nothing to the answer, and reset the client's timeout. They may precede the start.
+    fn ping(&mut self, answer: &Answer) -> Vec<Event>;
 }
 
 /// An error in the answer to a client.
@@ -253,6 +245,8 @@ pub struct ApiError {
 pub enum ErrorKind {
     /// The request is invalid. Repeating it is useless.
     InvalidRequest,
+    /// The prompt does not fit into the context window of the model. Clients then shorten the conversation.
+    ContextFull,
     /// The key is missing or unknown.
     Unauthorized,
     /// A web page has sent the request.
@@ -280,10 +274,15 @@ impl ApiError {
         Self { message: message.into(), kind: ErrorKind::InvalidRequest }
     }
 
+    /// The error for a field that would change the answer, and that the gateway cannot pass on.
+    fn unsupported(field: &str, advice: &str) -> Self {
+        Self::invalid(format!("`{field}` is not supported: {advice}"))
+    }
+
     /// The status code of a response with this error.
     pub const fn status(&self) -> StatusCode {
         match self.kind {
-            ErrorKind::InvalidRequest => StatusCode::BAD_REQUEST,
+            ErrorKind::InvalidRequest | ErrorKind::ContextFull => StatusCode::BAD_REQUEST,
             ErrorKind::Unauthorized => StatusCode::UNAUTHORIZED,
             ErrorKind::Forbidden => StatusCode::FORBIDDEN,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
@@ -297,7 +296,7 @@ impl ApiError {
     /// The body in the form of the protocol.
     pub fn to_body(&self, protocol: Protocol) -> Value {
         let anthropic = match self.kind {
-            ErrorKind::InvalidRequest => "invalid_request_error",
+            ErrorKind::InvalidRequest | ErrorKind::ContextFull => "invalid_request_error",
             ErrorKind::Unauthorized => "authentication_error",
             ErrorKind::Forbidden => "permission_error",
             ErrorKind::NotFound => "not_found_error",
@@ -317,10 +316,14 @@ impl ApiError {
             let error = anthropic::AnthropicErrorBody { error_type: anthropic.into(), message };
             return json!(anthropic::AnthropicStreamEvent::Error { error });
         }
-        let error = openai::ApiError { message, r#type: Some(openai.into()), param: None, code: None };
+        let code = (self.kind == ErrorKind::ContextFull).then(|| CONTEXT_FULL_CODE.into());
+        let error = openai::ApiError { message, r#type: Some(openai.into()), param: None, code };
         json!(openai::WrappedError { error })
     }
 }
+
+/// The code by which clients of OpenAI's protocols recognise a full context window.
+const CONTEXT_FULL_CODE: &str = "context_length_exceeded";
 
 /// Converts a number to the width that the types of the library have.
 fn to_u32(number: impl TryInto<u32>) -> u32 {
@@ -372,6 +375,9 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
     let kind = part.get("type").and_then(Value::as_str).unwrap_or_default();
     match (kind, part.get("image_url"), part.get("source")) {
         ("input_image", Some(Value::String(address)), _) => Ok(url(address.clone())),
+        ("refusal", ..) => {
+            Ok(Part::Text(part.get("refusal").and_then(Value::as_str).unwrap_or_default().into()))
+        }
         ("image", _, Some(source)) => {
             let text = |name: &str| source[name].as_str().unwrap_or_default();
             Ok(url(match text("type") {
@@ -379,14 +385,14 @@ fn parse_part(part: Value) -> Result<Part, ApiError> {
                 _ => text("url").to_owned(),
             }))
         }
-        ("image_url" | "video_url" | "audio_url" | "input_audio", ..) => Ok(Part::Media(Value::Object(part))),
+        (kind, ..) if kind == "input_audio" || ["_url", "_embeds"].iter().any(|end| kind.ends_with(end)) => {
+            Ok(Part::Media(Value::Object(part)))
+        }
         ("document", _, Some(source)) if source["type"] == "text" => {
             Ok(Part::Text(source["data"].as_str().unwrap_or_default().to_owned()))
         }
-        // The content of a file is omitted, because its encoded bytes would have more tokens than any context.
-        ("document" | "input_file" | "file", ..) => {
-            Ok(Part::Text("[a document in a format that the model cannot read]".into()))
-        }
+        // The engine refuses files that it cannot read. They are then omitted like other media.
+        ("document" | "input_file" | "file" | "input_image", ..) => Ok(Part::Media(Value::Object(part))),
         _ => Ok(Part::Text(Value::Object(part).to_string())),
     }
 }

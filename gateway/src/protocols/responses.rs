@@ -1,7 +1,5 @@
 //! Responses: <https://platform.openai.com/docs/api-reference/responses>.
 
-use std::collections::HashMap;
-
 use axum::response::sse::Event;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
@@ -10,131 +8,134 @@ use dynamo_protocols::types::responses::{
 };
 use serde_json::{Map, Value, json};
 
-use super::chat::{SAMPLING, free_text_of, parse_tool, parse_tool_choice};
+use super::chat::{free_text_of, parse_tool, read_tool_choice};
 use super::{
-    Answer, AnswerItem, ApiError, EventEncoder, Fields, GenerateRequest, OutputEvent, ReplyOptions,
-    StopReason, Usage, new_id, parse_parts, to_u32, typed_event, unix_seconds,
+    Answer, AnswerItem, ApiError, CONTEXT_FULL_CODE, ErrorKind, EventEncoder, Fields, GenerateRequest,
+    OutputEvent, ReplyOptions, StopReason, Usage, parse_parts, to_u32, typed_event, unix_seconds,
 };
 use crate::protocols::conversation::{
     Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, ToolCall, ToolDefinition, text_of,
 };
-use crate::protocols::hints::RequestHints;
 
-/// Fields that the answer repeats, with the values of absent ones.
-fn repeated_fields(fields: &Map<String, Value>) -> Map<String, Value> {
+/// Starts of the types of tools that only OpenAI's servers run, and that Codex offers in every request. They are left out.
+/// Other such tools are refused.
+const OMITTED_TOOLS: [&str; 3] = ["web_search", "tool_search", "image_generation"];
+
+/// Returns the fields of a request that the answer repeats, with the defaults that the schema of Open Responses requires.
+pub(super) fn repeated_fields(request: &Value) -> Map<String, Value> {
     let defaults = json!({
-        "background": false, "instructions": null, "max_output_tokens": null, "max_tool_calls": null, "metadata": {},
-        "parallel_tool_calls": true, "previous_response_id": null, "reasoning": { "effort": null, "summary": null },
-        "service_tier": "default", "store": true, "temperature": 1.0, "text": { "format": { "type": "text" } },
-        "tool_choice": "auto", "tools": [], "top_logprobs": 0, "top_p": 1.0, "truncation": "disabled", "user": null,
+        "background": false, "frequency_penalty": 0.0, "instructions": null, "max_output_tokens": null,
+        "max_tool_calls": null, "metadata": {}, "parallel_tool_calls": true, "presence_penalty": 0.0,
+        "previous_response_id": null, "prompt_cache_key": null, "reasoning": {}, "safety_identifier": null,
+        "service_tier": "default", "store": true, "temperature": 1.0, "text": {}, "tool_choice": "auto", "tools": [],
+        "top_logprobs": 0, "top_p": 1.0, "truncation": "disabled", "user": null,
     });
-    let Value::Object(mut repeated) = defaults else { return Map::new() };
-    for (name, value) in &mut repeated {
-        if let Some(sent) = fields.get(name).filter(|sent| !sent.is_null()) {
-            *value = sent.clone();
+    let mut repeated = defaults;
+    for (name, value) in repeated.as_object_mut().into_iter().flatten() {
+        if !request[name].is_null() {
+            *value = request[name].clone();
         }
     }
-    repeated
+    add_defaults(&mut repeated["reasoning"], json!({ "effort": null, "summary": null }));
+    add_defaults(&mut repeated["text"], json!({ "format": { "type": "text" } }));
+    if let Some(format) =
+        repeated.pointer_mut("/text/format").filter(|format| format["type"] == "json_schema")
+    {
+        add_defaults(format, json!({ "description": null, "strict": false }));
+    }
+    for tool in
+        repeated["tools"].as_array_mut().into_iter().flatten().filter(|tool| tool["type"] == "function")
+    {
+        add_defaults(tool, json!({ "description": null, "parameters": null, "strict": null }));
+    }
+    repeated.as_object_mut().map(std::mem::take).unwrap_or_default()
 }
 
-/// Parses a request.
-///
-/// # Errors
-/// [`ApiError`], which names the invalid field.
-pub fn parse(body: Value) -> Result<GenerateRequest, ApiError> {
-    let repeated = body.as_object().map(repeated_fields).unwrap_or_default();
-    let mut fields = Fields::new(body, "the request")?;
-    let mut conversation = Conversation::default();
+fn add_defaults(object: &mut Value, defaults: Value) {
+    if let (Value::Object(fields), Value::Object(defaults)) = (object, defaults) {
+        for (name, default) in defaults {
+            fields.entry(name).or_insert(default);
+        }
+    }
+}
+
+/// Reads the fields of a request that chat completions do not have, and translates them.
+pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Result<(), ApiError> {
+    let GenerateRequest { conversation, hints, reply, fields: engine, .. } = request;
     for tool in fields.list("tools")? {
         read_tool(tool, None, &mut conversation.tools)?;
     }
     if let Some(instructions) = fields.optional("instructions")? {
-        let content = ItemContent::System(vec![Part::Text(instructions)]);
-        conversation.items.push(Item { message: None, content });
+        conversation.items.push(Item::new(None, ItemContent::System(vec![Part::Text(instructions)])));
     }
-    if fields.take("conversation").is_some() {
-        return Err(ApiError::invalid(
-            "`conversation` is not supported; use `previous_response_id`, or send all items in `input`",
-        ));
-    }
-    let previous_response: Option<String> = fields.optional("previous_response_id")?;
+    reply.previous_response = fields.optional("previous_response_id")?;
+    reply.is_stored = fields.take("store") != Some(Value::Bool(false));
     match fields.take("input") {
-        None if previous_response.is_some() => {}
+        None if reply.previous_response.is_some() => {}
         Some(Value::Array(items)) => {
-            for (index, item) in items.into_iter().enumerate() {
-                let contents = parse_item(item)?;
-                let items = contents.into_iter().map(|content| Item { message: Some(index), content });
-                conversation.items.extend(items);
+            for (index, mut item) in items.into_iter().enumerate() {
+                hints.take_markers(&mut item, conversation.items.len() + 1);
+                conversation.items.extend(parse_item(item)?.map(|content| Item::new(Some(index), content)));
             }
         }
-        Some(text @ Value::String(_)) => {
-            conversation
-                .items
-                .push(Item { message: Some(0), content: ItemContent::User(parse_parts(text)?) });
+        Some(Value::String(text)) => {
+            conversation.items.push(Item::new(Some(0), ItemContent::User(vec![Part::Text(text)])));
         }
         _ => return Err(ApiError::invalid("`input` is missing; send a string or a list of items")),
     }
-    let mut sampling = Map::new();
-    fields.move_to(&mut sampling, SAMPLING);
-    if let Some(limit) = fields.take("max_output_tokens") {
-        sampling.insert("max_tokens".into(), limit);
+    engine.extend(fields.take("max_output_tokens").map(|limit| ("max_tokens".into(), limit)));
+    let mut text = Fields::new(fields.take("text").unwrap_or(json!({})), "`text`")?;
+    if let Some(format) = text.take("format").filter(|format| format["type"] != "text") {
+        engine.insert("response_format".into(), response_format(format)?);
     }
-    if let Some(format) = fields.take("text").and_then(|text| response_format(&text["format"])) {
-        sampling.insert("response_format".into(), format);
+    engine.extend(text.take("verbosity").map(|verbosity| ("verbosity".into(), verbosity)));
+    text.refuse_rest("text", &[])?;
+    let mut reasoning = Fields::new(fields.take("reasoning").unwrap_or(json!({})), "`reasoning`")?;
+    engine.extend(reasoning.take("effort").map(|effort| ("reasoning_effort".into(), effort)));
+    // The template of the model decides which earlier reasoning the model sees, which the defaults of both fields allow.
+    for (name, default) in [("context", "auto"), ("mode", "standard")] {
+        if reasoning.take(name).is_some_and(|value| value != default) {
+            return Err(ApiError::unsupported(&format!("reasoning.{name}"), &format!("use `{default}`")));
+        }
     }
-    let mut template_arguments = HashMap::new();
-    if let Some(effort) =
-        fields.take("reasoning").and_then(|mut reasoning| reasoning.get_mut("effort").map(Value::take))
-        && effort.is_string()
-    {
-        template_arguments.insert("reasoning_effort".into(), effort);
+    reasoning.refuse_rest("reasoning", &["summary", "generate_summary"])?;
+    // The other values of `include` concern tools that the gateway does not have, and reasoning, which it always includes.
+    let includes_logprobs = fields.list("include")?.contains(&"message.output_text.logprobs".into());
+    let top_logprobs = fields.take("top_logprobs").filter(|count| *count != 0);
+    if includes_logprobs || top_logprobs.is_some() {
+        engine.extend([
+            ("logprobs".into(), true.into()),
+            ("top_logprobs".into(), top_logprobs.unwrap_or(0.into())),
+        ]);
     }
-    let is_stored = fields.take("store") != Some(Value::Bool(false));
-    Ok(GenerateRequest {
-        model: fields.required("model")?,
-        tool_choice: parse_tool_choice(fields.take("tool_choice"), &conversation)?,
-        conversation,
-        sampling,
-        template_arguments,
-        is_streamed: fields.optional("stream")?.unwrap_or_default(),
-        hints: RequestHints::take_from(&mut fields),
-        reply: ReplyOptions {
-            has_one_call_at_most: fields.take("parallel_tool_calls") == Some(false.into()),
-            repeated,
-            is_stored,
-            previous_response,
-            ..ReplyOptions::default()
-        },
-        ignored: fields.into_unknown(),
+    read_tool_choice(fields.take("tool_choice"), request)
+}
+
+/// Returns the format of the text in the form of chat completions, which nest the schema.
+fn response_format(format: Value) -> Result<Value, ApiError> {
+    let mut format = Fields::new(format, "`text.format`")?;
+    Ok(match format.required::<String>("type")?.as_str() {
+        "json_schema" => json!({ "type": "json_schema", "json_schema": format.into_value() }),
+        kind => json!({ "type": kind }),
     })
 }
 
-/// Returns the format of the text in the form of chat completions; `None` for plain text.
-fn response_format(format: &Value) -> Option<Value> {
-    match format["type"].as_str()? {
-        "json_object" => Some(json!({ "type": "json_object" })),
-        "json_schema" => {
-            let schema = json!({ "name": format["name"], "schema": format["schema"] });
-            Some(json!({ "type": "json_schema", "json_schema": schema }))
-        }
-        _ => None,
-    }
-}
-
-/// Adds a tool, or all tools of a namespace. Tools that only OpenAI's servers run are left out.
+/// Adds a tool, or all tools of a namespace.
 fn read_tool(
     mut tool: Value,
     namespace: Option<&str>,
     tools: &mut Vec<ToolDefinition>,
 ) -> Result<(), ApiError> {
-    if tool["type"] == "namespace" {
+    let kind = tool["type"].as_str().unwrap_or_default();
+    if kind == "namespace" {
         let name = tool["name"].as_str().unwrap_or_default().to_owned();
         for nested in tool.get_mut("tools").and_then(Value::as_array_mut).into_iter().flatten() {
             read_tool(nested.take(), Some(&name), tools)?;
         }
-        return Ok(());
-    }
-    if let Some(definition) = parse_tool(tool)? {
+    } else if !OMITTED_TOOLS.iter().any(|omitted| kind.starts_with(omitted)) {
+        let mut definition = parse_tool(tool)?;
+        // Without the tool for searching, the model can call only the tools that it sees.
+        definition.function.shift_remove("defer_loading");
         tools.push(ToolDefinition { namespace: namespace.map(str::to_owned), ..definition });
     }
     Ok(())
@@ -174,11 +175,6 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
             parts: parse_parts(item.take("output").unwrap_or_default())?,
         },
         "reasoning" => return Ok(parse_reasoning(item).map(ItemContent::Reasoning)),
-        "item_reference" => {
-            return Err(ApiError::invalid(
-                "`item_reference` is not supported; send the item itself, as clients do with `store: false`",
-            ));
-        }
         // Other items are dropped, such as calls that OpenAI's servers made.
         _ => return Ok(None),
     };
@@ -213,7 +209,8 @@ const REASONING_PREFIX: &str = "hearth.";
 /// change the repeated ones.
 fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
     let mut response = json!({
-        "id": answer.id, "object": "response", "created_at": unix_seconds(), "status": api::Status::InProgress,
+        "id": answer.id, "object": "response", "created_at": answer.created_s, "completed_at": null,
+        "status": api::Status::InProgress,
         "error": null, "incomplete_details": null, "model": answer.model, "usage": null, "output": [],
     });
     if let Value::Object(response) = &mut response {
@@ -223,20 +220,21 @@ fn empty_response(answer: &Answer, reply: &ReplyOptions) -> Value {
 }
 
 /// Returns the body of a complete answer.
-pub fn to_body(answer: &Answer, reply: &ReplyOptions, tools: &Conversation) -> Value {
+pub(super) fn to_body(answer: &Answer, reply: &ReplyOptions, tools: &Conversation) -> Value {
     let mut response = empty_response(answer, reply);
-    response["output"] = (0..answer.items.len()).map(|index| json!(to_item(answer, index, tools))).collect();
-    response["status"] = json!(api::Status::Completed);
+    response["output"] = (0..answer.items.len()).map(|index| item_to_json(answer, index, tools)).collect();
+    (response["status"], response["completed_at"]) = (json!(api::Status::Completed), unix_seconds().into());
     if answer.stop == StopReason::Length {
         response["status"] = json!(api::Status::Incomplete);
         response["incomplete_details"] = json!(api::IncompleteDetails { reason: "max_output_tokens".into() });
     }
-    let Usage { prompt_tokens, cached_tokens, output_tokens, reasoning_tokens } = answer.usage;
+    let Usage { prompt_tokens, cached_tokens, written_tokens, output_tokens, reasoning_tokens } =
+        answer.usage;
     response["usage"] = json!(api::ResponseUsage {
         input_tokens: to_u32(prompt_tokens),
         input_tokens_details: api::InputTokenDetails {
             cached_tokens: to_u32(cached_tokens),
-            cache_write_tokens: Some(0)
+            cache_write_tokens: Some(written_tokens.try_into().unwrap_or_default())
         },
         output_tokens: to_u32(output_tokens),
         output_tokens_details: api::OutputTokenDetails { reasoning_tokens: to_u32(reasoning_tokens) },
@@ -258,7 +256,15 @@ fn item_id(answer: &Answer, index: usize, tools: &Conversation) -> String {
     format!("{prefix}_{}{index}", answer.id.trim_start_matches("resp_"))
 }
 
-/// Returns an output item that has ended.
+/// Returns an output item that has ended. The first text has the log probabilities of all tokens so far.
+fn item_to_json(answer: &Answer, index: usize, tools: &Conversation) -> Value {
+    let mut item = json!(to_item(answer, index, tools));
+    if answer.items.iter().position(|item| matches!(item, AnswerItem::Text(_))) == Some(index) {
+        item["content"][0]["logprobs"] = answer.logprobs.clone().into();
+    }
+    item
+}
+
 fn to_item(answer: &Answer, index: usize, tools: &Conversation) -> OutputItem {
     let id = item_id(answer, index, tools);
     let is_cut = answer.stop == StopReason::Length && index + 1 == answer.items.len();
@@ -311,7 +317,7 @@ macro_rules! event {
 }
 
 /// Writes the events of a response. Every event has a number.
-pub struct ResponsesEncoder {
+pub(super) struct ResponsesEncoder {
     reply: ReplyOptions,
     tools: Conversation,
     next_number: u64,
@@ -319,15 +325,14 @@ pub struct ResponsesEncoder {
     items: usize,
     /// The id of the open item; `None` for a call with free text, which is sent when it is complete.
     streamed_id: Option<String>,
-    /// The answer at its start, for an error.
-    started: Option<Answer>,
+    /// Number of the answer's log probabilities that were sent.
+    logprobs: usize,
 }
 
 impl ResponsesEncoder {
-    /// Returns an encoder for the answer to a request.
-    pub fn new(request: &GenerateRequest) -> Self {
+    pub(super) fn new(request: &GenerateRequest) -> Self {
         let (reply, tools) = (request.reply.clone(), request.conversation.only_tools());
-        Self { reply, tools, next_number: 0, items: 0, streamed_id: None, started: None }
+        Self { reply, tools, next_number: 0, items: 0, streamed_id: None, logprobs: 0 }
     }
 
     fn encode(&mut self, events: Vec<Value>) -> Vec<Event> {
@@ -352,33 +357,37 @@ impl ResponsesEncoder {
             OutputItem::FunctionCall(item) => item.status = Some(status),
             _ => self.streamed_id = None,
         }
-        let is_message = matches!(item, OutputItem::Message(_));
-        let mut events =
-            vec![event!(ResponseOutputItemAdded, ResponseOutputItemAddedEvent: output_index, item)];
-        if is_message {
-            let part = api::OutputContent::OutputText(text_part(String::new()));
-            events.push(event!(ResponseContentPartAdded, ResponseContentPartAddedEvent:
-                item_id, output_index, content_index: 0, part));
-        }
-        events
+        let part = match item {
+            OutputItem::Message(_) => Some(json!(api::OutputContent::OutputText(text_part(String::new())))),
+            OutputItem::Reasoning(_) => Some(json!({ "type": "reasoning_text", "text": "" })),
+            _ => None,
+        };
+        let added = event!(ResponseOutputItemAdded, ResponseOutputItemAddedEvent: output_index, item);
+        [added]
+            .into_iter()
+            .chain(part.map(|part| part_event("added", &item_id, output_index, &part)))
+            .collect()
     }
 
     /// Ends the open item.
     fn close(&self, answer: &Answer) -> Vec<Value> {
         let Some(index) = self.items.checked_sub(1) else { return Vec::new() };
         let (item_id, output_index) = (item_id(answer, index, &self.tools), to_u32(index));
-        let item = to_item(answer, index, &self.tools);
-        let mut events = match (answer.items[index].clone(), item.clone()) {
-            (AnswerItem::Text(text), _) => vec![
-                event!(ResponseOutputTextDone, ResponseTextDoneEvent: item_id: item_id.clone(), output_index,
-                    content_index: 0, text: text.clone(), logprobs: Some(Vec::new())),
-                event!(ResponseContentPartDone, ResponseContentPartDoneEvent: item_id, output_index,
-                    content_index: 0, part: api::OutputContent::OutputText(text_part(text))),
-            ],
-            (AnswerItem::Reasoning(text), _) => {
-                vec![event!(ResponseReasoningTextDone, ResponseReasoningTextDoneEvent:
-                    item_id, output_index, content_index: 0, text)]
+        let item = item_to_json(answer, index, &self.tools);
+        let part = &item["content"][0];
+        let part_done = part_event("done", &item_id, output_index, part);
+        let mut events = match (answer.items[index].clone(), to_item(answer, index, &self.tools)) {
+            (AnswerItem::Text(text), _) => {
+                let mut done = event!(ResponseOutputTextDone, ResponseTextDoneEvent:
+                    item_id, output_index, content_index: 0, text, logprobs: None);
+                done["logprobs"] = part["logprobs"].clone();
+                vec![done, part_done]
             }
+            (AnswerItem::Reasoning(text), _) => vec![
+                event!(ResponseReasoningTextDone, ResponseReasoningTextDoneEvent:
+                    item_id, output_index, content_index: 0, text),
+                part_done,
+            ],
             (_, OutputItem::CustomToolCall(call)) => vec![
                 event!(ResponseCustomToolCallInputDelta, ResponseCustomToolCallInputDeltaEvent:
                     item_id: call.id, output_index, delta: call.input.clone()),
@@ -391,7 +400,8 @@ impl ResponsesEncoder {
             }
             _ => Vec::new(),
         };
-        events.push(event!(ResponseOutputItemDone, ResponseOutputItemDoneEvent: output_index, item));
+        events
+            .push(json!({ "type": "response.output_item.done", "output_index": output_index, "item": item }));
         events
     }
 
@@ -409,9 +419,17 @@ impl ResponsesEncoder {
                 event!(ResponseFunctionCallArgumentsDelta, ResponseFunctionCallArgumentsDeltaEvent:
                     item_id, output_index, delta)
             }
-            OutputEvent::ToolCall(_) | OutputEvent::CallDone => return None,
+            OutputEvent::ToolCall(_) => return None,
         })
     }
+}
+
+/// Returns the event for the start or the end of the only part of an item.
+fn part_event(name: &str, item_id: &str, output_index: u32, part: &Value) -> Value {
+    json!({
+        "type": format!("response.content_part.{name}"), "item_id": item_id, "output_index": output_index,
+        "content_index": 0, "part": part,
+    })
 }
 
 /// Returns an event with the whole response.
@@ -421,9 +439,10 @@ fn response_event(name: &str, response: &Value) -> Value {
 
 impl EventEncoder for ResponsesEncoder {
     fn start(&mut self, answer: &Answer) -> Vec<Event> {
-        self.started = Some(answer.clone());
         let response = empty_response(answer, &self.reply);
-        self.encode(vec![response_event("created", &response), response_event("in_progress", &response)])
+        // A ping may have begun the answer.
+        let created = (self.next_number == 0).then(|| response_event("created", &response));
+        self.encode(created.into_iter().chain([response_event("in_progress", &response)]).collect())
     }
 
     fn push(&mut self, event: &OutputEvent, answer: &Answer) -> Vec<Event> {
@@ -432,7 +451,13 @@ impl EventEncoder for ResponsesEncoder {
             events = self.close(answer);
             events.extend(self.open(answer));
         }
-        events.extend(self.delta(event));
+        if let Some(mut delta) = self.delta(event) {
+            if matches!(event, OutputEvent::Text(_)) {
+                delta["logprobs"] =
+                    answer.logprobs[std::mem::replace(&mut self.logprobs, answer.logprobs.len())..].into();
+            }
+            events.push(delta);
+        }
         self.encode(events)
     }
 
@@ -443,26 +468,32 @@ impl EventEncoder for ResponsesEncoder {
         self.encode(events)
     }
 
-    fn fail(&mut self, error: &ApiError) -> Vec<Event> {
+    fn fail(&mut self, error: &ApiError, answer: &Answer) -> Vec<Event> {
         // Codex repeats a request after a server error, so an invalid request needs the code `invalid_prompt`.
         let code = match error.kind {
-            super::ErrorKind::InvalidRequest => api::ResponseErrorCode::InvalidPrompt,
-            _ => api::ResponseErrorCode::ServerError,
+            ErrorKind::InvalidRequest => "invalid_prompt",
+            ErrorKind::ContextFull => CONTEXT_FULL_CODE,
+            _ => "server_error",
         };
-        let message = error.message.clone();
-        let started = self.started.take().map(|answer| to_body(&answer, &self.reply, &self.tools));
-        let mut response = started.unwrap_or_default();
+        let mut response = empty_response(answer, &self.reply);
         response["status"] = json!(api::Status::Failed);
-        response["error"] = json!(api::ResponseError { code, message, misalignment: None });
+        response["error"] = json!({ "code": code, "message": error.message });
         self.encode(vec![response_event("failed", &response)])
     }
 
-    fn ping(&self) -> Event {
-        Event::default().comment("ping")
+    /// Comments do not reset the timeout of Codex, so a ping repeats the state of the response or adds nothing to its item.
+    fn ping(&mut self, answer: &Answer) -> Vec<Event> {
+        let nothing = match answer.items.last() {
+            None => return self.start(answer),
+            Some(AnswerItem::Reasoning(_)) => OutputEvent::Reasoning(String::new()),
+            Some(AnswerItem::Text(_)) => OutputEvent::Text(String::new()),
+            Some(AnswerItem::ToolCall(_)) => OutputEvent::Arguments(String::new()),
+        };
+        let (item_id, output_index) = (item_id(answer, self.items - 1, &self.tools), to_u32(self.items - 1));
+        let delta = self.delta(&nothing).unwrap_or_else(|| {
+            event!(ResponseCustomToolCallInputDelta, ResponseCustomToolCallInputDeltaEvent:
+                item_id, output_index, delta: String::new())
+        });
+        self.encode(vec![delta])
     }
-}
-
-/// Returns a new id for an answer of the Responses API, with OpenAI's prefix `resp_`.
-pub fn new_answer_id() -> String {
-    new_id("resp_")
 }

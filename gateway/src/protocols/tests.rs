@@ -7,49 +7,53 @@ use axum::response::sse::{Event, Sse};
 use serde_json::{Value, json};
 
 use super::conversation::ItemContent;
-use super::{
-    Answer, ApiError, ErrorKind, EventEncoder, GenerateRequest, OutputEvent, StopReason, ToolCall, Usage,
-    chat, messages, responses,
-};
+use super::{Answer, ApiError, ErrorKind, GenerateRequest, OutputReader, Protocol, Usage};
 
-/// An answer with reasoning, text, and calls of two tools, of which the second one takes free text.
-fn output() -> Vec<OutputEvent> {
-    let call = |id: &str, name: &str| {
-        OutputEvent::ToolCall(ToolCall { id: id.into(), name: name.into(), arguments: String::new() })
+/// The chunks of an answer with reasoning, text, and calls of two tools, of which the second one takes free text.
+fn output() -> Vec<Value> {
+    let call = |index: u32, name: Option<&str>, arguments: &str| {
+        let (id, function) =
+            (name.map(|name| format!("call_{name}")), json!({ "name": name, "arguments": arguments }));
+        json!({ "tool_calls": [{ "index": index, "id": id, "function": function }] })
     };
-    vec![
-        OutputEvent::Reasoning("Hm".into()),
-        OutputEvent::Reasoning("m.".into()),
-        OutputEvent::Text("Lis".into()),
-        OutputEvent::Text("ting.".into()),
-        call("call_1", "ls"),
-        OutputEvent::Arguments("{\"path\"".into()),
-        OutputEvent::Arguments(": \"/\"}".into()),
-        OutputEvent::CallDone,
-        call("call_2", "patch"),
-        OutputEvent::Arguments("{\"input\": \"+a\"}".into()),
-        OutputEvent::CallDone,
-    ]
+    let deltas = [
+        json!({ "reasoning": "Hm" }),
+        json!({ "reasoning_content": "m." }),
+        json!({ "content": "Lis" }),
+        json!({ "content": "ting." }),
+        call(0, Some("ls"), "{\"path\""),
+        call(0, None, ": \"/\"}"),
+        call(1, Some("patch"), "{\"input\": \"+a\"}"),
+    ];
+    let choices = deltas.map(|delta| json!([{ "delta": delta }])).into_iter();
+    let choices = choices.chain([json!([{ "delta": {}, "finish_reason": "tool_calls" }])]);
+    let usage = json!({ "choices": [], "usage": { "prompt_tokens": 10 } });
+    choices.map(|choices| json!({ "choices": choices })).chain([usage]).collect()
+}
+
+fn parse(protocol: Protocol, body: Value) -> Result<GenerateRequest, ApiError> {
+    GenerateRequest::parse(protocol, body, &[])
 }
 
 /// Returns the data of all events of an answer, as a client receives them. With `failure`, the engine fails after the text.
-async fn encode(mut encoder: impl EventEncoder, failure: Option<&ApiError>) -> Vec<Value> {
-    let mut answer = Answer {
-        id: "resp_1".into(),
-        model: "m".into(),
-        items: Vec::new(),
-        stop: StopReason::EndOfTurn,
-        usage: Usage { prompt_tokens: 10, cached_tokens: 4, ..Usage::default() },
-    };
+async fn encode(protocol: Protocol, mut fields: Value, failure: Option<&ApiError>) -> Vec<Value> {
+    (fields["model"], fields["stream"]) = ("m".into(), true.into());
+    fields[if protocol == Protocol::Responses { "input" } else { "messages" }] =
+        json!([{ "role": "user", "content": "x" }]);
+    let mut encoder = parse(protocol, fields).expect("a valid request").encoder();
+    let usage = Usage { prompt_tokens: 10, cached_tokens: 4, written_tokens: 5, ..Usage::default() };
+    let (mut answer, mut reader) = (Answer { usage, ..Answer::new("resp_", "m") }, OutputReader::default());
     let mut events = encoder.start(&answer);
-    for event in output().into_iter().take(if failure.is_some() { 4 } else { usize::MAX }) {
-        answer.push(&event);
-        events.extend(encoder.push(&event, &answer));
+    for mut chunk in output().into_iter().take(if failure.is_some() { 4 } else { usize::MAX }) {
+        for event in reader.read(&mut chunk, &mut answer).expect("a short answer") {
+            answer.push(&event);
+            events.extend(encoder.push(&event, &answer));
+        }
+        events.extend(encoder.pass_on(chunk, &answer));
     }
-    answer.stop = StopReason::ToolCalls;
     events.extend(match failure {
         None => encoder.finish(&answer),
-        Some(error) => encoder.fail(error),
+        Some(error) => encoder.fail(error, &answer),
     });
     let stream = tokio_stream::iter(events.into_iter().map(Ok::<Event, Infallible>));
     let body = axum::body::to_bytes(Sse::new(stream).into_response().into_body(), usize::MAX).await;
@@ -71,7 +75,7 @@ fn tools() -> Value {
 
 #[tokio::test]
 async fn messages_have_one_open_block_at_a_time() {
-    let events = encode(messages::MessagesEncoder::default(), None).await;
+    let events = encode(Protocol::Messages, json!({}), None).await;
     let block = ["content_block_start", "content_block_delta", "content_block_delta", "content_block_stop"];
     let mut expected = vec!["message_start"];
     expected.extend(&block[..3]);
@@ -87,15 +91,13 @@ async fn messages_have_one_open_block_at_a_time() {
     assert_eq!(last["delta"]["stop_reason"], "tool_use");
     assert_eq!(
         (&last["usage"]["input_tokens"], &last["usage"]["cache_read_input_tokens"]),
-        (&json!(6), &json!(4))
+        (&json!(1), &json!(4))
     );
 }
 
 #[tokio::test]
 async fn responses_end_each_item_with_its_whole_content() {
-    let body = json!({ "model": "m", "input": "x", "tools": tools(), "temperature": 0.5 });
-    let request: GenerateRequest = responses::parse(body).expect("a valid request");
-    let events = encode(responses::ResponsesEncoder::new(&request), None).await;
+    let events = encode(Protocol::Responses, json!({ "tools": tools(), "temperature": 0.5 }), None).await;
     let added = "response.output_item.added";
     let done = "response.output_item.done";
     assert_eq!(
@@ -104,9 +106,11 @@ async fn responses_end_each_item_with_its_whole_content() {
             "response.created",
             "response.in_progress",
             added,
+            "response.content_part.added",
             "response.reasoning_text.delta",
             "response.reasoning_text.delta",
             "response.reasoning_text.done",
+            "response.content_part.done",
             done,
             added,
             "response.content_part.added",
@@ -144,17 +148,15 @@ async fn chat_completions_end_with_the_usage() {
     let tools: Vec<Value> = tools().as_array().expect("a list").clone();
     let nested = |tool: &Value| json!({ "type": tool["type"], tool["type"].as_str().expect("a type"): tool });
     let tools: Vec<Value> = tools.iter().map(nested).collect();
-    let messages = json!([{ "role": "user", "content": "x" }]);
-    let options = json!({ "include_usage": true });
-    let body = json!({ "model": "m", "messages": messages, "tools": tools, "stream_options": options });
-    let request = chat::parse(body).expect("a valid request");
-    let events = encode(chat::ChatEncoder::new(&request), None).await;
+    let events =
+        encode(Protocol::Chat, json!({ "tools": tools, "stream_options": { "include_usage": true } }), None)
+            .await;
     let deltas: Vec<&Value> = events.iter().map(|event| &event["choices"][0]["delta"]).collect();
-    assert_eq!((&deltas[0]["role"], &deltas[2]["reasoning"]), (&json!("assistant"), &json!("m.")));
+    assert_eq!((&deltas[0]["reasoning_content"], &deltas[1]["reasoning"]), (&json!("Hm"), &json!("m.")));
     let calls: Vec<&Value> =
         deltas.iter().map(|delta| &delta["tool_calls"][0]).filter(|call| !call.is_null()).collect();
-    assert_eq!((&calls[0]["index"], &calls[0]["id"]), (&json!(0), &json!("call_1")));
-    assert_eq!((&calls[3]["index"], &calls[3]["custom"]["input"]), (&json!(1), &json!("+a")));
+    assert_eq!((&calls[0]["index"], &calls[0]["id"]), (&json!(0), &json!("call_ls")));
+    assert_eq!((&calls[2]["index"], &calls[2]["custom"]["input"]), (&json!(1), &json!("+a")));
     let end = &events[events.len() - 3..];
     assert_eq!(end[0]["choices"][0]["finish_reason"], "tool_calls");
     assert_eq!((&end[1]["choices"], &end[1]["usage"]["prompt_tokens"]), (&json!([]), &json!(10)));
@@ -164,13 +166,9 @@ async fn chat_completions_end_with_the_usage() {
 #[tokio::test]
 async fn a_failure_within_an_answer_is_its_last_event() {
     let error = ApiError { message: "the engine failed".into(), kind: ErrorKind::EngineFailed };
-    let messages = encode(messages::MessagesEncoder::default(), Some(&error)).await;
-    let body = json!({ "model": "m", "input": "x" });
-    let request = responses::parse(body).expect("a valid request");
-    let responses = encode(responses::ResponsesEncoder::new(&request), Some(&error)).await;
-    let body = json!({ "model": "m", "messages": [{ "role": "user", "content": "x" }] });
-    let request = chat::parse(body).expect("a valid request");
-    let chat = encode(chat::ChatEncoder::new(&request), Some(&error)).await;
+    let messages = encode(Protocol::Messages, json!({}), Some(&error)).await;
+    let responses = encode(Protocol::Responses, json!({}), Some(&error)).await;
+    let chat = encode(Protocol::Chat, json!({}), Some(&error)).await;
     let last = |events: &[Value]| events.last().cloned().expect("an event");
     assert_eq!(
         last(&messages),
@@ -199,11 +197,11 @@ fn omitted_fields_and_new_kinds_are_accepted() {
     ]);
     let message = json!({ "role": "assistant", "reasoning": "Hm.", "reasoning_content": "Hm.", "tool_calls": tool_calls });
     let format = json!({ "type": "grammar", "grammar": { "syntax": "new", "definition": "start: /.+/" } });
-    let tools =
-        json!([{ "type": "custom", "custom": { "name": "patch", "format": format } }, { "type": "new" }]);
-    let request = chat::parse(json!({ "model": "m", "messages": [message], "tools": tools })).expect("valid");
+    let tools = json!([{ "type": "custom", "custom": { "name": "patch", "format": format } }]);
+    let request =
+        parse(Protocol::Chat, json!({ "model": "m", "messages": [message], "tools": tools })).expect("valid");
     assert_eq!(calls(&request), [("a", "{}"), ("b", "[]"), ("c", "{ \"x\":1")]);
-    assert!(request.conversation.tools[0].parameters.to_string().contains("start: /.+/"));
+    assert!(request.conversation.tools[0].function["parameters"].to_string().contains("start: /.+/"));
 
     let input = json!([
         { "type": "function_call", "call_id": "1", "name": "a", "namespace": "n", "status": "failed" },
@@ -211,7 +209,7 @@ fn omitted_fields_and_new_kinds_are_accepted() {
         { "type": "reasoning", "summary": [{ "type": "new" }], "content": [{ "text": "Hm." }] },
         { "type": "new" },
     ]);
-    let request = responses::parse(json!({ "model": "m", "input": input })).expect("valid");
+    let request = parse(Protocol::Responses, json!({ "model": "m", "input": input })).expect("valid");
     assert_eq!(calls(&request), [("n__a", "{}"), ("b", "{\"input\":\"+\"}")]);
     assert_eq!(request.conversation.items[2].content, ItemContent::Reasoning("Hm.".into()));
 
@@ -224,11 +222,11 @@ fn omitted_fields_and_new_kinds_are_accepted() {
     let tools = json!([{ "name": "a", "input_schema": schema, "cache_control": { "ttl": 5 } }]);
     let body =
         json!({ "model": "m", "messages": [{ "role": "assistant", "content": content }], "tools": tools });
-    let request = messages::parse(body).expect("valid");
+    let request = parse(Protocol::Messages, body).expect("valid");
     assert_eq!(request.conversation.items[0].content, ItemContent::Reasoning("Hm.".into()));
-    assert_eq!(calls(&request), [("a", "{\"z\": 1, \"b\": null, \"status\": 2}")]);
-    assert_eq!(request.conversation.tools[0].parameters.to_string(), schema.to_string());
-    assert_eq!(request.hints.retained.len(), 1);
+    assert_eq!(calls(&request), [("a", "{\"z\":1,\"b\":null,\"status\":2}")]);
+    assert_eq!(request.conversation.tools[0].function["parameters"].to_string(), schema.to_string());
+    assert_eq!(request.hints.markers.len(), 1);
 }
 
 #[test]
@@ -243,7 +241,7 @@ fn errors_name_the_field_and_the_fix() {
     ] {
         let mut body = json!({ "model": "m", "messages": [{ "role": "user", "content": "x" }] });
         body[field] = value;
-        let message = messages::parse(body).expect_err("an invalid request").message;
+        let message = parse(Protocol::Messages, body).expect_err("an invalid request").message;
         assert!(expected.iter().all(|part| message.contains(part)), "{message}");
     }
 }

@@ -1,7 +1,7 @@
 //! The arguments of tool calls, as the model generated them.
 //!
-//! Some clients parse arguments and serialise them again for the next request. Different spaces or a different order of
-//! the fields would change the prompt from there on.
+//! Some clients parse arguments and serialise them again for the next request. A different order of the fields or another
+//! form of a number would change the prompt from there on.
 
 use std::sync::Arc;
 
@@ -9,9 +9,7 @@ use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use serde_json::Value;
 
-use super::call_ids::{CallId, is_compact};
 use crate::protocols::conversation::{Conversation, ItemContent, ToolCall};
-use crate::protocols::format_arguments;
 
 const BYTES_MAX: u64 = 64 << 20;
 /// Memory of an entry without its texts.
@@ -36,27 +34,16 @@ impl GeneratedCalls {
         self.arguments.insert(call.id.clone(), call.arguments.as_str().into());
     }
 
-    /// Replaces arguments that have the same value as the generated ones. Those of unknown calls receive the spacing in
-    /// their id.
+    /// Replaces arguments that have the same value as the generated ones.
     pub fn restore(&self, conversation: &mut Conversation) {
         for item in &mut conversation.items {
             let ItemContent::ToolCall(call) = &mut item.content else { continue };
-            match self.arguments.get(&call.id) {
-                Some(generated) if is_same_value(&generated, &call.arguments) => {
-                    call.arguments = generated.to_string();
-                }
-                _ => restore_spacing(call),
+            if let Some(generated) =
+                self.arguments.get(&call.id).filter(|generated| is_same_value(generated, &call.arguments))
+            {
+                call.arguments = generated.to_string();
             }
         }
-    }
-}
-
-fn restore_spacing(call: &mut ToolCall) {
-    if let Some(id) = CallId::parse(&call.id)
-        && is_compact(&call.arguments) == Some(!id.is_compact)
-        && let Ok(value) = serde_json::from_str::<Value>(&call.arguments)
-    {
-        call.arguments = if id.is_compact { value.to_string() } else { format_arguments(&value) };
     }
 }
 

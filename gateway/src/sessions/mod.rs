@@ -1,30 +1,24 @@
 //! Sessions: what must not change between the requests of a conversation, so that its prompts keep a common prefix.
 
 mod arguments;
-mod call_ids;
 mod prefix;
 mod stored;
-mod tool_gaps;
 mod tool_order;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use chrono::{DateTime, Local};
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use uuid::Uuid;
 
+use crate::protocols::GenerateRequest;
 use crate::protocols::conversation::{Conversation, ItemContent, Part};
-use crate::protocols::hints::{RequestClass, RequestHints};
-use crate::protocols::{GenerateRequest, unix_seconds};
+use crate::protocols::hints::RequestClass;
 pub use arguments::GeneratedCalls;
-use call_ids::CallId;
-pub use call_ids::CallIdWriter;
 pub use prefix::{ChangedPart, PromptOrigin};
 use prefix::{PromptHistory, digests};
 pub use stored::StoredResponses;
-use tool_gaps::{RunningCalls, ToolGaps};
 use tool_order::ToolOrder;
 
 /// Memory for sessions. One with 1,000 messages needs 10 KB.
@@ -35,6 +29,8 @@ const SESSION_BYTES: usize = 1_024;
 const RESPONSES_MAX: u64 = 1 << 16;
 /// Time without a request after which a session is removed. A later request with its name begins a new session.
 const IDLE: Duration = Duration::from_secs(4 * 3_600);
+/// Length of the start of a plain prompt that names its session.
+const NAMING_BYTES: usize = 1_024;
 /// Start of a line that Claude Code puts before its instructions. It differs between sessions, and so would all tokens
 /// after it.
 const ATTRIBUTION: &str = "x-anthropic-billing-header:";
@@ -45,31 +41,52 @@ pub struct Sessions {
     sessions: Cache<String, (SharedSession, u32)>,
     /// The names of sessions that clients have not named, by the ids of their stored responses.
     responses: Cache<String, String>,
-    tool_gaps: ToolGaps,
 }
 
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct SharedSession(Arc<Mutex<Session>>);
 
+#[derive(Default)]
 struct Session {
-    started: DateTime<Local>,
     tools: ToolOrder,
     history: PromptHistory,
-    calls: Option<RunningCalls>,
+    findings: SessionFindings,
+}
+
+/// What the gateway has learned about a session from the answers of engines. It is not kept for a whole model, because one
+/// tenant could then cause it for all others (INV-TENANT).
+#[derive(Debug, Clone, Copy, Default)]
+pub struct SessionFindings {
+    /// The first source of predictions that has not been wrong.
+    pub source: PromptSource,
+    /// Whether the model has refused all media.
+    pub is_text_only: bool,
+}
+
+/// The origin of the tokens that the gateway expects for a prompt, from the fastest one to the least precise.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum PromptSource {
+    /// The gateway's copy of the model's files.
+    #[default]
+    Files,
+    /// The engine's `/tokenize`.
+    Engine,
+    /// The bytes of the request, of which four stand for a token.
+    Estimate,
 }
 
 /// The state of a session as one of its requests uses it.
 pub struct SessionTurn {
     session: SharedSession,
-    /// The order of tools for the id of the next call.
-    tool_order: String,
-    /// The date that templates show.
-    pub started: DateTime<Local>,
+    /// The text that carries the order of tools in the id of the next call.
+    pub id_suffix: String,
+    /// A digest of the tools, and one of each item of the conversation.
+    pub digests: Vec<u64>,
     /// The relation of the prompt to earlier ones.
     pub origin: PromptOrigin,
-    /// Number of first items that another conversation has too: that of the parent, or the one that an auxiliary request asks
-    /// about. Zero if [`PromptOrigin::shared_tokens`] is known.
-    pub inherited_items: usize,
+    /// Number of first items that other conversations have too: the instructions, and the conversation of the parent or the
+    /// one that an auxiliary request asks about.
+    pub shared_items: usize,
     /// Whether it is an auxiliary request about a conversation that this gateway has not served. Any of its blocks may then
     /// belong to that conversation.
     pub asks_about_unknown: bool,
@@ -85,7 +102,7 @@ impl Sessions {
         let cache = cache.weigher(|_, (_, bytes): &(SharedSession, u32)| *bytes).time_to_idle(IDLE);
         let responses =
             Cache::builder().max_capacity(RESPONSES_MAX / shares).eviction_policy(EvictionPolicy::lru());
-        Self { sessions: cache.build(), responses: responses.build(), tool_gaps: ToolGaps::new() }
+        Self { sessions: cache.build(), responses: responses.build() }
     }
 
     /// Returns the session of the previous response, if a request names no session. Its instructions may have changed, and
@@ -103,38 +120,34 @@ impl Sessions {
         }
     }
 
-    /// Changes a request so that its prompt begins like the previous one of the session `name`, and records it.
-    pub fn begin_turn(&self, name: &str, parent: Option<&str>, request: &mut GenerateRequest) -> SessionTurn {
+    /// Records a request of the session `name`. With `orders_tools`, its tools receive the order of the earlier requests.
+    pub fn begin_turn(
+        &self,
+        name: &str,
+        parent: Option<&str>,
+        request: &mut GenerateRequest,
+        orders_tools: bool,
+    ) -> SessionTurn {
         let GenerateRequest { conversation, hints, .. } = request;
         let (shared, _) =
-            self.sessions.get_with_by_ref(name, || (SharedSession::new(), SESSION_BYTES as u32));
+            self.sessions.get_with_by_ref(name, || (SharedSession::default(), SESSION_BYTES as u32));
         let mut session = shared.lock();
-        let last_call = CallId::all_in(conversation).next();
-        if let Some(call) = last_call.filter(|call| call.called_at_s + IDLE.as_secs() > unix_seconds()) {
-            session.started = call.started;
-        }
-        let tool_order = session.tools.restore(conversation);
+        let id_suffix = if orders_tools { session.tools.restore(conversation) } else { String::new() };
         let is_auxiliary = hints.class == RequestClass::Auxiliary;
-        // An auxiliary request does not end the time of a tool call, because clients send such requests while tools
-        // run.
-        if conversation.ends_with_results() && !is_auxiliary {
-            self.tool_gaps.end(session.calls.take(), &hints.tool_durations);
-        }
         let asks_about_unknown = is_auxiliary && !hints.is_final && session.history.is_empty();
         let digests = digests(conversation);
         let ended =
             if hints.is_final || hints.follows_compaction { session.history.take_all() } else { Vec::new() };
         let mut common = if is_auxiliary { session.history.count_common_items(&digests) } else { 0 };
-        let origin = match hints.ends_conversation() {
+        let origin = match hints.ends_conversation() || conversation.items.is_empty() {
             true => PromptOrigin::unrelated(),
             false => session.history.record(conversation, digests.clone()),
         };
-        let (started, bytes) =
-            (session.started, SESSION_BYTES + session.tools.size_bytes() + session.history.size_bytes());
+        let bytes = SESSION_BYTES + session.tools.size_bytes() + session.history.size_bytes();
         // Two sessions can name each other as parents, so only one is locked at a time.
         drop(session);
         self.sessions.insert(name.to_owned(), (shared.clone(), u32::try_from(bytes).unwrap_or(u32::MAX)));
-        let parent = parent.filter(|parent| *parent != name && origin.shared_tokens.is_none());
+        let parent = parent.filter(|parent| *parent != name && origin.shared_items.is_none());
         if let Some((parent, _)) = parent.and_then(|parent| self.sessions.get(parent)) {
             common = common.max(parent.lock().history.count_common_items(&digests));
         }
@@ -142,57 +155,44 @@ impl Sessions {
         // inherited too.
         let answer = conversation.items[common..].iter().take_while(|item| item.content.is_generated());
         let inherited_items = if common == 0 { 0 } else { common + answer.count() };
-        SessionTurn {
-            session: shared,
-            tool_order,
-            started,
-            origin,
-            inherited_items,
-            asks_about_unknown,
-            ended,
-        }
-    }
-
-    /// Records the tools that the answer of a turn calls, and returns the time that they usually take.
-    pub fn record_calls(&self, turn: &SessionTurn, tools: &[&str]) -> Option<Duration> {
-        let (calls, expected) = self.tool_gaps.begin(tools)?;
-        turn.session.lock().calls = Some(calls);
-        expected
+        let shared_items =
+            origin.shared_items.unwrap_or(inherited_items.max(conversation.count_instructions()));
+        shared.lock().history.set_shared_items(origin.id, shared_items);
+        SessionTurn { session: shared, id_suffix, digests, origin, shared_items, asks_about_unknown, ended }
     }
 }
 
 impl SharedSession {
-    fn new() -> Self {
-        let (tools, history) = Default::default();
-        Self(Arc::new(Mutex::new(Session { started: Local::now(), tools, history, calls: None })))
-    }
-
     fn lock(&self) -> MutexGuard<'_, Session> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl SessionTurn {
-    /// Returns the writer for the ids of the calls in the answer.
-    pub fn call_ids(&self) -> CallIdWriter {
-        CallIdWriter::new(self.started, self.tool_order.clone())
+    /// Returns what the gateway has learned about the session.
+    pub fn findings(&self) -> SessionFindings {
+        self.session.lock().findings
     }
 
-    /// Sets [`PromptOrigin::shared_tokens`] for the following turns.
-    pub fn set_shared_tokens(&self, tokens: usize) {
-        self.session.lock().history.set_shared_tokens(self.origin.id, tokens);
+    /// Changes the findings for the following turns.
+    pub fn update_findings(&self, update: impl FnOnce(&mut SessionFindings)) {
+        update(&mut self.session.lock().findings);
     }
 }
 
-/// Returns the name of the session of a request. Clients that send none are recognised by the start of the conversation.
-pub fn session_name(hints: &RequestHints, conversation: &Conversation) -> String {
-    hints.session.clone().unwrap_or_else(|| {
+/// Returns the name of the session of a request. Clients that send none are recognised by the start of the prompt.
+pub fn session_name(request: &GenerateRequest) -> String {
+    request.hints.session.clone().unwrap_or_else(|| {
         let mut hasher = blake3::Hasher::new();
-        for item in &conversation.items {
+        for item in &request.conversation.items {
             hasher.update(format!("{:?}", item.content).as_bytes());
             if let ItemContent::User(_) = item.content {
                 break;
             }
+        }
+        for prompt in ["prompt", "input", "messages"].iter().filter_map(|name| request.fields.get(*name)) {
+            let prompt = prompt.to_string();
+            hasher.update(&prompt.as_bytes()[..prompt.len().min(NAMING_BYTES)]);
         }
         hasher.finalize().to_hex()[..32].to_owned()
     })
@@ -202,13 +202,14 @@ pub fn session_name(hints: &RequestHints, conversation: &Conversation) -> String
 pub fn remove_attribution(conversation: &mut Conversation) {
     conversation.items.retain_mut(|item| {
         let ItemContent::System(parts) = &mut item.content else { return true };
+        let count = parts.len();
         parts.retain_mut(|part| {
             let Part::Text(text) = part else { return true };
             let Some(rest) = after_attribution(text) else { return true };
             *text = rest.to_owned();
             !text.is_empty()
         });
-        !parts.is_empty()
+        !parts.is_empty() || count == 0
     });
 }
 
@@ -227,7 +228,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::protocols::chat;
+    use crate::protocols::Protocol;
 
     #[test]
     fn only_the_attribution_is_removed() {
@@ -248,12 +249,13 @@ mod tests {
         let sessions = Sessions::new(BYTES_MAX / BYTES);
         let messages = vec![json!({ "role": "user", "content": "u" }); 1_000];
         let mut request =
-            chat::parse(json!({ "model": "m", "messages": messages })).expect("a valid request");
+            GenerateRequest::parse(Protocol::Chat, json!({ "model": "m", "messages": messages }), &[])
+                .expect("a valid request");
         for name in 0..20 {
-            sessions.begin_turn(&name.to_string(), None, &mut request);
+            sessions.begin_turn(&name.to_string(), None, &mut request, true);
             sessions.sessions.run_pending_tasks();
         }
         assert!(sessions.sessions.entry_count() * 1_000 * size_of::<u64>() as u64 <= BYTES);
-        assert!(sessions.begin_turn("19", None, &mut request).origin.previous.is_some());
+        assert!(sessions.begin_turn("19", None, &mut request, true).origin.previous.is_some());
     }
 }

@@ -23,7 +23,7 @@ pub(super) struct PromptHistory {
 struct RecordedPrompt {
     id: Uuid,
     digests: Vec<u64>,
-    shared_tokens: Option<usize>,
+    shared_items: Option<usize>,
 }
 
 /// How the prompt of a request relates to earlier ones of its session.
@@ -35,15 +35,15 @@ pub struct PromptOrigin {
     pub previous: Option<Uuid>,
     /// What differs from the most similar prompt.
     pub changed: Option<ChangedPart>,
-    /// Number of tokens at the start of the prompt that other conversations use too, if that is known from the previous
+    /// Number of items at the start of the prompt that other conversations use too, if that is known from the previous
     /// prompt.
-    pub shared_tokens: Option<usize>,
+    pub shared_items: Option<usize>,
 }
 
 impl PromptOrigin {
     /// Returns the origin of a prompt that continues no other.
     pub fn unrelated() -> Self {
-        Self { id: Uuid::new_v4(), previous: None, changed: None, shared_tokens: None }
+        Self { id: Uuid::new_v4(), previous: None, changed: None, shared_items: None }
     }
 }
 
@@ -90,15 +90,11 @@ impl PromptHistory {
             // Only an unchanged continuation replaces the earlier prompt. A changed prompt may belong to another
             // conversation with the same name and instructions, which is still running.
             if digests.starts_with(&earlier.digests) {
-                (origin.previous, origin.shared_tokens) = (Some(earlier.id), earlier.shared_tokens);
+                (origin.previous, origin.shared_items) = (Some(earlier.id), earlier.shared_items);
             }
         }
         self.prompts.truncate(CONVERSATIONS_MAX - 1);
-        self.prompts.push_front(RecordedPrompt {
-            id: origin.id,
-            digests,
-            shared_tokens: origin.shared_tokens,
-        });
+        self.prompts.push_front(RecordedPrompt { id: origin.id, digests, shared_items: origin.shared_items });
         origin
     }
 
@@ -127,10 +123,10 @@ impl PromptHistory {
         self.prompts.iter().map(common).max().unwrap_or_default().saturating_sub(1)
     }
 
-    /// Sets [`PromptOrigin::shared_tokens`] for the prompts that continue one.
-    pub(super) fn set_shared_tokens(&mut self, id: Uuid, tokens: usize) {
+    /// Sets [`PromptOrigin::shared_items`] for the prompts that continue one.
+    pub(super) fn set_shared_items(&mut self, id: Uuid, items: usize) {
         if let Some(prompt) = self.prompts.iter_mut().find(|prompt| prompt.id == id) {
-            prompt.shared_tokens = Some(tokens);
+            prompt.shared_items = Some(items);
         }
     }
 
@@ -165,8 +161,8 @@ pub(super) fn digests(conversation: &Conversation) -> Vec<u64> {
     let items = conversation.items.iter().map(|item| FxBuildHasher.hash_one(&item.content));
     let mut tools = FxHasher::default();
     for tool in &conversation.tools {
-        (&tool.namespace, &tool.name, &tool.description).hash(&mut tools);
-        hash_in_order(&tool.parameters, &mut tools);
+        (&tool.namespace, &tool.name).hash(&mut tools);
+        tool.function.values().for_each(|field| hash_in_order(field, &mut tools));
     }
     std::iter::once(tools.finish()).chain(items).collect()
 }
@@ -196,12 +192,14 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::protocols::{GenerateRequest, Protocol};
 
     /// Records a conversation with one message for each letter.
     fn record(history: &mut PromptHistory, letters: &str) -> PromptOrigin {
         let messages: Vec<_> =
             letters.chars().map(|text| json!({ "role": "user", "content": text })).collect();
-        let request = crate::protocols::chat::parse(json!({ "model": "m", "messages": messages }));
+        let request =
+            GenerateRequest::parse(Protocol::Chat, json!({ "model": "m", "messages": messages }), &[]);
         let conversation = request.expect("a valid request").conversation;
         history.record(&conversation, digests(&conversation))
     }

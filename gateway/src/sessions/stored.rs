@@ -1,4 +1,4 @@
-//! Answers that later requests continue by their id (`previous_response_id`).
+//! The answers of Responses that clients read, continue or refer to by their ids.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,50 +7,133 @@ use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use serde_json::Value;
 
-use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
-use crate::protocols::{Answer, ApiError, ErrorKind};
+use crate::protocols::conversation::{Item, ItemContent, Part};
+use crate::protocols::{Answer, ApiError, ErrorKind, GenerateRequest};
 
+/// Memory for conversations, and the same for the items of answers.
 const BYTES_MAX: u64 = 256 << 20;
-const DURATION: Duration = Duration::from_secs(24 * 3_600);
+/// Limit of the memory of the items to which one request refers.
+const REFERRED_BYTES_MAX: usize = 64 << 20;
+/// Time without a use after which an entry is removed.
+const IDLE: Duration = Duration::from_secs(24 * 3_600);
 
-/// The latest answers of a tenant, each with the conversation before it, but without instructions and tools.
+/// The latest answers of a tenant.
 pub struct StoredResponses {
-    conversations: Cache<String, Arc<Vec<Item>>>,
+    responses: Cache<String, Arc<StoredResponse>>,
+    /// The output items by their ids. They outlive their responses, which are a hundred times larger: a client that refers
+    /// to items needs those of all its earlier turns.
+    items: Cache<String, Arc<Value>>,
+}
+
+struct StoredResponse {
+    body: Value,
+    /// The conversation that ends with the answer, without instructions and tools.
+    conversation: Vec<Item>,
 }
 
 impl StoredResponses {
     /// Returns a table with one of `shares` equal parts of the memory for answers.
     pub fn new(shares: u64) -> Self {
-        let weigher = |_: &String, items: &Arc<Vec<Item>>| {
-            let bytes: usize = items.iter().map(item_bytes).sum();
-            u32::try_from(bytes).unwrap_or(u32::MAX)
+        fn cache<T: Send + Sync + 'static>(
+            bytes_max: u64,
+            size_bytes: fn(&T) -> usize,
+        ) -> Cache<String, Arc<T>> {
+            let weigher =
+                move |_: &String, value: &Arc<T>| u32::try_from(size_bytes(value)).unwrap_or(u32::MAX);
+            let cache = Cache::builder().max_capacity(bytes_max).time_to_idle(IDLE).weigher(weigher);
+            // LRU, because the library's default policy may refuse new entries when the cache is full.
+            cache.eviction_policy(EvictionPolicy::lru()).build()
+        }
+        let response_bytes = |stored: &StoredResponse| {
+            value_bytes(&stored.body) + stored.conversation.iter().map(item_bytes).sum::<usize>()
         };
-        let cache = Cache::builder().max_capacity(BYTES_MAX / shares).time_to_live(DURATION).weigher(weigher);
-        // LRU, because the library's default policy may refuse new entries when the cache is full.
-        Self { conversations: cache.eviction_policy(EvictionPolicy::lru()).build() }
+        Self {
+            responses: cache(BYTES_MAX / shares, response_bytes),
+            items: cache(BYTES_MAX / shares, value_bytes),
+        }
     }
 
-    /// Inserts the conversation that ends with an earlier answer before the items of a request.
+    fn find(&self, id: &str) -> Result<Arc<StoredResponse>, ApiError> {
+        self.responses.get(id).ok_or_else(|| not_stored("response", id))
+    }
+
+    /// Inserts the conversation that ends with an earlier answer before the input of a request.
     ///
     /// # Errors
     /// [`ErrorKind::NotFound`]: the client sends the whole conversation.
-    pub fn resume(&self, id: &str, conversation: &mut Conversation) -> Result<(), ApiError> {
-        let Some(earlier) = self.conversations.get(id) else {
-            let message =
-                format!("the response {id:?} is not stored any more; send the whole conversation in `input`");
-            return Err(ApiError { message, kind: ErrorKind::NotFound });
-        };
-        let instructions = conversation.items.iter().take_while(|item| item.message.is_none()).count();
-        conversation.items.splice(instructions..instructions, earlier.iter().cloned());
+    pub fn resume(&self, id: &str, request: &mut GenerateRequest) -> Result<(), ApiError> {
+        let (earlier, items) = (&self.find(id)?.conversation, &mut request.conversation.items);
+        let instructions = items.iter().take_while(|item| item.message.is_none()).count();
+        items.splice(instructions..instructions, earlier.iter().cloned());
+        request.hints.shift_markers(earlier.len());
         Ok(())
     }
 
-    /// Stores an answer and the conversation before it.
-    pub fn store(&self, answer: &Answer, conversation: &Conversation) {
-        let earlier = conversation.items.iter().filter(|item| item.message.is_some()).cloned();
-        let generated = answer.items.iter().map(|item| Item { message: Some(0), content: item.into() });
-        self.conversations.insert(answer.id.clone(), Arc::new(earlier.chain(generated).collect()));
+    /// Replaces each `item_reference` in the body of a request by the item.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]: the client sends the item itself. [`ErrorKind::TooLarge`]: it sends fewer references.
+    pub fn resolve_references(&self, body: &mut Value) -> Result<(), ApiError> {
+        let mut bytes = 0;
+        // The type of a reference is optional.
+        let is_reference = |item: &&mut Value| {
+            item["type"] == "item_reference" || item["type"].is_null() && item["role"].is_null()
+        };
+        for reference in
+            body.get_mut("input").and_then(Value::as_array_mut).into_iter().flatten().filter(is_reference)
+        {
+            let Some(id) = reference["id"].as_str() else { continue };
+            let item = self.items.get(id).ok_or_else(|| not_stored("item", id))?;
+            bytes += value_bytes(&item);
+            if bytes > REFERRED_BYTES_MAX {
+                let message =
+                    format!("the referred items have more than {REFERRED_BYTES_MAX} bytes; send fewer");
+                return Err(ApiError { message, kind: ErrorKind::TooLarge });
+            }
+            *reference = Value::clone(&item);
+        }
+        Ok(())
     }
+
+    /// Stores an answer, its body and the conversation before it.
+    pub fn store(&self, answer: &Answer, request: &GenerateRequest) {
+        let body = request.to_body(answer, Value::Null);
+        for (id, item) in output_items(&body) {
+            self.items.insert(id.to_owned(), Arc::new(item.clone()));
+        }
+        let earlier = request.conversation.items.iter().filter(|item| item.message.is_some()).cloned();
+        let conversation =
+            earlier.chain(answer.items.iter().map(|item| Item::new(Some(0), item.into()))).collect();
+        self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }));
+    }
+
+    /// Returns the body of an answer.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]
+    pub fn read(&self, id: &str) -> Result<Value, ApiError> {
+        Ok(self.find(id)?.body.clone())
+    }
+
+    /// Removes an answer and its items.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`]
+    pub fn remove(&self, id: &str) -> Result<(), ApiError> {
+        let stored = self.responses.remove(id).ok_or_else(|| not_stored("response", id))?;
+        output_items(&stored.body).for_each(|(id, _)| self.items.invalidate(id));
+        Ok(())
+    }
+}
+
+fn output_items(body: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    body["output"].as_array().into_iter().flatten().filter_map(|item| Some((item["id"].as_str()?, item)))
+}
+
+fn not_stored(kind: &str, id: &str) -> ApiError {
+    let message =
+        format!("the {kind} \"{id:.200}\" is not stored any more; send the whole conversation in `input`");
+    ApiError { message, kind: ErrorKind::NotFound }
 }
 
 fn item_bytes(item: &Item) -> usize {
@@ -90,7 +173,7 @@ mod tests {
     fn texts_and_media_count_with_their_lengths() {
         let weigh = |text: &str| {
             let parts = vec![Part::Text(text.into()), Part::Media(json!({ "image_url": { "url": text } }))];
-            item_bytes(&Item { message: None, content: ItemContent::User(parts) })
+            item_bytes(&Item::new(None, ItemContent::User(parts)))
         };
         assert_eq!(weigh(&"\n".repeat(1_000)) - weigh(""), 2_000);
     }

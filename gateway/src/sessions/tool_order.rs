@@ -1,4 +1,7 @@
 //! The first order of a session's tools. They precede all messages, so another order changes the whole prompt.
+//!
+//! Once a client has changed the order, the id of the next tool call carries the first order to other gateways. Ids are the
+//! only opaque values that clients of all protocols send back. A client that forges one only changes its own prompt.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
@@ -6,12 +9,13 @@ use std::hash::{BuildHasher, RandomState};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 
-use super::call_ids::CallId;
-use crate::protocols::conversation::{Conversation, TOOLS_MAX, ToolDefinition};
+use crate::protocols::conversation::{Conversation, ItemContent, TOOLS_MAX, ToolDefinition};
 
 /// Limit of the tools whose order fits into an id. Clients use ids as file names, which have at most 255 bytes.
 const ENCODED_TOOLS_MAX: usize = 128;
 const CHECKSUM_BYTES: usize = 3;
+/// Separates the engine's id of a call from the encoded order.
+const SEPARATOR: &str = "_hearth_";
 
 /// The position of each tool, by the digest of its name. Digests bound the memory, because names can have any size.
 #[derive(Default)]
@@ -23,10 +27,9 @@ pub(super) struct ToolOrder {
 impl ToolOrder {
     /// Restores the first order of the tools. New ones follow.
     ///
-    /// Returns the encoded order for the id of the next call. It is empty if other gateways do not need it.
+    /// Returns the suffix for the id of the next call. It is empty if other gateways do not need it.
     pub(super) fn restore(&mut self, conversation: &mut Conversation) -> String {
-        let carried = CallId::all_in(conversation).map(|id| id.tool_order).find(|order| !order.is_empty());
-        let carried = carried.unwrap_or_default().to_owned();
+        let carried = remove_suffixes(conversation);
         let tools = &mut conversation.tools;
         let digest = |tool: &ToolDefinition| self.hasher.hash_one((&tool.namespace, &tool.name));
         let mut is_reordered = false;
@@ -44,12 +47,29 @@ impl ToolOrder {
         if is_carried || self.positions.len() > TOOLS_MAX {
             self.positions = tools.iter().map(digest).zip(0..).collect();
         }
-        if is_reordered && !is_carried { encode(tools).unwrap_or_default() } else { String::new() }
+        let encoded = (is_reordered && !is_carried).then(|| encode(tools)).flatten();
+        encoded.map(|order| format!("{SEPARATOR}{order}")).unwrap_or_default()
     }
 
     pub(super) fn size_bytes(&self) -> usize {
         self.positions.capacity() * size_of::<(u64, usize)>()
     }
+}
+
+/// Restores the engine's ids of all calls and results, and returns the last order that they have carried.
+fn remove_suffixes(conversation: &mut Conversation) -> String {
+    let mut order = String::new();
+    for item in &mut conversation.items {
+        let id = match &mut item.content {
+            ItemContent::ToolCall(call) => &mut call.id,
+            ItemContent::ToolResult { call_id, .. } => call_id,
+            _ => continue,
+        };
+        if let Some(start) = id.find(SEPARATOR) {
+            order = id.split_off(start).split_off(SEPARATOR.len());
+        }
+    }
+    order
 }
 
 /// Returns the names of tools in alphabetical order, and their checksum; `None` if there are too many.

@@ -4,17 +4,22 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
+use axum::http::HeaderValue;
 use clap::Parser;
 use hearth_server::telemetry::{LogFormat, LogLevel};
-use reqwest::header::HeaderValue;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use serde::Deserialize;
 
-use crate::engines::is_called;
+use crate::engines::{crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
-use crate::gateway::{OptionalHint, Policy, PriorityOrder};
+use crate::gateway::{ModelAlias, Policy, PriorityOrder};
+use crate::protocols::is_own_field;
 use crate::tenants::{TenantSettings, Tenants, read_keys};
 
 const PORT: u16 = 7500;
@@ -22,6 +27,10 @@ const PORT: u16 = 7500;
 const ENGINE_REQUESTS: usize = 256;
 /// Default of `--engine-stall-s`. It is long, because engines compile kernels for some models at the first request.
 const ENGINE_STALL: Duration = Duration::from_secs(120);
+/// Default of `--retained-percent`. Larger shares lower the hit rate of small caches (`bench/results/policy.md`).
+const RETAINED_PERCENT: f64 = 5.0;
+/// The files in `--listen-tls-dir`, as in a Kubernetes Secret of the type `kubernetes.io/tls`.
+const TLS_FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
 /// Serves the protocols of agents (chat completions, Responses and Messages) with the engines of a cluster.
 #[derive(Debug, Default, Clone, Parser)]
@@ -55,6 +64,9 @@ pub struct Settings {
     /// File with the API key of the engines (their `--api-key`).
     #[arg(long, value_name = "FILE")]
     pub engine_key: Option<PathBuf>,
+    /// PEM file with the authorities that sign the certificates of engines with https:// addresses. Default: the public ones.
+    #[arg(long, value_name = "FILE")]
+    pub engine_ca: Option<PathBuf>,
     /// Addresses of Hearth's nodes. Without them, each session always uses the same engine.
     #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',')]
     pub addr: Vec<String>,
@@ -64,12 +76,16 @@ pub struct Settings {
     /// HTTP address of a node, at which the engines are registered so that the router follows their blocks.
     #[arg(long, value_name = "URL")]
     pub register_at: Option<String>,
-    /// Folder with the tokenizer and the chat template. The default is the path or name that the engines report.
+    /// Folder with the tokenizer and the chat template, or with a subfolder of them for each model, named like the model.
+    /// They only make placement faster. The gateway also tries the path or name that the engines report.
     #[arg(long, value_name = "FOLDER")]
     pub model_folder: Option<PathBuf>,
     /// Address for clients. Default: 127.0.0.1:7500.
     #[arg(long, env = "HEARTH_GATEWAY_LISTEN")]
     pub listen: Option<SocketAddr>,
+    /// Folder with the files tls.crt and tls.key, with which clients use HTTPS. Renewed files apply without a restart.
+    #[arg(long, value_name = "FOLDER")]
+    pub listen_tls_dir: Option<PathBuf>,
     /// File with the API keys of clients, one per line. Addresses that other machines reach need this or tenants.
     #[arg(long, value_name = "FILE")]
     pub api_keys: Option<PathBuf>,
@@ -83,7 +99,7 @@ pub struct Settings {
     /// Accepts clients from other machines without keys.
     #[arg(long)]
     pub insecure: bool,
-    /// How the engines order requests by `priority`. Default: off.
+    /// How the engines order requests by `priority`. Default: auto.
     #[arg(long, value_enum)]
     pub engine_priority: Option<PriorityOrder>,
     /// Requests that an engine serves at a time. Others wait, and tenants take turns. Default: 256.
@@ -92,9 +108,19 @@ pub struct Settings {
     /// Seconds without any progress after which an engine that has requests counts as failed. Default: 120.
     #[arg(long, value_name = "SECONDS")]
     pub engine_stall_s: Option<NonZeroU64>,
-    /// Hints that are off by default, because they did not beat LRU in our measurements.
-    #[arg(long, value_enum, value_name = "HINT,...", value_delimiter = ',')]
-    pub hints: Vec<OptionalHint>,
+    /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
+    #[arg(long, value_name = "PATTERN=MODEL")]
+    pub alias: Vec<ModelAlias>,
+    /// Fields of requests that engines receive besides the known ones, such as a sampling parameter of a new release.
+    #[arg(long, value_name = "FIELD,...", value_delimiter = ',')]
+    pub pass_fields: Vec<String>,
+    /// Passes conversations on as clients send them, even if that changes the start of their prompts or an engine refuses them.
+    #[arg(long)]
+    pub no_rewrites: bool,
+    /// Share of Hearth's capacity that all tenants together may retain with cache markers, instructions and tool calls.
+    /// 0 turns retention off. Default: 5.
+    #[arg(long, value_name = "PERCENT")]
+    pub retained_percent: Option<f64>,
     /// Format of the log on standard error. Default: text.
     #[arg(long, value_name = "FORMAT", env = "HEARTH_LOG_FORMAT")]
     pub log_format: Option<LogFormat>,
@@ -134,11 +160,13 @@ impl Settings {
         Self {
             engine: list(self.engine, file.engine),
             engine_key: self.engine_key.or(file.engine_key),
+            engine_ca: self.engine_ca.or(file.engine_ca),
             addr: list(self.addr, file.addr),
             tls_dir: self.tls_dir.or(file.tls_dir),
             register_at: self.register_at.or(file.register_at),
             model_folder: self.model_folder.or(file.model_folder),
             listen: self.listen.or(file.listen),
+            listen_tls_dir: self.listen_tls_dir.or(file.listen_tls_dir),
             api_keys: self.api_keys.or(file.api_keys),
             metrics_keys: self.metrics_keys.or(file.metrics_keys),
             http_hosts: list(self.http_hosts, file.http_hosts),
@@ -146,7 +174,10 @@ impl Settings {
             engine_priority: self.engine_priority.or(file.engine_priority),
             engine_requests: self.engine_requests.or(file.engine_requests),
             engine_stall_s: self.engine_stall_s.or(file.engine_stall_s),
-            hints: list(self.hints, file.hints),
+            alias: list(self.alias, file.alias),
+            pass_fields: list(self.pass_fields, file.pass_fields),
+            no_rewrites: self.no_rewrites || file.no_rewrites,
+            retained_percent: self.retained_percent.or(file.retained_percent),
             log_format: self.log_format.or(file.log_format),
             log_level: self.log_level.or(file.log_level),
             tenants: file.tenants,
@@ -159,18 +190,26 @@ impl Settings {
     }
 
     /// The settings that need a restart.
-    pub fn fixed(&self) -> (SocketAddr, [&[String]; 2], Option<&Path>) {
-        (self.listen(), [&self.addr, &self.http_hosts], self.tls_dir.as_deref())
+    pub fn fixed(&self) -> impl PartialEq + use<> {
+        let paths = [self.tls_dir.clone(), self.engine_ca.clone()];
+        (
+            self.listen(),
+            self.listen_tls_dir.is_some(),
+            [self.addr.clone(), self.http_hosts.clone()],
+            paths,
+            self.log_format,
+        )
     }
 
     /// Returns the settings for the engines.
     ///
     /// # Errors
-    /// The file with their key is invalid.
+    /// The file with their key or their authorities is invalid.
     pub fn fleet(&self) -> anyhow::Result<FleetSettings> {
         let authorization = self.engine_key.as_deref().map(read_authorization).transpose();
         Ok(FleetSettings {
             authorization: authorization.context("`engine_key` must be a file with one key")?,
+            authorities: self.engine_ca.as_deref().map(read_certificates).transpose()?.unwrap_or_default(),
             engines: self.engine.clone(),
             register_at: self.register_at.clone(),
             model_folder: self.model_folder.clone(),
@@ -198,9 +237,23 @@ impl Settings {
             "--listen {listen} is reachable from other machines without a key: set --api-keys, bind to 127.0.0.1, or \
              accept the risk with --insecure"
         );
+        if let Some(field) = self.pass_fields.iter().find(|field| is_own_field(field)) {
+            bail!("the gateway sets or reads the field {field} itself; remove it from `pass_fields`");
+        }
+        let retained_percent = self.retained_percent.unwrap_or(RETAINED_PERCENT);
+        ensure!(
+            (0.0..=100.0).contains(&retained_percent),
+            "`retained_percent` is {retained_percent}; use 0 to 100"
+        );
+        let certificate = self.listen_tls_dir.as_deref().map(read_certified_key).transpose()?;
         Ok(Policy {
             priority_order: self.engine_priority.unwrap_or_default(),
-            hints: self.hints.clone(),
+            aliases: self.alias.clone(),
+            passed_fields: self.pass_fields.clone(),
+            rewrites: !self.no_rewrites,
+            retained_percent,
+            // The listener uses TLS until a restart, even if the setting is removed.
+            certificate: certificate.or_else(|| previous.certificate.clone()),
             tenants: Tenants::read(&self.tenants, self.api_keys.as_deref(), &previous.tenants)?,
             metrics_keys: match &self.metrics_keys {
                 Some(file) => {
@@ -234,15 +287,32 @@ impl Settings {
         Ok(())
     }
 
-    /// The files with keys.
-    pub fn key_files(&self) -> impl Iterator<Item = &Path> {
+    /// The files with keys and with the certificate for clients.
+    pub fn key_files(&self) -> impl Iterator<Item = PathBuf> {
         self.api_keys
             .iter()
             .chain(&self.metrics_keys)
             .chain(&self.engine_key)
             .chain(self.tenants.values().map(|tenant| &tenant.keys))
-            .map(PathBuf::as_path)
+            .cloned()
+            .chain(self.listen_tls_dir.iter().flat_map(|folder| TLS_FILES.map(|file| folder.join(file))))
     }
+}
+
+fn read_certificates(file: &Path) -> anyhow::Result<Vec<CertificateDer<'static>>> {
+    let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let certificates = read.with_context(|| format!("cannot read the certificates in {}", file.display()))?;
+    ensure!(!certificates.is_empty(), "{} has no certificate; write one to it in PEM format", file.display());
+    Ok(certificates)
+}
+
+fn read_certified_key(folder: &Path) -> anyhow::Result<Arc<CertifiedKey>> {
+    let [certificate, key] = TLS_FILES.map(|file| folder.join(file));
+    let invalid =
+        || format!("{} must have the key of tls.crt, in PEM format and without a passphrase", key.display());
+    let (chain, key) =
+        (read_certificates(&certificate)?, PrivateKeyDer::from_pem_file(&key).with_context(invalid)?);
+    Ok(Arc::new(CertifiedKey::from_der(chain, key, &crypto_provider()).with_context(invalid)?))
 }
 
 /// Returns the header `Authorization` with the key in a file. Errors do not contain the path, which may be a key by mistake.

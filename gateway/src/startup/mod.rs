@@ -16,12 +16,16 @@ use hearth_server::telemetry::Telemetry;
 use hearth_tls::Tls;
 use metrics_exporter_prometheus::PrometheusHandle;
 use metrics_exporter_prometheus::{Matcher, PrometheusBuilder};
+use rustls::ServerConfig;
+use rustls::server::{ClientHello, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::engines::crypto_provider;
 use crate::fleet::Fleet;
 use crate::gateway::{Gateway, Policy};
 use crate::server::{ServerState, routes};
@@ -77,6 +81,7 @@ pub async fn run(mut flags: Flags) -> anyhow::Result<()> {
     let (listen, http_hosts) = (settings.listen(), settings.http_hosts.clone());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
     let (gateway, _tasks) = start(flags, settings)?;
+    let public_tls = gateway.policy().certificate.is_some().then(|| tls_for_clients(&gateway)).transpose()?;
     let state = ServerState::new(gateway, prometheus, OwnHosts::new(http_hosts));
     let (refuses, ends) = (CancellationToken::new(), CancellationToken::new());
     tokio::spawn(drain(signals, Arc::clone(&state.is_stopping), refuses.clone(), ends.clone()));
@@ -85,6 +90,7 @@ pub async fn run(mut flags: Flags) -> anyhow::Result<()> {
         let server = HttpServer {
             service: "gateway",
             tls: None,
+            public_tls,
             is_grpc: false,
             connections_max: CONNECTIONS_MAX,
             request_bytes_max: REQUEST_BYTES_MAX,
@@ -103,6 +109,27 @@ pub async fn run(mut flags: Flags) -> anyhow::Result<()> {
         }
         result = node.ended() => result.context("the node has ended"),
     }
+}
+
+/// Returns the TLS of the listener, which always uses the gateway's latest certificate.
+fn tls_for_clients(gateway: &Arc<Gateway>) -> anyhow::Result<Arc<ServerConfig>> {
+    struct LatestCertificate(Arc<Gateway>);
+    impl std::fmt::Debug for LatestCertificate {
+        fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+            f.write_str("LatestCertificate")
+        }
+    }
+    impl ResolvesServerCert for LatestCertificate {
+        fn resolve(&self, _: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+            self.0.policy().certificate.clone()
+        }
+    }
+    let mut config = ServerConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(LatestCertificate(Arc::clone(gateway))));
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(Arc::new(config))
 }
 
 /// Adds the samples of histograms to their buckets. Without scrapes, they would otherwise accumulate (INV-BOUND).
@@ -159,10 +186,11 @@ pub fn start(flags: Flags, settings: Settings) -> anyhow::Result<(Arc<Gateway>, 
         }
     };
     let policy = settings.policy(settings.listen(), &Policy::default())?;
-    let fleet = Arc::new(Fleet::new(hearth)?);
+    let fleet = Arc::new(Fleet::new(hearth));
     let gateway = Arc::new(Gateway::new(Arc::clone(&fleet), policy));
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
+        tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
         tokio::spawn(reload::follow_files(flags, settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];
@@ -170,7 +198,7 @@ pub fn start(flags: Flags, settings: Settings) -> anyhow::Result<(Arc<Gateway>, 
 }
 
 /// The tasks of a gateway, which end when this is dropped.
-pub struct Tasks([AbortHandle; 2]);
+pub struct Tasks([AbortHandle; 3]);
 
 impl Drop for Tasks {
     fn drop(&mut self) {

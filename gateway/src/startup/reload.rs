@@ -42,9 +42,10 @@ pub(super) async fn follow_files(
         });
         match result {
             Ok(new) => {
-                if new.fixed() != started_with.fixed() || new.log_format != started_with.log_format {
+                if new.fixed() != started_with.fixed() {
                     tracing::warn!(
-                        "changes of `listen`, `addr`, `http_hosts`, `tls_dir` and `log_format` need a restart"
+                        "changes of `listen`, `addr`, `http_hosts`, `tls_dir`, `engine_ca` and `log_format` need a restart, \
+                         and so does turning TLS on or off"
                     );
                 }
                 if new.log_level != current.log_level {
@@ -58,13 +59,8 @@ pub(super) async fn follow_files(
                 applied = None;
                 // A mistake in other settings must not keep a revoked key valid.
                 let old = gateway.policy();
-                let (hints, metrics_keys) = (old.hints.clone(), old.metrics_keys.clone());
-                gateway.set_policy(Policy {
-                    tenants: old.tenants.with_current_keys(),
-                    hints,
-                    metrics_keys,
-                    ..*old
-                });
+                gateway
+                    .set_policy(Policy { tenants: old.tenants.with_current_keys(), ..Policy::clone(&old) });
                 let new_problem = format!("{error:#}");
                 if problem != new_problem {
                     tracing::error!(
@@ -81,7 +77,7 @@ pub(super) async fn follow_files(
 fn digest_of(flags: &Flags, settings: [&Settings; 2]) -> blake3::Hash {
     let mut hasher = blake3::Hasher::new();
     let key_files: BTreeSet<_> = settings.into_iter().flat_map(Settings::key_files).collect();
-    for path in flags.config.as_deref().into_iter().chain(key_files) {
+    for path in flags.config.clone().into_iter().chain(key_files) {
         let content = std::fs::read(path).unwrap_or_default();
         hasher.update(blake3::hash(&content).as_bytes());
     }

@@ -1,101 +1,255 @@
-//! The budget of a tenant for retained tokens, whose blocks are evicted later than others.
+//! The budgets of tenants for retained tokens, whose blocks are evicted after all others.
 //!
 //! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and
 //! a client cannot free any budget by reusing or changing the name of a session.
+//!
+//! A hint replaces the retention of a block in the store. The table therefore also remembers until when each prefix was
+//! promised, so that a later request with a shorter retention repeats the longer one.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::{Mutex, PoisonError};
-use std::time::Instant;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
-use crate::protocols::hints::RetainedRange;
+use rustc_hash::FxHashMap;
 
 /// Tokens are counted in chunks of this size, which limits the entries.
 const CHUNK_TOKENS: usize = 64;
+/// Limit of the runs of a prompt. Engines accept 64 hints in a request.
+const RUNS_MAX: usize = 16;
+/// The pause after a search for expired chunks, as a multiple of the duration of that search.
+const SWEEP_PAUSE_FACTOR: u32 = 20;
 
-/// The retained chunks of a tenant.
+/// The retained chunks of all tenants.
 #[derive(Default)]
-pub(super) struct RetentionBudget {
-    /// The end of each chunk's retention, by the digest of all tokens up to the chunk's end.
-    chunks: Mutex<HashMap<u64, Instant>>,
+pub struct RetentionBudgets {
+    table: Mutex<ChunkTable>,
     hasher: RandomState,
 }
 
-impl RetentionBudget {
-    /// Adds or renews the ranges of a prompt, and removes those that would exceed the limit. `scope` is whatever else
-    /// distinguishes its blocks.
-    ///
-    /// A range counts from the first token, because its blocks are useless without the earlier ones. It is shortened to the
-    /// prompt, because the answer is not counted.
-    pub(super) fn admit(
+#[derive(Default)]
+struct ChunkTable {
+    /// The chunks by the digest of all tokens up to their end.
+    chunks: FxHashMap<u64, RetainedChunk>,
+    /// The accounts by tenant and model.
+    accounts: HashMap<String, HashMap<String, Account>>,
+    next_sweep: Option<Instant>,
+}
+
+struct RetainedChunk {
+    until: Instant,
+    counter: ChunkCounter,
+}
+
+/// Counts the chunks that hold a clone of it.
+type ChunkCounter = Arc<()>;
+
+#[derive(Clone, Default)]
+struct Account {
+    marked: ChunkCounter,
+    unmarked: ChunkCounter,
+}
+
+/// A prefix of a prompt that should be retained.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetainedPrefix {
+    /// Number of tokens in the prefix.
+    pub tokens: usize,
+    /// How long the prefix is retained after the answer.
+    pub duration: Duration,
+    /// Whether the client has asked for it. Such prefixes are admitted even if the gateway's own ones fill the budget.
+    pub is_marked: bool,
+}
+
+/// Consecutive tokens with the same retention.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RetainedRun {
+    /// Index after the last token. The run begins where the previous one ends.
+    pub end: usize,
+    /// How long the tokens are retained.
+    pub duration: Duration,
+}
+
+/// The part of a prompt that a budget has admitted.
+#[derive(Debug, Default)]
+pub struct Retention {
+    /// The admitted prefixes.
+    pub prefixes: Vec<RetainedPrefix>,
+    /// The retention of their tokens, including what earlier requests were promised.
+    pub runs: Vec<RetainedRun>,
+    digests: Vec<u64>,
+}
+
+impl RetentionBudgets {
+    /// Admits the `prefixes` of a prompt that fit into the budget of a tenant, which is `tokens_max` of this model. The models
+    /// that the tenant uses share it equally. `scope` is whatever else distinguishes the blocks of the prompt.
+    pub fn admit(
         &self,
+        [tenant, model]: [&str; 2],
+        tokens_max: usize,
         scope: impl Hash,
         tokens: &[u32],
-        ranges: &mut Vec<RetainedRange>,
-        tokens_max: usize,
-    ) {
-        if !ranges.iter().any(RetainedRange::is_raised) {
-            return;
-        }
-        let mut digest = self.hasher.hash_one(scope);
-        let chain = |chunk| {
-            digest = self.hasher.hash_one((digest, chunk));
-            digest
-        };
-        let digests: Vec<u64> = tokens.chunks(CHUNK_TOKENS).map(chain).collect();
-        let now = Instant::now();
-        let mut chunks = self.chunks.lock().unwrap_or_else(PoisonError::into_inner);
-        chunks.retain(|_, until| *until > now);
-        ranges.retain_mut(|range| {
-            if !range.is_raised() {
-                return true;
-            }
-            let end = range.end.unwrap_or(usize::MAX).min(tokens.len());
-            range.end = Some(end);
-            let digests = &digests[..end.div_ceil(CHUNK_TOKENS)];
-            let new = digests.iter().filter(|digest| !chunks.contains_key(digest)).count();
-            if end <= range.start || chunks.len() + new > tokens_max / CHUNK_TOKENS {
-                return false;
-            }
-            for digest in digests {
-                let until = chunks.entry(*digest).or_insert(now);
-                *until = (now + range.duration).max(*until);
-            }
-            true
+        mut prefixes: Vec<RetainedPrefix>,
+    ) -> Retention {
+        prefixes.retain(|prefix| (1..=tokens_max.min(tokens.len())).contains(&prefix.tokens));
+        prefixes.sort_by_key(|prefix| (!prefix.is_marked, prefix.tokens));
+        let longest = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
+        let chain = tokens.chunks(CHUNK_TOKENS).scan(self.hasher.hash_one(scope), |digest, chunk| {
+            *digest = self.hasher.hash_one((*digest, chunk));
+            Some(*digest)
         });
+        let digests: Vec<u64> = chain.take(longest.div_ceil(CHUNK_TOKENS)).collect();
+        let (mut table, now) = (self.table.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if table.chunks.len() + digests.len() > table.chunks.capacity() {
+            table.sweep(now);
+        }
+        let models = table.accounts.entry(tenant.to_owned()).or_default();
+        models.retain(|_, account| count(&account.marked) + count(&account.unmarked) > 0);
+        let account = models.entry(model.to_owned()).or_default().clone();
+        let chunks_max = tokens_max.div_ceil(CHUNK_TOKENS) / models.len();
+        prefixes.retain(|prefix| {
+            let digests = &digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)];
+            let is_admitted = table.add(&account, chunks_max, digests, prefix, now) || {
+                table.sweep(now);
+                table.add(&account, chunks_max, digests, prefix, now)
+            };
+            let result = if is_admitted { "retained" } else { "over_budget" };
+            let kind = if prefix.is_marked { "marked" } else { "unmarked" };
+            metrics::counter!("hearth_gateway_retentions_total", "kind" => kind, "result" => result)
+                .increment(1);
+            is_admitted
+        });
+        let end = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
+        Retention { runs: table.runs(&digests, end, now), prefixes, digests }
+    }
+
+    /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
+    pub fn renew(&self, retention: &Retention) {
+        let (mut table, now) = (self.table.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        for prefix in &retention.prefixes {
+            for digest in &retention.digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)] {
+                table
+                    .chunks
+                    .entry(*digest)
+                    .and_modify(|chunk| chunk.until = chunk.until.max(now + prefix.duration));
+            }
+        }
+    }
+}
+
+/// Returns the number of chunks with a counter of an account in the table.
+fn count(counter: &ChunkCounter) -> usize {
+    Arc::strong_count(counter) - 1
+}
+
+impl ChunkTable {
+    /// Retains the chunks of a prefix, unless that exceeds the limit. `account` is a clone of the one in the table.
+    fn add(
+        &mut self,
+        account: &Account,
+        chunks_max: usize,
+        digests: &[u64],
+        prefix: &RetainedPrefix,
+        now: Instant,
+    ) -> bool {
+        let (until, counter) =
+            (now + prefix.duration, if prefix.is_marked { &account.marked } else { &account.unmarked });
+        // Tenants with the same salt share chunks. The tenant that has asked for the latest end pays for them.
+        let is_paid = |chunk: &RetainedChunk| {
+            chunk.until >= until
+                || Arc::ptr_eq(&chunk.counter, counter)
+                || Arc::ptr_eq(&chunk.counter, &account.marked)
+        };
+        let new = digests.iter().filter(|digest| !self.chunks.get(digest).is_some_and(is_paid)).count();
+        let used =
+            count(&account.marked) - 1 + if prefix.is_marked { 0 } else { count(&account.unmarked) - 1 };
+        if new > 0 && used + new > chunks_max {
+            return false;
+        }
+        for digest in digests {
+            match self.chunks.get_mut(digest).filter(|chunk| is_paid(chunk)) {
+                Some(chunk) => chunk.until = chunk.until.max(until),
+                None => {
+                    drop(self.chunks.insert(*digest, RetainedChunk { until, counter: Arc::clone(counter) }))
+                }
+            }
+        }
+        true
+    }
+
+    /// Removes the expired chunks, unless that was done a moment ago.
+    fn sweep(&mut self, now: Instant) {
+        if self.next_sweep.is_none_or(|next| next <= now) {
+            self.chunks.retain(|_, chunk| chunk.until > now);
+            self.next_sweep = Some(now + SWEEP_PAUSE_FACTOR * now.elapsed());
+        }
+    }
+
+    /// Returns the runs of the first `end` tokens, whose chunks are all in the table.
+    fn runs(&self, digests: &[u64], end: usize, now: Instant) -> Vec<RetainedRun> {
+        let (mut runs, mut previous) = (Vec::<RetainedRun>::new(), Duration::ZERO);
+        for (index, digest) in digests.iter().enumerate().take(end.div_ceil(CHUNK_TOKENS)) {
+            let own = self.chunks.get(digest).map_or(Duration::ZERO, |chunk| chunk.until - now);
+            // An earlier prefix may end within the next chunk, whose digest then differs in this prompt.
+            let duration = own.max(std::mem::replace(&mut previous, own));
+            let (end, is_full) = (end.min((index + 1) * CHUNK_TOKENS), runs.len() == RUNS_MAX);
+            match runs.last_mut() {
+                Some(run) if run.duration == duration || is_full => {
+                    *run = RetainedRun { end, duration: duration.max(run.duration) }
+                }
+                _ => runs.push(RetainedRun { end, duration }),
+            }
+        }
+        runs
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
 
-    #[test]
-    fn equal_prefixes_count_once_until_they_expire() {
-        let budget = RetentionBudget::default();
-        let admit = |salt: &str, chunks: &[u32], priority, seconds| {
-            let tokens: Vec<u32> = chunks.iter().flat_map(|token| [*token; CHUNK_TOKENS]).collect();
-            let mut ranges = vec![RetainedRange::prefix(None, priority, Duration::from_secs(seconds))];
-            budget.admit(salt, &tokens, &mut ranges, 5 * CHUNK_TOKENS);
-            !ranges.is_empty()
-        };
-        assert!(admit("", &[9; 5], 50, 0));
-        assert!(admit("", &[1, 2, 3], 50, 600), "the first prompt has expired");
-        assert!(!admit("other", &[1, 2, 3], 50, 600));
-        assert!(admit("", &[1, 2, 3, 4], 50, 600) && admit("", &[1, 5], 50, 600));
-        assert!(admit("", &[1, 2, 3, 4], 50, 0));
-        assert!(!admit("", &[6], 50, 600), "a shorter duration releases nothing");
-        assert!(admit("", &[6], 10, 600), "a low priority is free");
+    /// Admits a whole prompt with a chunk for each number to a budget of five chunks, and returns its runs in chunks and minutes.
+    fn admit(
+        budgets: &RetentionBudgets,
+        tenant: &str,
+        chunks: &[u32],
+        minutes: u64,
+        is_marked: bool,
+    ) -> Vec<(usize, u64)> {
+        let tokens: Vec<u32> = chunks.iter().flat_map(|token| [*token; CHUNK_TOKENS]).collect();
+        let prefix =
+            RetainedPrefix { tokens: tokens.len(), duration: Duration::from_secs(60 * minutes), is_marked };
+        budgets.table.lock().expect("no panic").next_sweep = None;
+        let runs = budgets.admit([tenant, "m"], 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).runs;
+        runs.iter().map(|run| (run.end / CHUNK_TOKENS, run.duration.as_secs().div_ceil(60))).collect()
     }
 
     #[test]
-    fn a_raised_range_ends_with_the_prompt() {
-        let open = RetainedRange::prefix(None, 50, Duration::from_secs(600));
-        let mut ranges =
-            vec![open, RetainedRange { end: Some(9_000), ..open }, RetainedRange { start: 100, ..open }];
-        RetentionBudget::default().admit("", &[1; 100], &mut ranges, 1_000);
-        assert_eq!(ranges, [RetainedRange { end: Some(100), ..open }; 2]);
+    fn equal_prefixes_count_once_until_they_expire() {
+        let budgets = RetentionBudgets::default();
+        let is_admitted =
+            |tenant, chunks: &[u32], minutes| !admit(&budgets, tenant, chunks, minutes, true).is_empty();
+        assert!(is_admitted("a", &[9; 5], 0));
+        assert!(is_admitted("a", &[1, 2, 3], 10), "the first prompt has expired");
+        assert!(!is_admitted("a", &[7, 2, 3], 10));
+        assert!(is_admitted("a", &[1, 2, 3, 4], 10) && is_admitted("a", &[1, 5], 10));
+        assert!(is_admitted("a", &[1, 2, 3, 4], 0));
+        assert!(!is_admitted("a", &[6], 10), "a shorter duration releases nothing");
+        assert!(is_admitted("b", &[6; 5], 10), "each tenant has its own budget");
+    }
+
+    #[test]
+    fn unmarked_prefixes_do_not_displace_marked_ones() {
+        let budgets = RetentionBudgets::default();
+        assert_eq!(admit(&budgets, "a", &[1; 5], 10, false), [(5, 10)]);
+        assert_eq!(admit(&budgets, "a", &[2], 10, false), []);
+        assert_eq!(admit(&budgets, "a", &[3; 5], 10, true), [(5, 10)]);
+    }
+
+    #[test]
+    fn a_shorter_retention_repeats_the_longer_one_of_its_prefix() {
+        let budgets = RetentionBudgets::default();
+        admit(&budgets, "a", &[1, 2], 60, true);
+        assert_eq!(admit(&budgets, "b", &[1, 2, 3, 4, 5], 1, false), [(3, 60), (5, 1)]);
     }
 }

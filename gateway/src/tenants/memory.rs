@@ -3,6 +3,8 @@
 
 use std::sync::{Arc, Mutex};
 
+use moka::policy::EvictionPolicy;
+use moka::sync::Cache;
 use tokio::sync::Semaphore;
 
 use crate::sessions::{GeneratedCalls, Sessions, StoredResponses};
@@ -11,6 +13,10 @@ use crate::sessions::{GeneratedCalls, Sessions, StoredResponses};
 const BODIES_KB_MAX: usize = 512 << 10;
 /// Largest number of parts into which the memory is divided. One part must hold the largest body.
 const SHARES_MAX: usize = 4;
+/// Limit of the prefixes whose length is remembered.
+const PREFIXES_MAX: u64 = 1 << 16;
+/// Limit of a tenant's prompts that engines tokenize at the same time.
+const TOKENIZING_MAX: usize = 64;
 
 /// What the gateway keeps for a tenant.
 pub struct TenantMemory {
@@ -28,6 +34,10 @@ pub struct TenantMemory {
     /// Locked while a long prompt is tokenized. A short body can have a long prompt too, for example if it continues a
     /// stored answer.
     pub long_prompt: Mutex<()>,
+    /// One permit for each prompt that an engine may tokenize.
+    pub tokenizing: Semaphore,
+    /// The number of tokens in the first items of conversations, by their digest.
+    pub prefix_tokens: Cache<u64, usize>,
 }
 
 impl TenantMemory {
@@ -41,6 +51,11 @@ impl TenantMemory {
             bodies: Arc::new(Semaphore::new(BODIES_KB_MAX / shares)),
             long_body: Arc::new(Semaphore::new(1)),
             long_prompt: Mutex::new(()),
+            tokenizing: Semaphore::new(TOKENIZING_MAX),
+            prefix_tokens: Cache::builder()
+                .max_capacity(PREFIXES_MAX / shares as u64)
+                .eviction_policy(EvictionPolicy::lru())
+                .build(),
         }
     }
 }

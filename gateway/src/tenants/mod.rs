@@ -12,16 +12,13 @@ use anyhow::{Context, ensure};
 use serde::Deserialize;
 
 use crate::placement::TenantShare;
-use crate::protocols::hints::RetainedRange;
-use crate::protocols::{ApiError, ErrorKind, GenerateRequest};
+use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
-use budget::RetentionBudget;
+pub use budget::{RetainedPrefix, RetainedRun, Retention, RetentionBudgets};
 pub use memory::TenantMemory;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.
 const DEFAULT: &str = "default";
-/// Limit of tokens that a tenant retains, if its settings have none.
-const RETAINED_TOKENS: usize = 1_000_000;
 
 /// The settings of a tenant, in a table `[tenants.NAME]`.
 #[derive(Debug, Default, Clone, PartialEq, Deserialize)]
@@ -41,14 +38,14 @@ pub struct TenantSettings {
     pub tokens_per_minute: Option<u32>,
     /// Limit of requests at a time for each model. Further requests wait.
     pub concurrent_requests: Option<usize>,
-    /// Limit of tokens whose blocks are evicted later than others.
+    /// Limit of tokens whose blocks are evicted later than others. The default is the tenant's share of `retained_percent`.
     pub retained_tokens: Option<usize>,
-    /// The tenant's share of the engines while requests wait, relative to the other tenants. The default is 1.
+    /// The tenant's share of the engines while requests wait, and of the budget for retention, relative to the other tenants. The default is 1.
     pub weight: Option<f64>,
 }
 
 /// All tenants.
-#[derive(Default)]
+#[derive(Default, Clone)]
 pub struct Tenants {
     /// The tenants that have a file of keys, even if that file is empty.
     named: Vec<Arc<Tenant>>,
@@ -64,6 +61,8 @@ pub struct Tenant {
     pub name: String,
     /// The tenant's table in the file with the settings.
     pub settings: TenantSettings,
+    /// The tenant's weight as a fraction of the weights of all tenants.
+    pub weight_share: f64,
     usage: Arc<TenantUsage>,
 }
 
@@ -72,7 +71,6 @@ pub struct Tenant {
 struct TenantUsage {
     requests: Allowance,
     tokens: Allowance,
-    retained: RetentionBudget,
     memory: TenantMemory,
 }
 
@@ -89,10 +87,13 @@ impl Tenants {
         let usage: HashMap<&str, &Arc<TenantUsage>> =
             previous.all().map(|tenant| (tenant.name.as_str(), &tenant.usage)).collect();
         let count = settings.len() + usize::from(default_keys.is_some());
+        let weights = settings.values().map(|settings| settings.weight.unwrap_or(1.0));
+        let total_weight = weights.sum::<f64>() + f64::from(default_keys.is_some() || settings.is_empty());
         let make = |name: &str, settings: TenantSettings| {
             let new = || Arc::new(TenantUsage { memory: TenantMemory::new(count), ..TenantUsage::default() });
             let usage = usage.get(name).map_or_else(new, |usage| Arc::clone(usage));
-            Arc::new(Tenant { name: name.to_owned(), settings, usage })
+            let weight_share = settings.weight.unwrap_or(1.0) / total_weight;
+            Arc::new(Tenant { name: name.to_owned(), settings, weight_share, usage })
         };
         let shared = default_keys.map(|keys| {
             let settings = TenantSettings {
@@ -204,11 +205,6 @@ impl Tenant {
         &self.usage.memory
     }
 
-    /// Whether the tenant's clients need a key.
-    pub fn has_keys(&self) -> bool {
-        self.settings.keys != Path::new("")
-    }
-
     /// Returns the tenant's share of the engines of a model.
     pub fn share(&self) -> TenantShare {
         TenantShare {
@@ -254,12 +250,6 @@ impl Tenant {
     /// Counts the tokens of a request: the computed ones of the prompt, and those of the answer.
     pub fn charge(&self, tokens: usize) {
         self.usage.tokens.charge(tokens);
-    }
-
-    /// Counts the retained ranges of a request's prompt, and removes those that exceed the tenant's budget.
-    pub fn admit_ranges(&self, request: &GenerateRequest, tokens: &[u32], ranges: &mut Vec<RetainedRange>) {
-        let limit = self.settings.retained_tokens.unwrap_or(RETAINED_TOKENS);
-        self.usage.retained.admit((&request.model, &request.hints.cache_salt), tokens, ranges, limit);
     }
 }
 

@@ -9,7 +9,6 @@ use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use hearth_gateway::engines::{Engine, EngineBody};
 use hearth_server::Node;
 use hearth_server::config::{self, Config};
 use tokio::io::AsyncWriteExt;
@@ -60,7 +59,12 @@ impl RawEngines {
                 received.lock().expect("no request panicked").push(request.clone());
                 answer(request)
             };
-            let url = listen(describe(folder.path()).route("/v1/completions", post(complete))).await;
+            let url = listen(
+                describe(folder.path())
+                    .route("/v1/completions", post(complete.clone()))
+                    .route(PATHS[0], post(complete)),
+            )
+            .await;
             addresses.push(format!("engine-{engine}={url}"));
         }
         Self { gateway: Fixture::serve(folder, Vec::new(), addresses, settings).await, received }
@@ -87,7 +91,8 @@ async fn listen(routes: Router) -> String {
 }
 
 fn question(mut fields: Value) -> Value {
-    let defaults = [("model", json!(MODEL)), ("messages", json!([{ "role": "user", "content": "Well?" }]))];
+    let messages = json!([{ "role": "user", "content": "Well?" }]);
+    let defaults = [("model", json!(MODEL)), ("messages", messages), ("stream", true.into())];
     for (name, value) in defaults {
         fields.as_object_mut().expect("an object").entry(name).or_insert(value);
     }
@@ -100,7 +105,7 @@ fn events(events: &[Value]) -> Response {
 }
 
 fn yes() -> Response {
-    events(&[json!({ "choices": [{ "text": "Yes.", "finish_reason": "stop" }] })])
+    events(&[json!({ "choices": [{ "delta": { "content": "Yes." }, "finish_reason": "stop" }] })])
 }
 
 fn error_event(code: u16) -> Response {
@@ -137,7 +142,7 @@ fn sglang(folder: &Path) -> Router {
         { "id": MODEL, "owned_by": "sglang", "root": MODEL, "parent": null, "max_model_len": 1 << 20 },
         { "id": "tuned", "owned_by": "sglang", "root": "/lora", "parent": MODEL, "max_model_len": null },
     ] });
-    let info = json!({ "tokenizer_path": folder, "dp_size": 1, "attn_dp_size": 2, "kv_events": {
+    let info = json!({ "tokenizer_path": folder, "enable_priority_scheduling": true, "dp_size": 1, "attn_dp_size": 2, "kv_events": {
         "publisher": "zmq", "endpoint_host": "*", "endpoint_port_base": 2, "replay_endpoint_port_base": 12,
         "topic": "", "block_size": 64, "dp_size": 2,
     } });
@@ -161,13 +166,13 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
         (|| status(404), 502, 2, "the engine's words"),
         (|| status(408), 502, 2, "the engine's words"),
         (|| events(&[json!({ "foo": 1 })]), 502, 2, "finish_reason"),
-        (|| events(&[json!({ "choices": [{ "text": "Ye" }] })]), 502, 1, "finish_reason"),
-        (|| events(&[json!({ "choices": [{ "text": "", "finish_reason": "abort" }] })]), 502, 2, "abort"),
+        (|| events(&[json!({ "choices": [{ "delta": { "content": "Ye" } }] })]), 200, 1, "finish_reason"),
+        (|| events(&[json!({ "choices": [{ "finish_reason": "abort" }] })]), 502, 2, "abort"),
         (|| endless(": ping\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
         (|| endless("data: {\"foo\":1}\n\n".repeat(1_000)).into_response(), 502, 2, "without any text"),
         (
             || endless("data: {\"choices\":[{}]}\n\n".repeat(1_000)).into_response(),
-            502,
+            200,
             1,
             "without any text",
         ),
@@ -186,21 +191,61 @@ async fn errors_of_engines_have_the_right_status_and_only_theirs_are_retried() {
 }
 
 #[tokio::test]
-async fn an_endless_answer_ends_with_an_error() {
-    let event = format!("data: {}\n\n", json!({ "choices": [{ "text": "a".repeat(100_000) }] }));
-    let url = listen(Router::new().route("/", post(async move || endless(event)))).await;
-    let engine = Arc::new(Engine::new("one".into(), &url, Engine::http_client().expect("a client")));
-    let body = EngineBody { fields: question(json!({})), prompt: None };
-    let mut stream = engine.generate(None, "/", body).await.expect("the answer begins");
-    until(async || {
-        for _ in 0..100 {
-            if let Err(error) = stream.next().await {
-                return error.message.contains("an answer of more than");
-            }
-        }
-        false
-    })
-    .await;
+async fn an_endless_or_invalid_answer_ends_with_an_error() {
+    let answer = async |request: Received| match request.body["seed"].as_u64() {
+        Some(0) => endless(format!(
+            "data: {}\n\n",
+            json!({ "choices": [{ "delta": { "content": "a".repeat(100_000) } }] })
+        ))
+        .into_response(),
+        Some(1) => endless(" ".repeat(100_000)).into_response(),
+        Some(2) => "[1]".into_response(),
+        Some(3) => r#"{"choices": [{"finish_reason": "stop"}]}"#.into_response(),
+        _ => yes(),
+    };
+    let engines = RawEngines::start(1, "", plain, answer).await;
+    let reply = engines.gateway.ask(PATHS[2], &question(json!({ "seed": 0 }))).await;
+    assert!(
+        reply
+            .text
+            .lines()
+            .rfind(|line| !line.is_empty())
+            .is_some_and(|last| last.contains("an answer of more than"))
+    );
+    for seed in 1..5 {
+        assert_eq!(
+            engines.ask(json!({ "seed": seed, "stream": false })).await.status,
+            StatusCode::BAD_GATEWAY,
+            "{seed}"
+        );
+    }
+}
+
+/// Returns an engine whose files are unknown, and which cannot tokenize.
+fn without_files(window: usize) -> Router {
+    let model = json!({ "id": MODEL, "root": "/missing", "max_model_len": window });
+    Router::new().route("/v1/models", get(Json(json!({ "data": [model] }))))
+}
+
+#[tokio::test]
+async fn a_prompt_goes_to_an_engine_in_whose_window_it_fits() {
+    let count = AtomicUsize::new(0);
+    let describe =
+        |_: &Path| without_files(if count.fetch_add(1, Ordering::Relaxed) == 3 { 9_000 } else { 1_000 });
+    let answer = async |request: Received| match request.engine {
+        3 => yes(),
+        _ => events(&[
+            json!({ "error": { "message": "This model's maximum context length is 1000 tokens.", "code": 400 } }),
+        ]),
+    };
+    let engines = RawEngines::start(4, "", describe, answer).await;
+    for session in 0..8 {
+        assert!(engines.ask(json!({ "session_id": session.to_string() })).await.text.contains("Yes."));
+    }
+    assert_eq!(
+        engines.gateway.gateway().fleet.model(MODEL).expect("it needs no files").context_tokens,
+        Some(1_000)
+    );
 }
 
 #[tokio::test]
@@ -265,7 +310,12 @@ async fn an_error_after_the_status_is_an_event_of_the_protocol() {
     let [chat, responses, messages] = [0, 1, 2].map(|index| streams[index].last().expect("an event"));
     assert_eq!(chat["error"]["message"], "the engine's words");
     assert_eq!(messages["error"]["type"], "invalid_request_error");
-    assert_eq!(streams[1][0]["type"], "response.created");
+    // Only events reset the timeout of Codex.
+    assert_eq!(
+        [&streams[1][0]["type"], &streams[1][1]["type"]],
+        ["response.created", "response.in_progress"]
+    );
+    assert_eq!(streams[1].iter().filter(|event| event["type"] == "response.created").count(), 1);
     assert_eq!(responses["type"], "response.failed");
     assert_eq!(responses["sequence_number"], streams[1].len() - 1);
     assert_eq!(responses["response"]["error"]["code"], "invalid_prompt");
@@ -290,7 +340,7 @@ async fn engines_receive_their_key_and_a_salt_that_vllm_accepts() {
         let is_valid = (1..=128).contains(&salt.len()) && !salt.contains(['@', '/', '\\', '\0']);
         if is_valid { yes() } else { error_event(400) }
     };
-    let routes = plain(folder.path()).route("/v1/completions", post(complete));
+    let routes = plain(folder.path()).route(PATHS[0], post(complete));
     let url = listen(routes.layer(axum::middleware::from_fn(check))).await;
     let fixture = Fixture::serve(folder, Vec::new(), vec![format!("one={url}")], &settings).await;
     for salt in ["c".into(), "me@example.com".into(), "c".repeat(200)] {
@@ -301,12 +351,13 @@ async fn engines_receive_their_key_and_a_salt_that_vllm_accepts() {
 
 #[tokio::test]
 async fn sglang_serves_adapters_and_reports_stop_sequences() {
-    let stopped = json!({ "choices": [{ "text": "Yes", "finish_reason": "stop", "matched_stop": "END" }] });
+    let stopped = json!({ "choices": [{ "delta": { "content": "Yes" }, "finish_reason": "stop", "matched_stop": "END" }] });
     let answer = move |_| std::future::ready(events(std::slice::from_ref(&stopped)));
     let engines = RawEngines::start(1, "", sglang, answer).await;
     for (model, sent) in [(MODEL, MODEL), ("tuned", "scripted:tuned")] {
         let body = question(json!({ "model": model, "stop_sequences": ["END"] }));
-        assert_eq!(engines.gateway.ask(PATHS[2], &body).await.json()["stop_sequence"], "END");
+        assert!(engines.gateway.ask(PATHS[2], &body).await.text.contains(r#""stop_sequence":"END""#));
+        assert_eq!(engines.last().body["priority"], 0, "SGLang would serve it last without one");
         assert_eq!(engines.last().body["model"], sent);
     }
 }
@@ -493,7 +544,8 @@ async fn without_a_router_a_new_prefix_is_computed_once_and_later_turns_do_not_w
 #[tokio::test]
 async fn a_client_that_stops_reading_releases_its_engine() {
     let answer = async |request: Received| {
-        let event = format!("data: {}\n\n", json!({ "choices": [{ "text": "word ".repeat(800) }] }));
+        let event =
+            format!("data: {}\n\n", json!({ "choices": [{ "delta": { "content": "word ".repeat(800) } }] }));
         if request.body["seed"] == 13 { endless(event).into_response() } else { yes() }
     };
     let engines = RawEngines::start(1, "engine_requests = 1", plain, answer).await;
@@ -513,7 +565,7 @@ async fn a_client_that_disconnects_cancels_the_work_of_its_engine() {
     let counter = Arc::downgrade(&running);
     let answer = move |request: Received| {
         let (running, tokens) = (counter.upgrade(), request.body["seed"].as_u64().expect("a seed"));
-        let event = format!("data: {}\n\n", json!({ "choices": [{ "text": "word " }] }));
+        let event = format!("data: {}\n\n", json!({ "choices": [{ "delta": { "content": "word " } }] }));
         let parts = futures::stream::repeat(event).take(tokens as usize).chain(futures::stream::pending());
         let parts = parts.map(move |part| running.as_ref().map(|_| part).ok_or("the test has ended"));
         std::future::ready(Body::from_stream(parts).into_response())

@@ -1,5 +1,6 @@
 //! Tests with a scripted engine: what it receives for the requests of agents, and what clients receive.
 
+mod clients;
 mod engines;
 mod limits;
 mod models;
@@ -25,7 +26,7 @@ use scripted::{BREAK, GARBAGE, HANG, MODEL, ScriptedEngine};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-const CALL: &str = "<tool_call>\n{\"name\": \"Bash\", \"arguments\": {\"command\":  \"ls\"}}\n</tool_call>";
+const CALL: &str = "<tool_call>\n{\"name\": \"Bash\", \"arguments\": {\"command\": \"ls\"}}\n</tool_call>";
 const PATHS: [&str; 3] = ["/v1/chat/completions", "/v1/responses", "/v1/messages"];
 /// Settings with which engines receive hints. No node answers, so sessions are placed by their names.
 const WITH_NODES: &str = "addr = [\"127.0.0.1:9\"]\n";
@@ -57,6 +58,11 @@ struct Reply {
 }
 
 impl Reply {
+    /// Returns the JSON of each event.
+    fn events(&self) -> Vec<Value> {
+        self.text.lines().filter_map(|line| serde_json::from_str(line.strip_prefix("data: ")?).ok()).collect()
+    }
+
     fn json(&self) -> Value {
         serde_json::from_str(&self.text).unwrap_or_else(|error| panic!("{error}: {}", self.text))
     }
@@ -148,6 +154,11 @@ impl Fixture {
             .get("x-hearth-prefix-changed")
             .map(|value| value.to_str().expect("text").into());
         Reply { status: response.status(), changed, text: response.text().await.expect("a complete answer") }
+    }
+
+    /// Returns the last request that the first engine has received.
+    fn last(&self) -> scripted::ScriptedRequest {
+        self.engines[0].requests().pop().expect("a request")
     }
 
     async fn ask(&self, path: &str, body: &Value) -> Reply {
@@ -322,7 +333,7 @@ async fn invalid_requests_get_an_error_in_the_protocol_of_the_client() {
         (PATHS[2], json!({ "model": MODEL, "messages": [{ "role": "user", "content": 5 }] }).to_string(), 400),
         (PATHS[2], json!({ "model": MODEL, "messages": message, "max_tokens": -5 }).to_string(), 400),
         (PATHS[0], format!("{{\"x\": [{}0]}}", "[0],".repeat(1_000_000)), 413),
-        (PATHS[1], json!({ "model": MODEL, "input": "a".repeat(9 << 20) }).to_string(), 413),
+        (PATHS[1], json!({ "model": MODEL, "input": "a".repeat(9 << 20) }).to_string(), 400),
         (PATHS[1], json!({ "model": MODEL, "input": "x", "previous_response_id": "resp_0" }).to_string(), 404),
         (PATHS[0], json!({ "model": MODEL, "messages": message, "tool_choice": "required" }).to_string(), 400),
         (PATHS[0], json!({ "model": MODEL, "messages": [{ "role": "robot", "content": "x" }] }).to_string(), 400),
@@ -381,21 +392,20 @@ async fn histories_of_other_models_are_accepted() {
 
 #[tokio::test]
 async fn engines_that_fail_before_the_first_token_are_replaced() {
-    for failure in [BREAK, GARBAGE] {
-        let failures = Arc::new(AtomicUsize::new(1));
-        let left = Arc::clone(&failures);
+    for (failure, is_streamed) in [(BREAK, true), (GARBAGE, true), (GARBAGE, false)] {
+        let left = Arc::new(AtomicUsize::new(1));
         let fixture = Fixture::start(2, move |_: &str| {
             let is_failing =
                 left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| left.checked_sub(1)).is_ok();
             Ok(if is_failing { failure.to_string() } else { "Yes.".into() })
         })
         .await;
-        let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }] });
-        let reply = fixture.ask(PATHS[0], &body).await;
-        assert_eq!(reply.status, StatusCode::OK, "{}", reply.text);
+        let messages = json!([{ "role": "user", "content": "Well?" }]);
+        let reply = fixture
+            .ask(PATHS[0], &json!({ "model": MODEL, "messages": messages, "stream": is_streamed }))
+            .await;
+        assert!(reply.text.contains("Yes."), "{}", reply.text);
         assert!(fixture.engines.iter().all(|engine| engine.requests().len() == 1));
-        // Later, the client learns about it.
-        failures.store(usize::MAX, Ordering::Relaxed);
     }
 }
 
@@ -420,7 +430,7 @@ async fn a_failure_after_the_first_token_reaches_the_client() {
 async fn slow_clients_and_silent_engines_do_not_affect_others() {
     let answer = |prompt: &str| {
         Ok(match prompt {
-            _ if prompt.contains("Novel") => "word ".repeat(4_000_000),
+            _ if prompt.contains("Novel") => "word ".repeat(400_000),
             _ if prompt.contains("Silence") => format!("Well{HANG}"),
             _ => "Yes.".into(),
         })
@@ -446,7 +456,7 @@ async fn slow_clients_and_silent_engines_do_not_affect_others() {
         std::mem::replace(&mut before, sent) == sent
     })
     .await;
-    assert!(before < 1_000_000, "{before} events are buffered");
+    assert!(before < 100_000, "{before} events are buffered");
     assert_eq!(fixture.post(PATHS[0], ask("Well?"), &[]).await.status, StatusCode::OK);
 }
 
@@ -459,9 +469,8 @@ async fn tenants_have_keys_limits_and_blocks_of_their_own() {
         "[tenants.one]\nkeys = {one:?}\nrequests_per_minute = 2\n[tenants.two]\nkeys = {two:?}\ncache_salt = \"s\""
     );
     let fixture = Fixture::start_with(1, &settings, |_: &str| Ok("Yes.".into())).await;
-    let hints = json!({ "kv_hints": { "actions": [] } });
     let body = json!({ "model": MODEL, "max_tokens": 9, "messages": [{ "role": "user", "content": "Well?" }],
-        "cache_salt": "c", "kv_transfer_params": hints })
+        "cache_salt": "c" })
     .to_string();
     let ask = async |key: &str| fixture.post(PATHS[2], body.clone(), &[("x-api-key", key)]).await;
     let reply = ask("key-0").await;
@@ -481,7 +490,6 @@ async fn tenants_have_keys_limits_and_blocks_of_their_own() {
     let requests = fixture.engines[0].requests();
     let salts: Vec<&Value> = requests.iter().map(|request| &request.body["cache_salt"]).collect();
     assert!(salts[0] == salts[1] && salts[1] != salts[2], "{salts:?}");
-    assert!(requests.iter().all(|request| request.body.get("kv_transfer_params").is_none()));
     // New settings apply without a restart, and invalid ones do not.
     for (settings, status) in [
         (settings.replace("= 2", "= 200"), StatusCode::OK),
@@ -559,7 +567,7 @@ async fn an_engine_that_has_stalled_once_is_used_again() {
 
 #[tokio::test]
 async fn images_reach_the_engine_from_every_protocol() {
-    let fixture = Fixture::start(1, |_: &str| Ok("No image.".into())).await;
+    let fixture = Fixture::start(1, |_: &str| Ok("A cat.".into())).await;
     let url = "data:image/png;base64,AAAA";
     let source = json!({ "type": "base64", "media_type": "image/png", "data": "AAAA" });
     for (path, field, image) in [
@@ -578,7 +586,9 @@ async fn images_reach_the_engine_from_every_protocol() {
 
 #[tokio::test]
 async fn an_urgent_request_has_the_sign_that_its_engine_serves_first() {
-    for (order, expected) in [("off", Value::Null), ("lower-first", json!(-5)), ("higher-first", json!(5))] {
+    for (order, expected) in
+        [("off", Value::Null), ("auto", json!(-5)), ("lower-first", json!(-5)), ("higher-first", json!(5))]
+    {
         let settings = format!("engine_priority = {order:?}");
         let fixture = Fixture::start_with(1, &settings, |_: &str| Ok("Yes.".into())).await;
         let body = json!({ "model": MODEL, "messages": [{ "role": "user", "content": "Well?" }],
@@ -600,11 +610,11 @@ async fn the_blocks_of_a_finished_subagent_are_demoted_by_the_next_request() {
     }
     let requests = fixture.engines[0].requests();
     let payload = |request: usize, action: usize| {
-        &requests[request].body["kv_transfer_params"]["kv_hints"]["actions"][action]["payload"]
+        sessions::payloads(&requests[request].body, "kv.demote").get(action).cloned().unwrap_or_default()
     };
     assert!(payload(0, 0)["token_start"].as_u64() > Some(0), "the instructions stay");
-    assert_eq!(*payload(1, 1), json!({ "previous": payload(0, 0)["request"] }));
-    assert_eq!(*payload(2, 1), Value::Null, "the parent has not ended");
+    assert_eq!(payload(1, 1), json!({ "previous": payload(0, 0)["request"] }));
+    assert_eq!(payload(2, 1), Value::Null, "the parent has not ended");
 }
 
 #[tokio::test]
@@ -659,8 +669,8 @@ async fn the_start_of_the_next_prompt_is_computed_in_advance() {
     fixture.ask(PATHS[0], &json!({ "model": MODEL, "messages": messages, "tools": tools })).await;
     let requests = fixture.engines[0].requests();
     assert_eq!(requests[1].body["max_tokens"], 1);
-    assert!(requests[2].prompt.starts_with(&requests[1].prompt));
-    assert!(requests[1].prompt.contains("</tool_call>"), "{}", requests[1].prompt);
+    let known = requests[1].prompt.split_once("<tool_response>").expect("a placeholder for the result").0;
+    assert!(known.contains("</tool_call>") && requests[2].prompt.starts_with(known), "{known}");
 }
 
 #[tokio::test]
@@ -674,16 +684,15 @@ async fn the_blocks_of_ended_conversations_are_demoted() {
         assert_eq!(fixture.post(PATHS[0], body.clone(), &headers).await.status, StatusCode::OK);
         let requests = fixture.engines[0].requests();
         let last = requests.last().expect("a request");
-        let hint = &last.body["kv_transfer_params"]["kv_hints"]["actions"][0];
-        assert_eq!(hint["action_type"], "kv.demote");
+        let hint = &sessions::payloads(&last.body, "kv.demote")[0];
         // With `request`, the engine only remembers the blocks.
-        assert_eq!(hint["payload"]["request"].is_null(), is_demoted, "{hint}");
+        assert_eq!(hint["request"].is_null(), is_demoted, "{hint}");
         if is_demoted {
             // Other sessions use the instructions.
             let start = last.prompt.find("Summarize.").expect("a user")
                 - "<|im_start|><|im_end|><|im_start|>".len()
                 + 3;
-            assert_eq!(hint["payload"]["token_start"], start);
+            assert_eq!(hint["token_start"], start);
         }
     }
 }
@@ -704,7 +713,7 @@ async fn long_arguments_are_refused_before_they_are_parsed() {
 async fn unknown_paths_methods_and_encodings_get_an_error_in_the_protocol_of_the_client() {
     let fixture = Fixture::start(1, call_twice).await;
     for (path, header, status, is_messages) in [
-        ("/v1/embeddings", ("accept", "*/*"), 404, false),
+        ("/v1/moderations", ("accept", "*/*"), 404, false),
         ("/v1/messages/batches", ("accept", "*/*"), 404, true),
         ("/v1/models", ("anthropic-version", "2023-06-01"), 405, true),
         (PATHS[0], ("content-encoding", "compress"), 415, false),

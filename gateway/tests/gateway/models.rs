@@ -1,15 +1,15 @@
-//! Requests that the engine renders itself, unusual histories, and limits on tool calls.
+//! Unusual histories, choices of tools, and the files of models.
 //!
-//! `tests/agents/test_rendering.py` has real templates.
+//! `tests/agents` has real templates and a real engine.
 
 use serde_json::{Value, json};
 
 use crate::scripted::{MODEL, ScriptedEngine};
-use crate::{CALL, Fixture, PATHS};
+use crate::{CALL, Fixture, PATHS, WITH_NODES, sessions};
 
 #[tokio::test]
-async fn an_engine_receives_media_that_the_template_cannot_render() {
-    let fixture = Fixture::start(1, |_: &str| Ok(String::new())).await;
+async fn an_engine_receives_media_reasoning_and_schemas() {
+    let fixture = Fixture::start(1, |_: &str| Ok("A cat.".into())).await;
     let thinking = |text: &str| json!({ "type": "thinking", "thinking": text, "signature": "" });
     let call = |id: &str| json!({ "type": "tool_use", "id": id, "name": "look", "input": {} });
     let result =
@@ -37,27 +37,6 @@ async fn an_engine_receives_media_that_the_template_cannot_render() {
     assert_eq!(sent["parallel_tool_calls"], false);
 }
 
-#[tokio::test]
-async fn a_client_without_parallel_calls_receives_only_the_first_call() {
-    let fixture = Fixture::start(1, |_: &str| Ok(format!("{CALL}\n{}", CALL.replace("ls", "second")))).await;
-    let messages = json!([{ "role": "user", "content": "List the files." }]);
-    for is_parallel in [true, false] {
-        let bodies = [
-            json!({ "model": MODEL, "messages": messages, "parallel_tool_calls": is_parallel,
-                "tools": [{ "type": "function", "function": { "name": "Bash" } }] }),
-            json!({ "model": MODEL, "input": messages, "parallel_tool_calls": is_parallel,
-                "tools": [{ "type": "function", "name": "Bash" }] }),
-            json!({ "model": MODEL, "messages": messages, "tools": [{ "name": "Bash" }],
-                "tool_choice": { "type": "auto", "disable_parallel_tool_use": !is_parallel } }),
-        ];
-        for (path, body) in PATHS.iter().zip(bodies) {
-            let text = fixture.ask(path, &body).await.text;
-            assert_eq!(text.matches("command").count(), 1 + usize::from(is_parallel), "{path}: {text}");
-            assert_eq!(text.contains("second"), is_parallel, "{path}: {text}");
-        }
-    }
-}
-
 fn user(content: impl Into<Value>) -> Value {
     json!({ "role": "user", "content": content.into() })
 }
@@ -79,7 +58,6 @@ async fn a_history_is_rendered_completely_or_refused() {
         (1, vec![call("a"), call("b"), result("a")], 400, &["`b` has no result"]),
         (1, vec![call("a"), result("a"), call("a")], 400, &["`a` has no result"]),
         (0, vec![old_result.clone()], 400, &["`a` has no call"]),
-        (1, vec![json!({ "type": "item_reference", "id": "msg_1" })], 400, &["send the item itself"]),
         (
             1,
             vec![call("a"), call("b"), result("b"), result("a"), result("a")],
@@ -99,14 +77,14 @@ async fn a_history_is_rendered_completely_or_refused() {
         body[if path == 1 { "input" } else { "messages" }] = [vec![user("Go.")], history].concat().into();
         let reply = fixture.ask(PATHS[path], &body).await;
         assert_eq!(reply.status.as_u16(), status, "{body}: {}", reply.text);
-        let text = if status == 200 { last_prompt(&fixture) } else { reply.text };
+        let text = if status == 200 { fixture.last().prompt } else { reply.text };
         let rest = parts.iter().try_fold(text.as_str(), |rest, part| Some(rest.split_once(part)?.1));
         assert!(rest.is_some(), "{parts:?} in {text}");
     }
     let body = json!({ "model": MODEL, "messages": [user("Go."), assistant("It is (".into())] });
     for (path, end) in [(PATHS[2], "assistant\nIt is ("), (PATHS[0], "assistant\n")] {
         assert!(fixture.ask(path, &body).await.text.contains("Yes."));
-        assert!(last_prompt(&fixture).ends_with(end), "{}", last_prompt(&fixture));
+        assert!(fixture.last().prompt.ends_with(end), "{}", fixture.last().prompt);
     }
     for (path, field) in [(PATHS[0], "functions"), (PATHS[1], "conversation")] {
         let body = json!({ "model": MODEL, "input": "Go.", "messages": [user("Go.")], field: [{}] });
@@ -114,21 +92,62 @@ async fn a_history_is_rendered_completely_or_refused() {
     }
 }
 
-fn last_prompt(fixture: &Fixture) -> String {
-    fixture.engines[0].requests().pop().expect("a request").prompt
+#[tokio::test]
+async fn the_prediction_falls_back_to_the_engine_and_never_changes_a_prompt() {
+    let template = include_str!("../scripted/chat_template.jinja");
+    for (file, content) in [
+        ("", ""),
+        ("chat_template.jinja", &template.replace("<|im_end|>", "...")[..]),
+        ("tokenizer.json", ""),
+    ] {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let (engine, port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok("Yes.".into())).await;
+        if !file.is_empty() {
+            std::fs::write(folder.path().join(file), content).expect("the folder is writable");
+        }
+        let fixture =
+            Fixture::serve(folder, vec![engine], vec![format!("one=http://127.0.0.1:{port}")], WITH_NODES)
+                .await;
+        assert_eq!(
+            fixture.gateway().fleet.model(MODEL).expect("the model is served").files.is_some(),
+            file.is_empty()
+        );
+        // The message is longer than the `truncation` in the tokenizer's file.
+        let text = "a".repeat(900);
+        let body = json!({ "model": MODEL, "messages": [user(&text[..])], "cache_control": {} });
+        assert!(fixture.ask(PATHS[2], &body).await.text.contains("Yes."));
+        let request = fixture.last();
+        assert!(request.prompt.contains(&text));
+        assert_eq!(
+            sessions::payloads(&request.body, "kv.retain")[0]["token_end"],
+            request.tokens.len(),
+            "{file}"
+        );
+        assert_eq!(
+            fixture.ask("/v1/messages/count_tokens", &body).await.json()["input_tokens"],
+            request.tokens.len()
+        );
+    }
 }
 
 #[tokio::test]
-async fn a_template_that_iterates_over_arguments_renders_incomplete_ones() {
-    let folder = tempfile::tempdir().expect("a temporary folder");
-    let (engine, port) = ScriptedEngine::start(folder.path(), 0, |_: &str| Ok("Yes.".into())).await;
-    let template = include_str!("../scripted/chat_template.jinja").replace(
-        "{%- if call.function.arguments is string %}",
-        "{%- for pair in call.function.arguments | items %}{%- endfor %}{%- if false %}",
-    );
-    std::fs::write(folder.path().join("chat_template.jinja"), template).expect("the folder is writable");
-    let fixture =
-        Fixture::serve(folder, vec![engine], vec![format!("one=http://127.0.0.1:{port}")], "").await;
+async fn without_rewrites_the_engine_receives_the_messages_of_the_client() {
+    let call = json!({ "id": "a", "type": "function", "function": { "name": "a", "arguments": "{" } });
+    let messages = json!([
+        { "role": "developer", "content": "x-anthropic-billing-header: a=1;" },
+        { "role": "user", "content": "One.", "name": "ann" },
+        { "role": "assistant", "content": "" },
+        { "role": "assistant", "content": null, "tool_calls": [call] },
+        { "role": "system", "content": [{ "type": "text", "text": "A" }, { "type": "text", "text": "B" }] },
+    ]);
+    let fixture = Fixture::start_with(1, "no_rewrites = true", |_: &str| Ok("Yes.".into())).await;
+    fixture.ask(PATHS[0], &json!({ "model": MODEL, "messages": messages })).await;
+    assert_eq!(fixture.last().body["messages"], messages);
+}
+
+#[tokio::test]
+async fn incomplete_arguments_reach_the_model() {
+    let fixture = Fixture::start(1, |_: &str| Ok("Yes.".into())).await;
     for (arguments, shown) in
         [("", "\"arguments\": {}"), ("{\"path\":\"/a\"", "\"arguments\": {\"INVALID_JSON\"")]
     {
@@ -137,7 +156,7 @@ async fn a_template_that_iterates_over_arguments_renders_incomplete_ones() {
         let reply =
             fixture.ask(PATHS[1], &json!({ "model": MODEL, "input": [user("Go."), call, result] })).await;
         assert_eq!(reply.status.as_u16(), 200, "{}", reply.text);
-        assert!(last_prompt(&fixture).contains(shown), "{}", last_prompt(&fixture));
+        assert!(fixture.last().prompt.contains(shown), "{}", fixture.last().prompt);
     }
 }
 
@@ -157,9 +176,7 @@ async fn the_input_of_a_call_in_messages_is_an_object() {
         let mut body = json!({ "model": MODEL, "messages": [user(format!("~{arguments}~"))] });
         assert_eq!(fixture.ask(PATHS[2], &body).await.json()["content"][0]["input"], input);
         body["stream"] = true.into();
-        let text = fixture.ask(PATHS[2], &body).await.text;
-        let events =
-            text.lines().filter_map(|line| serde_json::from_str::<Value>(line.strip_prefix("data: ")?).ok());
+        let events = fixture.ask(PATHS[2], &body).await.events().into_iter();
         let streamed: String =
             events.filter_map(|event| event["delta"]["partial_json"].as_str().map(str::to_owned)).collect();
         // Arguments that begin like an object are sent as they arrive.
@@ -171,31 +188,23 @@ async fn the_input_of_a_call_in_messages_is_an_object() {
 }
 
 #[tokio::test]
-async fn choices_of_tools_and_formats_are_enforced() {
+async fn choices_of_tools_reach_the_engine() {
     let fixture = Fixture::start(1, |_: &str| Ok(CALL.into())).await;
-    let tool = |name: &str| json!({ "type": "function", "name": name });
+    let tool = |name: &str| json!({ "type": "function", "name": name, "strict": true });
     let tools = json!([tool("Bash"), { "type": "namespace", "name": "files", "tools": [tool("read")] }]);
     let allowed = json!({ "mode": "required", "tools": [{ "function": { "name": "read" } }] });
-    for (field, value, expected) in [
-        ("tool_choice", tool("read"), "files__read"),
-        (
-            "tool_choice",
-            json!({ "type": "allowed_tools", "mode": "required", "tools": [tool("read")] }),
-            "files__read",
-        ),
-        ("tool_choice", json!({ "type": "allowed_tools", "allowed_tools": allowed }), "files__read"),
-        ("text", json!({ "format": { "type": "json_object" } }), "json_object"),
+    for (choice, expected, count) in [
+        (tool("read"), json!({ "type": "function", "function": { "name": "files__read" } }), 2),
+        (json!({ "type": "allowed_tools", "mode": "auto", "tools": [tool("read")] }), "auto".into(), 1),
+        (json!({ "type": "allowed_tools", "allowed_tools": allowed }), "required".into(), 1),
+        ("none".into(), "none".into(), 2),
     ] {
-        let reply = fixture
-            .ask(PATHS[1], &json!({ "model": MODEL, "input": "Go.", "tools": tools, field: value }))
-            .await;
-        assert_eq!(reply.status.as_u16(), 200, "{}", reply.text);
-        let format =
-            fixture.engines[0].requests().pop().expect("a request").body["response_format"].to_string();
-        assert!(format.contains(expected) && !format.contains("Bash"), "{format}");
+        let body = json!({ "model": MODEL, "input": "Go.", "tools": tools, "tool_choice": choice, "parallel_tool_calls": false });
+        fixture.ask(PATHS[1], &body).await;
+        let sent = fixture.last().body;
+        assert_eq!((&sent["tool_choice"], &sent["parallel_tool_calls"]), (&expected, &false.into()));
+        assert_eq!(sent["tools"][count - 1]["function"], json!({ "name": "files__read", "strict": true }));
     }
-    let body = json!({ "model": MODEL, "input": "Go.", "tools": tools, "tool_choice": "none" });
-    assert_eq!(fixture.ask(PATHS[1], &body).await.json()["output"], json!([]));
 }
 
 #[tokio::test]

@@ -16,7 +16,7 @@ fn chat(texts: &[&str]) -> Value {
 }
 
 /// Returns the payloads of one kind of action in an engine's request.
-fn payloads(body: &Value, kind: &str) -> Vec<Value> {
+pub(super) fn payloads(body: &Value, kind: &str) -> Vec<Value> {
     let actions = body["kv_transfer_params"]["kv_hints"]["actions"].as_array().into_iter().flatten();
     actions.filter(|action| action["action_type"] == kind).map(|action| action["payload"].clone()).collect()
 }
@@ -93,11 +93,8 @@ fn append_result(path: &str, body: &mut Value, answer: &Value) {
 }
 
 #[tokio::test]
-async fn another_gateway_restores_the_arguments_and_the_order_of_tools() {
-    let answer = |prompt: &str| match prompt.matches("<tool_response>").count() % 2 {
-        0 => Ok(call("b", r#"{"path":"/a","lines":[1,2]}"#)),
-        _ => Ok(call("b", r#"{"path": "/a", "lines": [1, 2]}"#)),
-    };
+async fn another_gateway_restores_the_order_of_tools() {
+    let answer = |_: &str| Ok(call("b", r#"{"path": "/a", "lines": [1, 2]}"#));
     let gateways = [Fixture::start(1, answer).await, Fixture::start(1, answer).await];
     for path in PATHS {
         let (mut body, mut expected) = (agent_request(path, &["b", "c", "a"]), String::new());
@@ -105,25 +102,10 @@ async fn another_gateway_restores_the_arguments_and_the_order_of_tools() {
             let (reply, request) = gateways[gateway].exchange(path, &body, &[(SESSION.0, path)]).await;
             assert!(request.prompt.starts_with(&expected), "{path}\n{expected}\n---\n{}", request.prompt);
             expected = format!("{}{}", request.prompt, answer(&request.prompt).expect("an answer"));
+            assert!(!request.body.to_string().contains("_hearth_"), "the engine receives its own ids");
             append_result(path, &mut body, &reply);
             body["tools"].as_array_mut().expect("a list").rotate_left(1);
         }
-    }
-}
-
-#[tokio::test]
-async fn another_gateway_shows_the_date_of_a_running_session() {
-    let fixture = Fixture::start(1, |_: &str| Ok(call("a", "{}"))).await;
-    let mut body = agent_request(PATHS[0], &["a"]);
-    let (answer, _) = fixture.exchange(PATHS[0], &body, &[]).await;
-    append_result(PATHS[0], &mut body, &answer);
-    let id = body["messages"][2]["tool_call_id"].as_str().expect("an id");
-    // The first 8 digits are the start of the session, and the next 8 the time of the call.
-    for (times, is_running) in [("3b9aca00", true), ("3b9aca003b9aca00", false)] {
-        let old = format!("call_h{times}{}", &id["call_h".len() + times.len()..]);
-        let body = serde_json::from_str(&body.to_string().replace(id, &old)).expect("JSON");
-        let (_, request) = fixture.exchange(PATHS[0], &body, &[(SESSION.0, times)]).await;
-        assert_eq!(request.prompt.contains("September 2001"), is_running, "{}", request.prompt);
     }
 }
 
@@ -135,84 +117,90 @@ async fn instructions_in_the_same_text_as_the_attribution_reach_the_model() {
     assert!(request.prompt.starts_with("<|im_start|>system\nYou are careful."), "{}", request.prompt);
 }
 
+/// Returns the start, the end and the seconds of each retained range of a request.
+fn retained(body: &Value) -> Vec<(u64, Option<u64>, u64)> {
+    let range = |payload: &Value| {
+        let number = |name: &str| payload[name].as_u64();
+        (
+            number("token_start").expect("a start"),
+            number("token_end"),
+            number("duration_ms").expect("a duration").div_ceil(1_000),
+        )
+    };
+    payloads(body, "kv.retain").iter().map(range).collect()
+}
+
 #[tokio::test]
 async fn one_session_name_does_not_bypass_the_budget_of_the_tenant() {
     let keys = tempfile::tempdir().expect("a temporary folder");
     let one = Fixture::write_keys(keys.path(), "one", "key");
-    let settings = format!("hints = [\"marked\"]\n[tenants.one]\nkeys = {one:?}\nretained_tokens = 1200");
+    let settings = format!("{WITH_NODES}[tenants.one]\nkeys = {one:?}\nretained_tokens = 1200");
     let fixture = Fixture::start_with(1, &settings, yes).await;
     let (a, b) = ("a".repeat(800), "b".repeat(800));
-    for (texts, pins) in [(&[&*a, "1"][..], 1), (&[&*a, "1", "Yes.", "2"], 1), (&[&*b], 0)] {
+    for (texts, is_retained) in [(&[&*a, "1"][..], true), (&[&*a, "1", "Yes.", "2"], true), (&[&*b], false)] {
         let mut body = chat(texts);
         body["nvext"] = json!({ "cache_control": { "type": "ephemeral", "ttl": "24h" } });
-        assert_eq!(fixture.actions(&body, &[SESSION, ("x-api-key", "key")], "kv.pin").await.len(), pins);
+        assert_eq!(
+            fixture.actions(&body, &[SESSION, ("x-api-key", "key")], "kv.retain").await.is_empty(),
+            !is_retained
+        );
     }
 }
 
 #[tokio::test]
-async fn each_optional_retention_has_its_action_and_is_off_by_default() {
-    let plain = Fixture::start(1, yes).await;
-    let range = json!([{ "token_start": 0, "token_end": 9, "priority": 80, "duration_ms": 5_000 }]);
+async fn the_markers_of_every_api_retain_the_prompt_unless_retention_is_off() {
+    let off = Fixture::start_with(1, &format!("{WITH_NODES}retained_percent = 0"), yes).await;
+    let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
+    let range = json!([{ "token_start": 0, "priority": 80, "duration_ms": 5_000 }]);
     let marker = json!({ "type": "ephemeral", "ttl": "90s" });
-    for (hint, field, value, kind, priority, duration_ms) in [
-        ("instructions", "user", Value::Null, "kv.retain", 60, 3_600_000),
-        ("marked", "cache_control", marker.clone(), "kv.retain", 50, 90_000),
-        ("marked", "nvext", json!({ "cache_control": marker }), "kv.pin", 50, 90_000),
-        ("marked", "nvext", json!({ "session_control": { "timeout": 7 } }), "kv.retain", 50, 7_000),
-        (
-            "marked",
-            "kv_cache_retention_config",
-            json!({ "token_range_retention_configs": range }),
-            "kv.retain",
-            80,
-            5_000,
-        ),
-    ] {
-        let fixture = Fixture::start_with(1, &format!("hints = [{hint:?}]"), yes).await;
-        let mut body = chat(&["You help.", "Well?"]);
+    let message =
+        |name: &str| json!([{ "role": "user", "content": [{ "type": "text", "text": name, name: marker }] }]);
+    for (index, (field, value, seconds)) in [
+        ("cache_control", marker.clone(), 90),
+        ("messages", message("cache_control"), 90),
+        ("messages", message("prompt_cache_breakpoint"), 90),
+        ("nvext", json!({ "cache_control": marker }), 90),
+        ("nvext", json!({ "session_control": { "timeout": 7 } }), 7),
+        ("prompt_cache_retention", "24h".into(), 86_400),
+        ("prompt_cache_retention", "in_memory".into(), 300),
+        ("prompt_cache_options", json!({ "ttl": "30m" }), 1_800),
+        ("kv_cache_retention_config", json!({ "token_range_retention_configs": range }), 5),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let mut body =
+            json!({ "model": MODEL, "messages": [{ "role": "user", "content": index.to_string() }] });
         body[field] = value;
-        let [payload] = &fixture.actions(&body, &[], kind).await[..] else { panic!("{body}") };
-        assert_eq!((&payload["priority"], &payload["duration_ms"]), (&json!(priority), &json!(duration_ms)));
-        assert!(plain.actions(&body, &[], kind).await.is_empty());
+        let (answer, request) = fixture.exchange(PATHS[0], &body, &[]).await;
+        assert_eq!(retained(&request.body), [(0, Some(request.tokens.len() as u64), seconds)], "{body}");
+        let written = &answer["usage"]["prompt_tokens_details"]["cache_write_tokens"];
+        assert_eq!(*written, request.tokens.len() - request.cached);
+        assert!(off.actions(&body, &[], "kv.retain").await.is_empty());
     }
 }
 
 #[tokio::test]
-async fn the_last_four_markers_count_and_shorter_prefixes_take_precedence() {
-    let fixture = Fixture::start_with(1, "hints = [\"marked\"]", yes).await;
-    let messages = (1..=9).map(|number| {
-        let block = json!({ "type": "text", "text": "t", "cache_control": { "ttl": format!("{number}s") } });
-        json!({ "role": if number % 2 == 1 { "user" } else { "assistant" }, "content": [block] })
-    });
-    let body = json!({ "model": MODEL, "messages": messages.collect::<Vec<_>>() });
-    let retained = payloads(&fixture.exchange(PATHS[2], &body, &[]).await.1.body, "kv.retain");
-    let durations: Vec<_> = retained.iter().map(|payload| payload["duration_ms"].clone()).collect();
-    assert_eq!(durations, [9_000, 8_000, 7_000, 6_000]);
-}
-
-#[tokio::test]
-async fn a_conversation_is_retained_and_prefetched_for_the_tool_that_its_answer_calls() {
-    let answer =
-        |prompt: &str| Ok(call(["Bash", "Bash", "Read"][prompt.matches("<tool_response>").count()], "{}"));
-    let fixture = Fixture::start_with(1, "hints = [\"tool-calls\", \"prefetch\"]", answer).await;
-    let (engine, mut body) = (&fixture.engines[0], agent_request(PATHS[2], &["Bash", "Read"]));
-    let (mut reply, _) = fixture.exchange(PATHS[2], &body, &[SESSION]).await;
-    let mut known = String::new();
-    for (reported, requests, retained_ms, delays_ms) in
-        [("Bash=20000;Read=50", 3, 40_000, &[14_000][..]), ("Bash=30000", 5, 100, &[])]
-    {
-        append_result(PATHS[2], &mut body, &reply);
-        let headers = [SESSION, ("x-claude-code-prev-tool-durations", reported)];
-        let (next, request) = fixture.exchange(PATHS[2], &body, &headers).await;
-        assert!(request.prompt.starts_with(&known), "the hints were about the tokens of the next prompt");
-        until(async || engine.requests().len() == requests).await;
-        let waiting = engine.requests().swap_remove(requests - 1);
-        let near = |value: &Value, ms: u64| value.as_u64().is_some_and(|value| value.abs_diff(ms) <= 1);
-        assert!(near(&payloads(&waiting.body, "kv.retain")[0]["duration_ms"], retained_ms));
-        let prefetched = payloads(&waiting.body, "kv.prefetch");
-        assert_eq!(prefetched.len(), delays_ms.len());
-        assert!(prefetched.iter().zip(delays_ms).all(|(payload, ms)| near(&payload["delay_ms"], *ms)));
-        (reply, known) = (next, waiting.prompt);
+async fn each_part_of_an_agents_prompt_keeps_its_longest_retention() {
+    let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
+    let mut body = agent_request(PATHS[2], &["a"]);
+    let text = |letter: &str| json!({ "type": "text", "text": letter.repeat(1_000) });
+    (body["system"], body["messages"][0]["content"]) = (json!([text("s")]), json!([text("u")]));
+    for (is_marked, instructions_s) in [(false, 600), (true, 3_600), (false, 3_600)] {
+        body["system"][0]["cache_control"] = is_marked.then(|| json!({ "ttl": "1h" })).into();
+        let (_, request) = fixture.exchange(PATHS[2], &body, &[]).await;
+        let (instructions, all) = (request.tokens.len() as u64 - 1_000, request.tokens.len() as u64);
+        let [(0, Some(end), first_s), (start, Some(prompt_end), 45), (answer_start, None, 45)] =
+            retained(&request.body)[..]
+        else {
+            panic!("{:?}", retained(&request.body))
+        };
+        assert!(
+            (instructions - 30..instructions + 128).contains(&end)
+                && first_s > instructions_s - 60
+                && first_s <= instructions_s
+        );
+        assert_eq!([start, prompt_end, answer_start], [end, all, all]);
     }
 }
 
@@ -230,8 +218,8 @@ async fn a_summary_or_a_minimal_last_request_demotes_the_earlier_conversation() 
 }
 
 #[tokio::test]
-async fn the_conversation_that_others_inherit_is_shared_and_not_demoted() {
-    let fixture = Fixture::start_with(1, &format!("{WITH_NODES}hints = [\"share\"]"), yes).await;
+async fn the_conversation_that_others_inherit_is_not_demoted() {
+    let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
     let main = fixture.actions(&chat(&["You help.", "Look."]), &[SESSION], "kv.demote").await;
     let inherited = tokens_of(&[("system", "You help."), ("user", "Look."), ("assistant", "Yes.")]);
     let fork = |text| chat(&["You help.", "Look.", "Yes.", text]);
@@ -240,14 +228,9 @@ async fn the_conversation_that_others_inherit_is_shared_and_not_demoted() {
 
     let (_, subagent) =
         fixture.exchange(PATHS[0], &fork("Search."), &[SESSION, ("x-claude-code-agent-id", "a")]).await;
-    assert_eq!(payloads(&subagent.body, "kv.share"), [json!({ "token_end": inherited })]);
     assert_eq!(payloads(&subagent.body, "kv.demote")[0]["token_start"], inherited);
     let (_, next) = fixture.exchange(PATHS[0], &fork("Go on."), &[SESSION]).await;
     assert_eq!(payloads(&next.body, "kv.demote")[0]["previous"], main[0]["request"]);
-    assert!(payloads(&next.body, "kv.share").is_empty());
-
-    let typed = [SESSION, ("x-claude-code-agent-id", "b"), ("x-claude-code-agent-type", "Explore")];
-    assert_eq!(fixture.actions(&chat(&["You explore.", "Find."]), &typed, "kv.share").await.len(), 1);
 }
 
 #[tokio::test]

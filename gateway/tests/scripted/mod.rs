@@ -1,20 +1,22 @@
 //! An engine that generates given answers, and the files of its model.
 //!
 //! Its tokenizer has one token per byte and one for each marker, so that tests can read prompts. It reports as cached what
-//! a prompt has in common with earlier ones, as a real engine does that never evicts.
+//! a prompt has in common with earlier ones, as a real engine does that never evicts. Like vLLM with a template that accepts
+//! only one system message, it moves all system messages to the front. Answers have the format of Hermes, which it parses.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use axum::extract::State;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
+use hearth_gateway::model::{ChatInput, Model};
 use serde_json::{Map, Value, json};
 
 /// The name of the model.
@@ -32,7 +34,7 @@ const MARKERS: [&str; 9] = [
     "<tools>",
 ];
 const SPECIAL_MARKERS: usize = 2;
-const CONTEXT_TOKENS: usize = 1 << 20;
+pub(crate) const CONTEXT_TOKENS: usize = 1 << 20;
 /// Characters in an event.
 const CHUNK_CHARACTERS: usize = 7;
 const TEMPLATE: &str = include_str!("chat_template.jinja");
@@ -53,6 +55,7 @@ type Answers = dyn Fn(&str) -> Result<String, StatusCode> + Send + Sync;
 #[derive(Clone)]
 pub(crate) struct ScriptedEngine {
     folder: String,
+    files: Arc<Model>,
     answer: Arc<Answers>,
     prompts: Arc<Mutex<Vec<ScriptedRequest>>>,
     /// The number of events so far, of all answers.
@@ -69,8 +72,8 @@ pub(crate) struct ScriptedRequest {
     pub(crate) headers: HeaderMap,
     /// The prompt as text.
     pub(crate) prompt: String,
-    /// Number of its tokens.
-    pub(crate) tokens: usize,
+    /// Its tokens.
+    pub(crate) tokens: Vec<u64>,
     /// Number of its tokens that earlier prompts had in common.
     pub(crate) cached: usize,
 }
@@ -85,6 +88,7 @@ impl ScriptedEngine {
         write_model(folder);
         let engine = Self {
             folder: folder.display().to_string(),
+            files: Arc::new(Model::load(folder).expect("valid files")),
             answer: Arc::new(answer),
             prompts: Arc::default(),
             sent: Arc::default(),
@@ -92,14 +96,52 @@ impl ScriptedEngine {
         let routes = Router::new()
             .route("/v1/models", get(models))
             .route("/v1/completions", post(complete))
-            .route("/v1/chat/completions", post(chat))
+            .route("/v1/chat/completions", post(complete))
+            .route("/v1/embeddings", post(complete))
+            .route("/tokenize", post(tokenize))
+            .route("/detokenize", post(detokenize))
             .route("/requests", get(requests))
             .route("/metrics", get(metrics))
+            .layer(DefaultBodyLimit::disable())
             .with_state(engine.clone());
         let listener = tokio::net::TcpListener::bind(("127.0.0.1", port)).await.expect("the port is free");
         let port = listener.local_addr().expect("a bound socket").port();
         tokio::spawn(async move { axum::serve(listener, routes).await });
         (engine, port)
+    }
+
+    /// Returns the prompt of a request, or the message of its refusal. Images that are not `AAAA` cannot be read.
+    fn render(&self, body: &Value) -> Result<String, String> {
+        let list = |name: &str| body[name].as_array().cloned().unwrap_or_default();
+        if body.get("messages").is_none() {
+            return Ok(body.get("prompt").unwrap_or(&body["input"]).as_str().unwrap_or_default().into());
+        }
+        let (mut messages, mut instructions) = (list("messages"), Vec::new());
+        for content in messages.iter_mut().map(|message| &mut message["content"]) {
+            let text = |part: &Value| match (part["text"].as_str(), part["image_url"]["url"].as_str()) {
+                (Some(text), _) => Ok(text.to_owned()),
+                (_, Some(url)) if url.ends_with("AAAA") => Ok("<image>".to_owned()),
+                _ => Err("scripted is not a multimodal model".to_owned()),
+            };
+            if let Some(parts) = content.as_array() {
+                *content = parts.iter().map(text).collect::<Result<Vec<_>, _>>()?.join("\n").into();
+            } else if content.is_null() {
+                *content = "".into();
+            }
+        }
+        let is_system = |message: &mut Value| message["role"] == "system" || message["role"] == "developer";
+        instructions.extend(
+            messages
+                .extract_if(.., is_system)
+                .filter_map(|message| Some(message["content"].as_str()?.to_owned())),
+        );
+        if !instructions.is_empty() {
+            messages.insert(0, json!({ "role": "system", "content": instructions.join("\n\n") }));
+        }
+        let fields = body.as_object().expect("an object");
+        self.files
+            .render(ChatInput { messages, tools: list("tools") }, fields)
+            .map_err(|error| format!("{error:#}"))
     }
 
     /// The requests so far.
@@ -123,17 +165,66 @@ async fn requests(State(engine): State<ScriptedEngine>) -> Json<Value> {
     let requests = engine.requests().into_iter();
     Json(
         requests
-            .map(|one| json!({ "prompt": one.prompt, "tokens": one.tokens, "cached": one.cached }))
+            .map(|one| json!({ "prompt": one.prompt, "tokens": one.tokens.len(), "cached": one.cached, "body": one.body }))
             .collect(),
     )
 }
 
-/// Answers a request that the engine renders itself, such as one with an image.
-async fn chat(State(engine): State<ScriptedEngine>, headers: HeaderMap, Json(body): Json<Value>) -> String {
-    let request = ScriptedRequest { body, headers, prompt: String::new(), tokens: 0, cached: 0 };
-    engine.prompts.lock().expect("no request panicked").push(request);
-    let event = json!({ "choices": [{ "delta": { "content": "A cat." }, "finish_reason": "stop" }] });
-    format!("data: {event}\n\ndata: [DONE]\n\n")
+fn refusal(status: StatusCode, message: &str) -> Response {
+    (status, Json(json!({ "error": { "message": message } }))).into_response()
+}
+
+async fn tokenize(State(engine): State<ScriptedEngine>, Json(body): Json<Value>) -> Response {
+    match engine.render(&body) {
+        Ok(prompt) => Json(json!({ "tokens": encode(&prompt) })).into_response(),
+        Err(message) => refusal(StatusCode::BAD_REQUEST, &message),
+    }
+}
+
+async fn detokenize(Json(body): Json<Value>) -> Json<Value> {
+    let tokens: Vec<u64> = serde_json::from_value(body["tokens"].clone()).expect("a list of tokens");
+    Json(json!({ "prompt": decode(&tokens) }))
+}
+
+/// Returns the message in an answer. A structured answer is always `{"answer": "TEXT"}`.
+fn parse_answer(answer: &str, is_structured: bool) -> Value {
+    let (reasoning, rest) =
+        answer.strip_prefix("<think>").and_then(|rest| rest.split_once("</think>")).unwrap_or(("", answer));
+    let mut parts = rest.split("<tool_call>\n{\"name\": \"");
+    let text = parts.next().unwrap_or_default();
+    let calls = parts.map(|call| {
+        let (name, arguments) = call.split_once("\", \"arguments\": ").expect("a call has arguments");
+        let function = json!({ "name": name, "arguments": arguments.split("}\n</tool_call>").next() });
+        json!({ "id": format!("call_{}", uuid::Uuid::new_v4().simple()), "type": "function", "function": function })
+    });
+    let calls: Vec<Value> = calls.collect();
+    let content =
+        if is_structured && calls.is_empty() { json!({ "answer": text }).to_string() } else { text.into() };
+    json!({ "role": "assistant", "reasoning": (!reasoning.is_empty()).then_some(reasoning), "content": content, "tool_calls": calls })
+}
+
+/// Returns the deltas of a message.
+fn deltas(message: &Value) -> Vec<Value> {
+    let pieces = |text: &Value| {
+        let characters: Vec<char> = text.as_str().unwrap_or_default().chars().collect();
+        characters.chunks(CHUNK_CHARACTERS).map(String::from_iter).collect::<Vec<_>>()
+    };
+    let mut deltas = Vec::new();
+    for name in ["reasoning", "content"] {
+        deltas.extend(pieces(&message[name]).into_iter().map(|text| json!({ name: text })));
+    }
+    for (index, call) in message["tool_calls"].as_array().into_iter().flatten().enumerate() {
+        let function = json!({ "name": call["function"]["name"], "arguments": "" });
+        deltas.push(json!({ "tool_calls": [{ "index": index, "id": call["id"], "type": "function", "function": function }] }));
+        let arguments = pieces(&call["function"]["arguments"]).into_iter();
+        deltas
+            .extend(arguments.map(
+                |text| json!({ "tool_calls": [{ "index": index, "function": { "arguments": text } }] }),
+            ));
+    }
+    deltas.push(json!({}));
+    deltas[0]["role"] = "assistant".into();
+    deltas
 }
 
 async fn complete(
@@ -141,44 +232,63 @@ async fn complete(
     headers: HeaderMap,
     Json(body): Json<Value>,
 ) -> Response {
-    let tokens: Vec<u64> =
-        body["prompt"].as_array().into_iter().flatten().filter_map(Value::as_u64).collect();
-    let (prompt, tokens_count) = (decode(&tokens), tokens.len());
+    let prompt = match engine.render(&body) {
+        Ok(prompt) => prompt,
+        Err(message) => return refusal(StatusCode::BAD_REQUEST, &message),
+    };
+    let tokens = encode(&prompt);
+    // Like SGLang, it refuses a limit that does not fit.
+    if tokens.len() + body["max_tokens"].as_u64().unwrap_or(1) as usize > CONTEXT_TOKENS {
+        return refusal(
+            StatusCode::BAD_REQUEST,
+            &format!("This model's maximum context length is {CONTEXT_TOKENS} tokens."),
+        );
+    }
+    let (prompt_tokens, is_streamed) = (tokens.len(), body["stream"] == true);
+    let (is_structured, is_chat) = (body["response_format"].is_object(), body.get("messages").is_some());
     let cached = {
         let mut requests = engine.prompts.lock().expect("no request panicked");
-        let common = |other: &ScriptedRequest| {
-            let other = other.body["prompt"].as_array().into_iter().flatten().filter_map(Value::as_u64);
-            other.zip(&tokens).take_while(|(a, b)| a == *b).count()
-        };
+        let common =
+            |other: &ScriptedRequest| other.tokens.iter().zip(&tokens).take_while(|(a, b)| a == b).count();
         let cached = requests.iter().map(common).max().unwrap_or_default();
-        requests.push(ScriptedRequest {
-            body,
-            headers,
-            prompt: prompt.clone(),
-            tokens: tokens_count,
-            cached,
-        });
+        requests.push(ScriptedRequest { body, headers, prompt: prompt.clone(), tokens, cached });
         cached
     };
     let answer = match (engine.answer)(&prompt) {
         Ok(answer) => answer,
-        Err(status) => {
-            return (status, Json(json!({ "error": { "message": "scripted failure" } }))).into_response();
-        }
+        Err(status) => return refusal(status, "scripted failure"),
     };
-    let characters: Vec<char> = answer.chars().collect();
-    let mut events: Vec<Value> = characters
-        .chunks(CHUNK_CHARACTERS)
-        .map(
-            |text| json!({ "choices": [{ "text": text.iter().collect::<String>(), "finish_reason": null }] }),
-        )
-        .collect();
-    events.push(json!({ "choices": [{ "text": "", "finish_reason": "stop" }] }));
     let usage = json!({
-        "prompt_tokens": tokens_count, "completion_tokens": characters.len(),
+        "prompt_tokens": prompt_tokens, "completion_tokens": answer.len(), "total_tokens": prompt_tokens + answer.len(),
         "prompt_tokens_details": { "cached_tokens": cached },
     });
-    events.push(json!({ "choices": [], "usage": usage }));
+    let message = parse_answer(&answer, is_structured);
+    let reason = if message["tool_calls"][0].is_null() { "stop" } else { "tool_calls" };
+    let object = if is_streamed { "chat.completion.chunk" } else { "chat.completion" };
+    let chunk = |choices: Value| json!({ "id": "1", "object": object, "created": 1, "model": MODEL, "choices": choices });
+    if !is_streamed {
+        let mut whole = chunk(json!([{ "index": 0, "message": message, "finish_reason": reason }]));
+        whole["usage"] = usage;
+        if !is_chat {
+            (whole["choices"][0]["text"], whole["data"]) =
+                (answer.as_str().into(), json!([{ "embedding": [0.5] }]));
+        }
+        if answer.contains(HANG) {
+            std::future::pending::<()>().await;
+        }
+        return if answer.contains([BREAK, GARBAGE]) {
+            "{".into_response()
+        } else {
+            Json(whole).into_response()
+        };
+    }
+    let mut events: Vec<Value> = deltas(&message)
+        .into_iter()
+        .map(|delta| chunk(json!([{ "index": 0, "delta": delta, "finish_reason": null }])))
+        .collect();
+    events.last_mut().expect("an answer has a delta")["choices"][0]["finish_reason"] = reason.into();
+    events.push(chunk(json!([])));
+    events.last_mut().expect("it was just added")["usage"] = usage;
     let events = events.into_iter().map(|event| event.to_string()).chain(["[DONE]".to_owned()]);
     let sent = Arc::clone(&engine.sent);
     let events = tokio_stream::iter(events).then(move |data| {
@@ -213,6 +323,21 @@ fn byte_character(byte: u8) -> char {
     char::from_u32(256 + position).expect("a valid character")
 }
 
+fn encode(mut text: &str) -> Vec<u64> {
+    let mut tokens = Vec::new();
+    while let Some(character) = text.chars().next() {
+        let marker =
+            (character == '<').then(|| MARKERS.iter().position(|marker| text.starts_with(marker))).flatten();
+        let piece;
+        (piece, text) = text.split_at(marker.map_or(character.len_utf8(), |index| MARKERS[index].len()));
+        match marker {
+            Some(index) => tokens.push(256 + index as u64),
+            None => tokens.extend(piece.bytes().map(u64::from)),
+        }
+    }
+    tokens
+}
+
 fn decode(tokens: &[u64]) -> String {
     let mut bytes = Vec::new();
     for token in tokens {
@@ -233,8 +358,11 @@ fn write_model(folder: &Path) {
     });
     let level =
         json!({ "type": "ByteLevel", "add_prefix_space": false, "trim_offsets": false, "use_regex": false });
+    // Engines ignore the truncation in a file.
+    let truncation =
+        json!({ "direction": "Right", "max_length": 512, "strategy": "LongestFirst", "stride": 0 });
     let tokenizer = json!({
-        "version": "1.0", "truncation": null, "padding": null, "added_tokens": added.collect::<Vec<_>>(),
+        "version": "1.0", "truncation": truncation, "padding": null, "added_tokens": added.collect::<Vec<_>>(),
         "normalizer": null, "pre_tokenizer": level, "post_processor": null, "decoder": level,
         "model": { "type": "BPE", "dropout": null, "unk_token": null, "continuing_subword_prefix": null,
             "end_of_word_suffix": null, "fuse_unk": false, "byte_fallback": false, "vocab": vocabulary, "merges": [] },

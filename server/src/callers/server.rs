@@ -21,6 +21,8 @@ use hyper_util::server::conn::auto::Builder;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior};
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
 use tokio_util::io::InspectReader;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -75,6 +77,8 @@ pub struct HttpServer {
     pub service: &'static str,
     /// The certificates, if the service uses TLS. Clients may have none.
     pub tls: Option<Tls>,
+    /// TLS for clients outside the cluster, which have no certificates. Ignored if `tls` is set.
+    pub public_tls: Option<Arc<ServerConfig>>,
     /// Accepts only HTTP/2, which web pages cannot use without TLS.
     pub is_grpc: bool,
     /// Largest number of connections. Further ones replace idle ones.
@@ -138,6 +142,16 @@ impl HttpServer {
         }
         let Some(tls) = &self.tls else {
             let peer = HttpPeer { address, has_tls: false, certificate: None };
+            let Some(config) = &self.public_tls else {
+                return self.serve_stream(stream, peer, slot, app, stop).await;
+            };
+            let handshake = slot.in_turns(TlsAcceptor::from(Arc::clone(config)).accept(stream));
+            let accepted = tokio::select! {
+                () = slot.evicted() => return,
+                () = stop.cancelled() => return,
+                accepted = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake) => accepted,
+            };
+            let Ok(Ok(stream)) = accepted else { return };
             return self.serve_stream(stream, peer, slot, app, stop).await;
         };
         let handshake = tokio::time::timeout(HANDSHAKE_TIMEOUT, slot.in_turns(tls.accept_optional(stream)));
@@ -317,6 +331,7 @@ mod tests {
         let server = HttpServer {
             service: "test",
             tls: None,
+            public_tls: None,
             is_grpc: false,
             connections_max: 1,
             request_bytes_max: usize::MAX,

@@ -271,6 +271,7 @@ pub(super) fn serve_grpc(
     let server = HttpServer {
         service: "gRPC",
         tls,
+        public_tls: None,
         is_grpc: true,
         connections_max: CONNECTIONS_MAX,
         request_bytes_max: GRPC_REQUEST_BYTES_MAX,
@@ -291,6 +292,7 @@ pub(super) fn serve_http(
     let server = HttpServer {
         service: "HTTP",
         tls,
+        public_tls: None,
         is_grpc: false,
         connections_max: HTTP_CONNECTIONS_MAX,
         request_bytes_max: HTTP_REQUEST_BYTES_MAX,
@@ -312,6 +314,7 @@ pub(super) async fn serve_probes(
     let server = HttpServer {
         service: "probes",
         tls: None,
+        public_tls: None,
         is_grpc: false,
         connections_max: PROBE_CONNECTIONS_MAX,
         request_bytes_max: PROBE_REQUEST_BYTES_MAX,

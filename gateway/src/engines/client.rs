@@ -1,0 +1,79 @@
+//! The HTTP client for engines, with TLS for addresses that begin with `https://`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Bytes;
+use axum::http::{Response, request};
+use http_body_util::{BodyExt, Full};
+use hyper::body::Incoming;
+use hyper_rustls::{ConfigBuilderExt, FixedServerNameResolver, HttpsConnector, HttpsConnectorBuilder};
+use hyper_util::client::legacy::Client;
+use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::{ClientConfig, RootCertStore};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest time for which an idle connection is reused. Engines close connections that are idle for five seconds.
+const IDLE_MAX: Duration = Duration::from_secs(3);
+
+/// The connections to one engine. They use no proxy from the environment, because a proxy would see all prompts.
+pub struct EngineClient(Client<HttpsConnector<HttpConnector>, Full<Bytes>>);
+
+impl EngineClient {
+    /// Returns a client that trusts these `authorities`, or the public ones if there are none. The engine's certificate must
+    /// have `server_name`, or else the host of its address.
+    pub fn new(authorities: &[CertificateDer<'static>], server_name: Option<ServerName<'static>>) -> Self {
+        let config = ClientConfig::builder_with_provider(crypto_provider());
+        let config =
+            config.with_safe_default_protocol_versions().expect("the provider has the default versions");
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(authorities.iter().cloned());
+        let config = if authorities.is_empty() {
+            config.with_webpki_roots()
+        } else {
+            config.with_root_certificates(roots)
+        };
+        let mut tls =
+            HttpsConnectorBuilder::new().with_tls_config(config.with_no_client_auth()).https_or_http();
+        if let Some(name) = server_name {
+            tls = tls.with_server_name_resolver(FixedServerNameResolver::new(name));
+        }
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_connect_timeout(Some(CONNECT_TIMEOUT));
+        // A connection is silent until an answer that is not streamed is complete. Probes keep it open in firewalls.
+        tcp.set_keepalive(Some(Duration::from_secs(60)));
+        let mut client = Client::builder(TokioExecutor::new());
+        client.pool_timer(TokioTimer::new()).pool_idle_timeout(IDLE_MAX);
+        Self(client.build(tls.enable_http1().wrap_connector(tcp)))
+    }
+
+    /// Sends a request, and waits for the headers of its response.
+    pub(super) async fn send(
+        &self,
+        request: request::Builder,
+        body: Vec<u8>,
+    ) -> anyhow::Result<Response<Incoming>> {
+        Ok(self.0.request(request.body(body.into())?).await?)
+    }
+}
+
+/// Returns the cryptography of the `ring` library, which the nodes use too.
+#[allow(deprecated, reason = "it is deprecated only for its lack of a post-quantum key exchange")]
+pub(crate) fn crypto_provider() -> Arc<rustls::crypto::CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Reads a body up to its end, or until more than `bytes_max` have arrived.
+pub(super) async fn read_start(mut response: Response<Incoming>, bytes_max: usize) -> hyper::Result<Vec<u8>> {
+    let mut body = Vec::new();
+    while body.len() <= bytes_max
+        && let Some(frame) = response.frame().await
+    {
+        body.extend_from_slice(&frame?.into_data().unwrap_or_default());
+    }
+    Ok(body)
+}

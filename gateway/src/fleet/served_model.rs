@@ -1,0 +1,83 @@
+//! A model with its engines, and what their checks have found.
+
+use std::sync::Arc;
+
+use crate::engines::Engine;
+use crate::model::{Model, Rewrites, TemplateCheck};
+use crate::placement::Placement;
+
+/// A model, or one of its LoRA adapters, with its engines.
+pub struct ServedModel {
+    /// The name in requests.
+    pub name: String,
+    /// The name of the model of which this is an adapter; otherwise its own name.
+    pub base: String,
+    /// The tokenizer and the chat template, if they predict the prompts of an engine.
+    pub files: Option<Arc<Model>>,
+    /// The changes of messages that the templates of the engines need.
+    pub rewrites: Rewrites,
+    /// Chooses one of the model's engines for each request.
+    pub placement: Arc<Placement>,
+    /// The smallest context window of the engines in tokens, if they report one.
+    pub context_tokens: Option<usize>,
+    pub(super) engines: Vec<EngineServing>,
+}
+
+/// A model on one engine.
+#[derive(Clone)]
+pub(super) struct EngineServing {
+    pub(super) engine: Arc<Engine>,
+    pub(super) name: String,
+    pub(super) base: String,
+    pub(super) check: Arc<TemplateCheck>,
+    pub(super) context_tokens: Option<usize>,
+}
+
+impl ServedModel {
+    /// Combines what the `engines` of a model have reported, of which there must be at least one.
+    pub(super) fn new(engines: Vec<EngineServing>, placement: Arc<Placement>) -> Self {
+        let (first, mut rewrites) = (&engines[0], Rewrites::default());
+        for other in &engines {
+            rewrites.extend(&other.check.rewrites);
+            let checks = [&first.check, &other.check];
+            if checks.iter().all(|check| check.can_tokenize())
+                && checks[0].engine_tokens != checks[1].engine_tokens
+            {
+                other.engine.advise(
+                    "the engine renders other prompts than another engine of its model, so they answer differently and \
+                     share no blocks; give all of them the same --chat-template",
+                );
+            }
+            if other.context_tokens != first.context_tokens {
+                other.engine.advise(
+                    "the engine has another context window than another engine of its model; clients see the smallest one, \
+                     and longer prompts go to the engines in which they fit",
+                );
+            }
+        }
+        Self {
+            name: first.name.clone(),
+            base: first.base.clone(),
+            files: engines.iter().find_map(|serving| serving.check.files.clone()),
+            rewrites,
+            placement,
+            context_tokens: engines.iter().filter_map(|serving| serving.context_tokens).min(),
+            engines,
+        }
+    }
+
+    /// Returns the least busy one of the `allowed` engines that serve `/tokenize`. An empty list allows all.
+    pub fn tokenizing_engine(&self, allowed: &[String]) -> Option<&Arc<Engine>> {
+        let engines =
+            self.engines.iter().filter(|serving| serving.check.can_tokenize()).map(|serving| &serving.engine);
+        engines
+            .filter(|engine| engine.is_available() && engine.is_among(allowed))
+            .min_by_key(|engine| engine.request_count())
+    }
+
+    /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown.
+    pub fn capacity_tokens(&self, capacity: &super::StoreCapacity) -> Option<u64> {
+        let traits = self.engines.iter().map(|serving| serving.engine.traits());
+        capacity.tokens(traits.max_by_key(|traits| traits.token_bytes)?)
+    }
+}

@@ -1,0 +1,82 @@
+//! The access log, which has one line for each request of a client.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+
+use axum::http::{HeaderValue, Request};
+
+use crate::protocols::{Usage, new_id};
+
+/// Limit of a request id that a client chooses.
+const ID_BYTES_MAX: usize = 128;
+/// The status of a request whose client has disconnected before the response, as in nginx.
+const CLIENT_GONE: u16 = 499;
+
+/// The line of one request. It is written when the last owner drops it, which for a stream is at the end of the answer.
+pub struct AccessRecord {
+    /// The client's `x-request-id`, or a new id.
+    pub id: HeaderValue,
+    request: String,
+    began: Instant,
+    details: Mutex<AccessDetails>,
+}
+
+/// What becomes known about a request while it is served. It contains neither keys nor prompts.
+#[derive(Default)]
+pub struct AccessDetails {
+    /// The HTTP status.
+    pub status: Option<u16>,
+    /// The name of the client's tenant.
+    pub tenant: Option<String>,
+    pub(super) model: Option<String>,
+    pub(super) engine: Option<String>,
+    pub(super) trace_id: Option<String>,
+    pub(super) usage: Option<Usage>,
+    /// The kind of the error, which a stream reports after the status 200.
+    pub(super) error: Option<&'static str>,
+}
+
+impl AccessRecord {
+    /// Begins the record of a request.
+    pub fn new<B>(request: &Request<B>) -> Self {
+        let is_valid = |id: &&HeaderValue| {
+            (1..=ID_BYTES_MAX).contains(&id.len()) && id.as_bytes().iter().all(u8::is_ascii_graphic)
+        };
+        let id = request.headers().get("x-request-id").filter(is_valid).cloned();
+        Self {
+            id: id.unwrap_or_else(|| {
+                new_id("req_").try_into().expect("an id has only letters, digits and `_`")
+            }),
+            request: format!("{:.10} {:.200}", request.method().as_str(), request.uri().path()),
+            began: Instant::now(),
+            details: Mutex::default(),
+        }
+    }
+
+    /// Returns the details, to change them.
+    pub fn details(&self) -> MutexGuard<'_, AccessDetails> {
+        self.details.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for AccessRecord {
+    fn drop(&mut self) {
+        let details = self.details();
+        tracing::info!(
+            target: "hearth_gateway::access",
+            request_id = self.id.to_str().ok(),
+            status = details.status.unwrap_or(CLIENT_GONE),
+            duration_ms = self.began.elapsed().as_millis() as u64,
+            tenant = details.tenant,
+            model = details.model,
+            engine = details.engine,
+            prompt_tokens = details.usage.map(|usage| usage.prompt_tokens),
+            cached_tokens = details.usage.map(|usage| usage.cached_tokens),
+            output_tokens = details.usage.map(|usage| usage.output_tokens),
+            error = details.error,
+            trace_id = details.trace_id,
+            "{}",
+            self.request
+        );
+    }
+}

@@ -1,0 +1,185 @@
+//! The prediction of the tokens that an engine renders for a request. Placement and hints use it, and engines never see it.
+
+use std::hash::BuildHasher;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use rustc_hash::FxBuildHasher;
+use serde_json::{Map, Value};
+
+use crate::fleet::ServedModel;
+use crate::model::{ChatInput, LONG_PROMPT_BYTES, PROMPT_BYTES_MAX, template_arguments};
+use crate::protocols::GenerateRequest;
+use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
+use crate::sessions::PromptSource;
+use crate::tenants::Tenant;
+
+/// Stands for the text of a message that is not part of a prefix. Real messages do not begin with it.
+const UNKNOWN_TEXT: &str = "\u{2}";
+/// An image stands for this many repetitions of its digest, which have about 2,000 tokens, as a screenshot does.
+const MEDIA_REPETITIONS: usize = 40;
+/// Number of media in a prompt that have this size. Further ones are short, which bounds the memory.
+const LONG_MEDIA_MAX: usize = 256;
+/// An estimate counts four bytes as a token. Positions in it are multiplied by this, because tokens can be shorter.
+const ESTIMATE_MARGIN: usize = 2;
+/// Fields with which an engine changes the tokens after it has rendered them.
+const UNPREDICTED_FIELDS: [&str; 2] = ["truncate_prompt_tokens", "add_special_tokens"];
+
+/// The tokens that the gateway expects for a prompt.
+#[derive(Debug, Clone)]
+pub(super) struct Prompt {
+    pub(super) tokens: Arc<[u32]>,
+    pub(super) source: PromptSource,
+    /// Whether the engine must report exactly this number of tokens.
+    pub(super) is_exact: bool,
+    /// The time that the tokenizer or the engine took.
+    pub(super) tokenization: Duration,
+}
+
+impl Prompt {
+    /// Returns a position in the engine's prompt that is not before a position in `tokens`.
+    pub(super) fn engine_position(&self, position: usize) -> usize {
+        if self.source == PromptSource::Estimate { position * ESTIMATE_MARGIN } else { position }
+    }
+}
+
+/// Predicts the prompts of one request. Its methods block the thread.
+pub(super) struct Predictor<'a> {
+    pub(super) served: &'a ServedModel,
+    pub(super) tenant: &'a Tenant,
+    pub(super) request: &'a GenerateRequest,
+    /// Whether messages are changed for the template.
+    pub(super) rewrites: bool,
+}
+
+impl Predictor<'_> {
+    /// Returns the messages and the tools that the engine receives for a conversation.
+    pub(super) fn input(&self, conversation: &Conversation) -> ChatInput {
+        let messages = conversation.to_messages();
+        ChatInput {
+            messages: if self.rewrites { self.served.rewrites.apply(messages) } else { messages },
+            tools: conversation.tools.iter().map(|tool| tool.to_json()).collect(),
+        }
+    }
+
+    /// Returns the conversation as JSON for the engine, and its tokens from `first` or a later source.
+    pub(super) fn predict(&self, first: PromptSource) -> (Vec<u8>, Prompt) {
+        let GenerateRequest { conversation, fields, .. } = self.request;
+        if !self.request.protocol.has_conversation() {
+            return (Vec::new(), self.predict_plain(first));
+        }
+        let input = self.input(conversation);
+        let json = input.to_json();
+        let mut prompt = match conversation.has_media() {
+            true => Prompt { is_exact: false, ..self.predict_copy(conversation.clone(), fields, first) },
+            false => self.tokenize(Some(input), &json, fields, first),
+        };
+        prompt.is_exact &= UNPREDICTED_FIELDS.iter().all(|name| !fields.contains_key(*name));
+        (json, prompt)
+    }
+
+    /// Returns how many tokens of the `prompt` come from the tools and the first `items` items. `digests` are those of the
+    /// request's turn. Returns the length of the prompt if that is unknown, so that no shared block counts as the session's own.
+    pub(super) fn prefix_tokens(&self, prompt: &Prompt, digests: &[u64], items: usize) -> usize {
+        let (Conversation { tools, items: all }, mut fields) =
+            (&self.request.conversation, self.request.fields.clone());
+        let items = items.min(all.len());
+        let key = FxBuildHasher.hash_one((
+            &self.served.name,
+            prompt.source,
+            template_arguments(&fields),
+            &digests[..=items],
+        ));
+        // Agents mark the end of their previous prompt, so its length is remembered too.
+        let count = self.tenant.memory().prefix_tokens.get_with(key, || {
+            if items == all.len() {
+                return prompt.tokens.len();
+            }
+            let mut prefix = Conversation { tools: tools.clone(), items: all[..items].to_vec() };
+            if !prefix.items.iter().any(|item| matches!(item.content, ItemContent::User(_))) {
+                // Some templates refuse a conversation without a user, or show the tools in the first user message.
+                prefix.items.push(Item::new(None, ItemContent::User(vec![Part::Text(UNKNOWN_TEXT.into())])));
+            }
+            fields.shift_remove("continue_final_message");
+            fields.insert("add_generation_prompt".into(), false.into());
+            let predicted = self.predict_copy(prefix, &fields, prompt.source);
+            let common = predicted.tokens.iter().zip(&*prompt.tokens).take_while(|(a, b)| a == b).count();
+            if predicted.source == prompt.source { common } else { prompt.tokens.len() }
+        });
+        count.min(prompt.tokens.len())
+    }
+
+    /// Predicts a copy of a conversation, in which texts stand for the media.
+    fn predict_copy(
+        &self,
+        mut conversation: Conversation,
+        fields: &Map<String, Value>,
+        first: PromptSource,
+    ) -> Prompt {
+        let mut count = 0;
+        conversation.replace_media(usize::MAX, |media| {
+            count += 1;
+            let digest = blake3::hash(media.to_string().as_bytes()).to_hex();
+            digest.repeat(if count <= LONG_MEDIA_MAX { MEDIA_REPETITIONS } else { 1 })
+        });
+        let input = self.input(&conversation);
+        let json = input.to_json();
+        self.tokenize(Some(input), &json, fields, first)
+    }
+
+    /// Predicts the prompt of a completion or of embeddings.
+    fn predict_plain(&self, first: PromptSource) -> Prompt {
+        let fields = &self.request.fields;
+        let prompt =
+            ["prompt", "input", "messages"].iter().find_map(|name| fields.get(*name)).unwrap_or(&Value::Null);
+        let ids =
+            prompt.as_array().and_then(|ids| ids.iter().map(|id| id.as_u64()?.try_into().ok()).collect());
+        if let Some(tokens) = ids {
+            return Prompt {
+                tokens,
+                source: PromptSource::Engine,
+                is_exact: false,
+                tokenization: Duration::ZERO,
+            };
+        }
+        // Only the engine knows which special tokens it adds to a text. Embeddings and batches are not worth a question.
+        let first =
+            if fields.get("prompt").is_some_and(Value::is_string) { first } else { PromptSource::Estimate };
+        Prompt { is_exact: false, ..self.tokenize(None, prompt.to_string().as_bytes(), fields, first) }
+    }
+
+    /// Returns the tokens from the first source that has them. `json` is the conversation in `input`, or else the plain prompt.
+    fn tokenize(
+        &self,
+        input: Option<ChatInput>,
+        json: &[u8],
+        fields: &Map<String, Value>,
+        first: PromptSource,
+    ) -> Prompt {
+        let (memory, conversation) = (self.tenant.memory(), if input.is_some() { json } else { &[] });
+        let first = if json.len() > 2 * PROMPT_BYTES_MAX { PromptSource::Estimate } else { first };
+        let _turn = (json.len() > LONG_PROMPT_BYTES).then(|| memory.long_prompt.lock());
+        let files = self.served.files.as_ref().filter(|_| first == PromptSource::Files);
+        let text = files.zip(input).and_then(|(files, input)| {
+            files
+                .render(input, fields)
+                .inspect_err(|error| tracing::debug!("cannot render a prompt: {error:#}"))
+                .ok()
+        });
+        let (began, salt) = (Instant::now(), self.request.hints.cache_salt.as_deref().unwrap_or_default());
+        let from_engine = || {
+            // The limit keeps a tenant from occupying all threads while an engine is slow.
+            let _permit = memory.tokenizing.try_acquire().ok().filter(|_| first <= PromptSource::Engine)?;
+            let engine = self.served.tokenizing_engine(&self.tenant.settings.engines)?;
+            tokio::runtime::Handle::current()
+                .block_on(engine.tokenize(&self.served.base, conversation, fields))
+                .ok()
+        };
+        let estimate = || json.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
+        let from_files = files.zip(text).and_then(|(files, text)| files.tokenize(&text, salt).ok());
+        let (tokens, source) = (from_files.map(|tokens| (tokens, PromptSource::Files)))
+            .or_else(|| Some((from_engine()?, PromptSource::Engine)))
+            .unwrap_or_else(|| (estimate(), PromptSource::Estimate));
+        Prompt { tokens, source, is_exact: source != PromptSource::Estimate, tokenization: began.elapsed() }
+    }
+}

@@ -1,0 +1,86 @@
+//! The examination of an engine's chat template, and its comparison with the gateway's files.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use serde_json::{Map, Value};
+
+use super::{ChatInput, Model, Rewrites, probe};
+use crate::engines::Engine;
+use crate::protocols::ErrorKind;
+
+/// Conversations, as for [`probe::messages`], whose tokens are compared. The last one has tools.
+const COMPARED: [&str; 3] = ["user", "system user text user", "system user call result"];
+
+/// What the gateway has learned about the prompts of one model on one engine.
+#[derive(Default)]
+pub struct TemplateCheck {
+    /// The files whose prompts equal those of the engine, or could not be compared with them.
+    pub files: Option<Arc<Model>>,
+    /// The engine's tokens for the compared conversations; `None` for those that it refuses. Empty without `/tokenize`.
+    pub engine_tokens: Vec<Option<Arc<[u32]>>>,
+    /// The changes of messages that the engine's template needs.
+    pub rewrites: Rewrites,
+    /// Whether the engine has answered all questions, so that a repetition would have the same result.
+    pub is_complete: bool,
+}
+
+impl TemplateCheck {
+    /// Examines the template with which an engine serves the model `name`. `candidates` are the files that may belong to the
+    /// model; the last one is the most probable.
+    ///
+    /// Blocks the thread for about 25 short requests to the engine.
+    pub fn run(engine: &Engine, name: &str, candidates: &[Arc<Model>]) -> Self {
+        let (runtime, fields, is_complete) = (tokio::runtime::Handle::current(), Map::new(), Cell::new(true));
+        let input = |messages, has_tools: bool| ChatInput {
+            messages,
+            tools: if has_tools { probe::tools() } else { Vec::new() },
+        };
+        let ask = |input: &ChatInput| {
+            // After one timeout the others are skipped, because the model is unavailable until its first check ends.
+            let tokens = is_complete
+                .get()
+                .then(|| runtime.block_on(engine.tokenize(name, &input.to_json(), &fields)))?;
+            tokens.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
+        };
+        let compared = |script: &str| input(probe::messages(script), script.contains("call"));
+        let mut engine_tokens: Vec<_> = COMPARED.iter().map(|script| ask(&compared(script))).collect();
+        let Some(first) = engine_tokens.iter().flatten().next().cloned() else {
+            engine_tokens.clear();
+            let files = candidates.last().cloned();
+            let rewrites = Self::probe_files(files.as_deref());
+            return Self { files, engine_tokens, rewrites, is_complete: is_complete.get() };
+        };
+        let is_equal = |files: &&Arc<Model>| {
+            let mut pairs = COMPARED.iter().zip(&engine_tokens);
+            pairs.all(|(script, expected)| {
+                let predicted =
+                    files.render(compared(script), &fields).and_then(|text| files.tokenize(&text, ""));
+                expected.is_none() || predicted.ok() == *expected
+            })
+        };
+        let files = candidates.iter().rfind(is_equal).cloned();
+        let text_of = |tokens: &[u32]| {
+            let text = runtime.block_on(engine.detokenize(name, tokens));
+            text.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
+        };
+        let rewrites = match text_of(&first) {
+            Some(_) => Rewrites::by_probing(false, |messages| text_of(&ask(&input(messages, true))?)),
+            None => Self::probe_files(files.as_deref()),
+        };
+        Self { files, engine_tokens, rewrites, is_complete: is_complete.get() }
+    }
+
+    /// Returns the rewrites for an engine that cannot show its prompts.
+    fn probe_files(files: Option<&Model>) -> Rewrites {
+        let Some(files) = files else { return Rewrites::for_unknown_template() };
+        let render =
+            |messages: Vec<Value>| files.render(ChatInput { messages, tools: probe::tools() }, &Map::new());
+        Rewrites::by_probing(true, |messages| render(messages).ok())
+    }
+
+    /// Whether the engine serves `/tokenize`.
+    pub fn can_tokenize(&self) -> bool {
+        !self.engine_tokens.is_empty()
+    }
+}
