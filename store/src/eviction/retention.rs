@@ -20,6 +20,18 @@ impl BlockRetention {
         let expires_at_us = retention.duration_ms.map(|ms| now_us.saturating_add(ms.saturating_mul(1_000)));
         Self { priority: retention.priority, expires_at_us, depth }
     }
+
+    /// True if the priority is above the default until an end that is later than `at_us`.
+    pub(crate) fn is_promised_after(&self, at_us: u64) -> bool {
+        self.priority > Priority::DEFAULT && self.expires_at_us > Some(at_us)
+    }
+
+    /// True if `other` would only shorten this retention. Several clients retain a shared prefix in any order, and each
+    /// relies on its own duration.
+    pub(crate) fn outlasts(&self, other: &Self) -> bool {
+        self.priority == other.priority
+            && other.expires_at_us.is_some_and(|at_us| self.is_promised_after(at_us))
+    }
 }
 
 /// Blocks of a lower priority than this are not written to NVMe, and stay in memory while there is space.

@@ -243,7 +243,7 @@ impl Store {
     }
 
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
-    /// block.
+    /// block. A raised priority with an end keeps that end if the new retention has the same priority and an earlier one.
     pub fn retain(&self, id: &BlockId, retention: Retention) -> bool {
         self.core().retain(id, retention)
     }

@@ -269,9 +269,9 @@ impl Shard {
         let version = BlockVersion { id: request.id, generation: entry.generation() };
         // Another engine may compute the block again without hints. Its put must not end a retention that was promised.
         let (stored, offered) = (entry.retention(), request.retention);
-        let is_promised = stored.priority > offered.priority && stored.expires_at_us > Some(request.now_us);
-        let is_default = offered.priority == Priority::default() && offered.expires_at_us.is_none();
-        let retention_changes = !(entry.has_retention(&offered) || is_promised && is_default);
+        let is_default = offered.priority == Priority::DEFAULT && offered.expires_at_us.is_none();
+        let is_kept = stored.outlasts(&offered) || is_default && stored.is_promised_after(request.now_us);
+        let retention_changes = !is_kept && !entry.has_retention(&offered);
         let durable = request.ack == AckLevel::Durable;
         let write = durable && entry.nvme() == NvmeReplica::Absent;
         if write {

@@ -201,7 +201,7 @@ impl Core {
             let shard = self.index.shard(id);
             let Some(entry) = shard.get(id) else { return false };
             let new_retention = BlockRetention::new(retention, u32::from(entry.depth()), self.clock.now_us());
-            if entry.has_retention(&new_retention) {
+            if entry.has_retention(&new_retention) || entry.retention().outlasts(&new_retention) {
                 return true;
             }
             (BlockVersion { id: *id, generation: entry.generation() }, new_retention)

@@ -420,11 +420,12 @@ async fn retain_changes_eviction_and_survives_restarts() {
 }
 
 #[tokio::test]
-async fn a_repeated_put_without_a_retention_does_not_end_one() {
+async fn neither_a_shorter_retention_nor_a_repeated_put_ends_a_retention() {
     let dir = tempdir().unwrap();
     let (store, _) = open(Some(dir.path()), 1, 1);
     put(&store, 0, AckLevel::Durable).await;
     assert!(store.retain(&id(0), Retention { duration_ms: Some(3_600_000), ..retention(90) }));
+    assert!(store.retain(&id(0), Retention { duration_ms: Some(0), ..retention(90) }));
     put(&store, 0, AckLevel::Durable).await;
     for n in 1..=2 * BLOCKS_PER_EXTENT {
         put_with(&store, n, BLOCK_BYTES, retention(80), AckLevel::Durable).await.unwrap();
