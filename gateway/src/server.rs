@@ -110,7 +110,7 @@ impl ServerState {
             true => Arc::clone(&tenant.memory().long_body).acquire_owned().await.ok(),
             false => None,
         };
-        // This wait has no timeout, because parsed values occupy their memory only for some milliseconds.
+        // This wait has no timeout, because parsed values occupy their memory only until their prompt is predicted.
         let values_kb = ((values * VALUE_BYTES) >> 10) as u32;
         let values = Arc::clone(&self.values).acquire_many_owned(values_kb).await.ok();
         Ok(ReadBody { bytes, _memory: (memory, values), _turn: turn })

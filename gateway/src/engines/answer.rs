@@ -28,8 +28,9 @@ const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
 /// Limit of consecutive lines that add nothing to an answer, such as comments, empty events and unknown ones.
 const EMPTY_LINES_MAX: u32 = 65_536;
 /// Time between two chunks of an answer after which an engine counts as failed. It does not apply before the first
-/// chunk, because the request may still wait in the engine's queue.
-const SILENCE_MAX: Duration = Duration::from_secs(120);
+/// chunk, because the request may still wait in the engine's queue. It is long, because a parser may withhold reasoning
+/// or a tool call until its end. The health checks detect an engine that computes nothing much sooner.
+const SILENCE_MAX: Duration = Duration::from_secs(3_600);
 /// Replaces [`SILENCE_MAX`] while the engine also fails its health checks.
 const DOWN_SILENCE: Duration = Duration::from_secs(10);
 
@@ -202,5 +203,6 @@ fn has_output(choice: &Value) -> bool {
         &delta["reasoning_content"],
         &call["arguments"],
     ];
-    texts.into_iter().any(|text| text.as_str().is_some_and(|text| !text.is_empty()))
+    let has_tokens = choice["logprobs"].is_object() || choice["token_ids"].is_array();
+    has_tokens || texts.into_iter().any(|text| text.as_str().is_some_and(|text| !text.is_empty()))
 }

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::{Engine, EngineBody, error_message};
-use crate::model::template_arguments;
+use crate::protocols::chat::template_arguments;
 use crate::protocols::{ApiError, ErrorKind, Protocol};
 
 /// The fields of a request that `/tokenize` has too, besides the conversation and the arguments of the template.

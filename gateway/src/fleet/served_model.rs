@@ -75,6 +75,13 @@ impl ServedModel {
             .min_by_key(|engine| engine.request_count())
     }
 
+    /// Whether an engine of the model passes hints to Hearth. The log reports each engine that does not.
+    pub fn accepts_hints(&self) -> bool {
+        let without_hints = self.engines.iter().filter(|serving| serving.engine.traits().is_sglang);
+        let advice = "SGLang's OpenAI-compatible paths accept no hints, so cache markers have no effect";
+        without_hints.inspect(|serving| serving.engine.advise(advice)).count() < self.engines.len()
+    }
+
     /// Returns how many tokens of the model fit into Hearth; `None` while that is unknown.
     pub fn capacity_tokens(&self, capacity: &super::StoreCapacity) -> Option<u64> {
         let traits = self.engines.iter().map(|serving| serving.engine.traits());

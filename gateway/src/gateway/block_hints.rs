@@ -113,26 +113,32 @@ impl BlockHints {
     /// Returns the envelope `kv_hints` that Hearth's connectors in engines obey; `None` without hints. It also demotes the
     /// `ended` prompts.
     pub(super) fn to_envelope(&self, prompt: &Prompt, ended: &[Uuid]) -> Option<Value> {
-        let (mut actions, mut start) = (Vec::new(), 0);
+        let (mut actions, mut start) = (Vec::new(), Some(0));
         let mut add = |kind: &str, payload: Value| {
             let id = actions.len().to_string();
             actions.push(
                 json!({ "action_id": id, "action_type": kind, "action_version": "1.0", "payload": payload }),
             );
         };
-        // The ranges do not overlap, because connectors execute the hints of a request in any order.
-        let runs =
-            self.retention.runs.iter().map(|run| (Some(prompt.engine_position(run.end)), run.duration));
+        // Each range ends with a prefix, and has the longest duration of the prefixes that contain it.
+        let prefixes = &self.retention.prefixes;
+        let ranges = prefixes.iter().enumerate().map(|(index, prefix)| {
+            let duration = prefixes[index..].iter().map(|longer| longer.duration).max().unwrap_or_default();
+            (Some(prompt.engine_position(prefix.tokens)), duration)
+        });
         let is_waiting = |prefix: &RetainedPrefix| !prefix.is_marked && prefix.duration == TOOL_CALL_DURATION;
-        let answer = self.retention.prefixes.iter().any(is_waiting).then_some((None, TOOL_CALL_DURATION));
-        for (end, duration) in runs.chain(answer) {
+        for (end, duration) in
+            ranges.chain(prefixes.iter().any(is_waiting).then_some((None, TOOL_CALL_DURATION)))
+        {
             // A duration of 0 would never end.
-            let duration_ms = (duration.as_millis() as u64).max(1);
-            add(
-                "kv.retain",
-                json!({ "token_start": start, "token_end": end, "priority": RETAINED_PRIORITY, "duration_ms": duration_ms }),
-            );
-            start = end.unwrap_or_default();
+            let (token_start, duration_ms) =
+                (std::mem::replace(&mut start, end), (duration.as_millis() as u64).max(1));
+            let range = json!({
+                "token_start": token_start, "token_end": end, "priority": RETAINED_PRIORITY, "duration_ms": duration_ms,
+            });
+            if token_start != end {
+                add("kv.retain", range);
+            }
         }
         if let Some(start) = self.demoted_from {
             add("kv.demote", json!({ "token_start": prompt.engine_position(start) }));

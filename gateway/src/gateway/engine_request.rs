@@ -124,19 +124,21 @@ impl EngineRequest {
         Some(priority.saturating_mul(sign))
     }
 
-    /// Replaces the media of earlier messages by a text, or else those of the last message. Returns whether there were any.
+    /// Replaces media by a text, and returns whether there were any. An engine does not report which one it has refused, so
+    /// the older half is omitted first. A model that reads only text loses all.
     fn omit_media(&mut self, refusal: &ApiError) -> bool {
         let conversation = &mut self.request.conversation;
-        let last = conversation.items.last().and_then(|item| item.message);
-        let earlier =
-            conversation.items.iter().rposition(|item| item.message != last).map_or(0, |index| index + 1);
-        let steps = [earlier, conversation.count_omissible_items()];
-        if !self.policy.rewrites
-            || !steps.into_iter().any(|items| conversation.replace_media(items, omitted_media))
-        {
-            return false;
-        }
         let is_text_only = TEXT_ONLY_ERRORS.iter().any(|words| refusal.message.contains(words));
+        let omissible = conversation.items[..conversation.count_omissible_items()].iter().enumerate();
+        let with_media: Vec<usize> =
+            omissible.filter(|(_, item)| item.content.has_media()).map(|(index, _)| index).collect();
+        let last = if is_text_only {
+            with_media.last()
+        } else {
+            with_media.get(with_media.len().saturating_sub(1) / 2)
+        };
+        let Some(last) = last.filter(|_| self.policy.rewrites) else { return false };
+        conversation.replace_media(last + 1, omitted_media);
         self.turn.update_findings(|findings| findings.is_text_only |= is_text_only);
         metrics::counter!("hearth_gateway_omitted_media_total").increment(1);
         self.encode_conversation();

@@ -8,9 +8,10 @@ use rustc_hash::FxBuildHasher;
 use serde_json::{Map, Value};
 
 use crate::fleet::ServedModel;
-use crate::model::{ChatInput, LONG_PROMPT_BYTES, PROMPT_BYTES_MAX, template_arguments};
+use crate::model::{ChatInput, LONG_PROMPT_BYTES, PROMPT_BYTES_MAX};
 use crate::protocols::GenerateRequest;
-use crate::protocols::conversation::{Conversation, Item, ItemContent, Part};
+use crate::protocols::chat::template_arguments;
+use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolDefinition};
 use crate::sessions::PromptSource;
 use crate::tenants::Tenant;
 
@@ -55,11 +56,9 @@ pub(super) struct Predictor<'a> {
 impl Predictor<'_> {
     /// Returns the messages and the tools that the engine receives for a conversation.
     pub(super) fn input(&self, conversation: &Conversation) -> ChatInput {
-        let messages = conversation.to_messages();
-        ChatInput {
-            messages: if self.rewrites { self.served.rewrites.apply(messages) } else { messages },
-            tools: conversation.tools.iter().map(|tool| tool.to_json()).collect(),
-        }
+        let tools = conversation.tools.iter().map(ToolDefinition::to_json).collect();
+        let input = ChatInput { messages: conversation.to_messages(), tools };
+        if self.rewrites { self.served.rewrites.apply(input) } else { input }
     }
 
     /// Returns the conversation as JSON for the engine, and its tokens from `first` or a later source.
@@ -70,7 +69,7 @@ impl Predictor<'_> {
         }
         let input = self.input(conversation);
         let json = input.to_json();
-        let mut prompt = match conversation.has_media() {
+        let mut prompt = match conversation.items.iter().any(|item| item.content.has_media()) {
             true => Prompt { is_exact: false, ..self.predict_copy(conversation.clone(), fields, first) },
             false => self.tokenize(Some(input), &json, fields, first),
         };
@@ -91,9 +90,9 @@ impl Predictor<'_> {
             &digests[..=items],
         ));
         // Agents mark the end of their previous prompt, so its length is remembered too.
-        let count = self.tenant.memory().prefix_tokens.get_with(key, || {
+        let count = self.tenant.memory().prefix_tokens.optionally_get_with(key, || {
             if items == all.len() {
-                return prompt.tokens.len();
+                return Some(prompt.tokens.len());
             }
             let mut prefix = Conversation { tools: tools.clone(), items: all[..items].to_vec() };
             if !prefix.items.iter().any(|item| matches!(item.content, ItemContent::User(_))) {
@@ -104,9 +103,9 @@ impl Predictor<'_> {
             fields.insert("add_generation_prompt".into(), false.into());
             let predicted = self.predict_copy(prefix, &fields, prompt.source);
             let common = predicted.tokens.iter().zip(&*prompt.tokens).take_while(|(a, b)| a == b).count();
-            if predicted.source == prompt.source { common } else { prompt.tokens.len() }
+            (predicted.source == prompt.source).then_some(common)
         });
-        count.min(prompt.tokens.len())
+        count.unwrap_or(usize::MAX).min(prompt.tokens.len())
     }
 
     /// Predicts a copy of a conversation, in which texts stand for the media.
@@ -158,8 +157,8 @@ impl Predictor<'_> {
     ) -> Prompt {
         let (memory, conversation) = (self.tenant.memory(), if input.is_some() { json } else { &[] });
         let first = if json.len() > 2 * PROMPT_BYTES_MAX { PromptSource::Estimate } else { first };
-        let _turn = (json.len() > LONG_PROMPT_BYTES).then(|| memory.long_prompt.lock());
         let files = self.served.files.as_ref().filter(|_| first == PromptSource::Files);
+        let turn = (files.is_some() && json.len() > LONG_PROMPT_BYTES).then(|| memory.long_prompt.lock());
         let text = files.zip(input).and_then(|(files, input)| {
             files
                 .render(input, fields)
@@ -177,6 +176,7 @@ impl Predictor<'_> {
         };
         let estimate = || json.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
         let from_files = files.zip(text).and_then(|(files, text)| files.tokenize(&text, salt).ok());
+        drop(turn);
         let (tokens, source) = (from_files.map(|tokens| (tokens, PromptSource::Files)))
             .or_else(|| Some((from_engine()?, PromptSource::Engine)))
             .unwrap_or_else(|| (estimate(), PromptSource::Estimate));

@@ -95,7 +95,7 @@ impl Gateway {
         };
         let prefixes = prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens);
         let retained_tokens = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
-        if has_nodes && !prefixes.is_empty() {
+        if has_nodes && !prefixes.is_empty() && served.accepts_hints() {
             let (account, scope) =
                 ([&tenant.name[..], &served.base], (&served.name, &request.hints.cache_salt));
             let tokens_max = self.count_budget_tokens(&tenant, &served, &policy);

@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::sync::Arc;
 
-use serde_json::{Map, Value};
+use serde_json::Map;
 
 use super::{ChatInput, Model, Rewrites, probe};
 use crate::engines::Engine;
@@ -32,10 +32,6 @@ impl TemplateCheck {
     /// Blocks the thread for about 25 short requests to the engine.
     pub fn run(engine: &Engine, name: &str, candidates: &[Arc<Model>]) -> Self {
         let (runtime, fields, is_complete) = (tokio::runtime::Handle::current(), Map::new(), Cell::new(true));
-        let input = |messages, has_tools: bool| ChatInput {
-            messages,
-            tools: if has_tools { probe::tools() } else { Vec::new() },
-        };
         let ask = |input: &ChatInput| {
             // After one timeout the others are skipped, because the model is unavailable until its first check ends.
             let tokens = is_complete
@@ -43,7 +39,10 @@ impl TemplateCheck {
                 .then(|| runtime.block_on(engine.tokenize(name, &input.to_json(), &fields)))?;
             tokens.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
         };
-        let compared = |script: &str| input(probe::messages(script), script.contains("call"));
+        let compared = |script: &str| ChatInput {
+            messages: probe::messages(script),
+            tools: if script.contains("call") { probe::tools() } else { Vec::new() },
+        };
         let mut engine_tokens: Vec<_> = COMPARED.iter().map(|script| ask(&compared(script))).collect();
         let Some(first) = engine_tokens.iter().flatten().next().cloned() else {
             engine_tokens.clear();
@@ -65,7 +64,7 @@ impl TemplateCheck {
             text.inspect_err(|error| is_complete.set(error.kind != ErrorKind::Overloaded)).ok()
         };
         let rewrites = match text_of(&first) {
-            Some(_) => Rewrites::by_probing(false, |messages| text_of(&ask(&input(messages, true))?)),
+            Some(_) => Rewrites::by_probing(false, |input| text_of(&ask(&input)?)),
             None => Self::probe_files(files.as_deref()),
         };
         Self { files, engine_tokens, rewrites, is_complete: is_complete.get() }
@@ -74,9 +73,7 @@ impl TemplateCheck {
     /// Returns the rewrites for an engine that cannot show its prompts.
     fn probe_files(files: Option<&Model>) -> Rewrites {
         let Some(files) = files else { return Rewrites::for_unknown_template() };
-        let render =
-            |messages: Vec<Value>| files.render(ChatInput { messages, tools: probe::tools() }, &Map::new());
-        Rewrites::by_probing(true, |messages| render(messages).ok())
+        Rewrites::by_probing(true, |input| files.render(input, &Map::new()).ok())
     }
 
     /// Whether the engine serves `/tokenize`.

@@ -82,19 +82,6 @@ impl Model {
     }
 }
 
-/// Returns the variables that vLLM gives to a template for the fields of a request.
-pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
-    let mut arguments =
-        fields.get("chat_template_kwargs").and_then(Value::as_object).cloned().unwrap_or_default();
-    let present = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
-    if let Some(effort) = present("reasoning_effort") {
-        arguments.entry("enable_thinking").or_insert((effort != "none").into());
-        arguments.insert("reasoning_effort".into(), effort);
-    }
-    arguments.extend(present("documents").map(|documents| ("documents".into(), documents)));
-    arguments
-}
-
 /// Finds the files of a model by the name or path that an engine reports: a folder, or a model in the cache of Hugging
 /// Face.
 pub fn find_folder(root: &str) -> Option<PathBuf> {

@@ -8,12 +8,12 @@ use std::mem::take;
 
 use serde_json::{Value, json};
 
-use super::probe;
+use super::{ChatInput, probe};
 
 /// Length of the ids of calls that Mistral's templates require.
 const SHORT_ID_BYTES: usize = 9;
 
-/// A change of messages. Several changes apply in the order of this declaration.
+/// A change of messages or tools. Several changes apply in the order of this declaration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rewrite {
     /// Developer messages become system messages. vLLM would move all of them to the front.
@@ -30,10 +30,13 @@ enum Rewrite {
     ShortIds,
     /// Each call has a message of its own, which its result follows.
     OneCall,
+    /// Tools without a description or without parameters receive empty ones.
+    CompleteTools,
 }
 
 /// Conversations, as for [`probe::messages`], each with the rewrite that is tried if a template does not show it.
-const PROBES: [(&str, Rewrite); 8] = [
+const PROBES: [(&str, Rewrite); 9] = [
+    ("user", Rewrite::CompleteTools),
     ("user user", Rewrite::JoinUsers),
     ("system user", Rewrite::SystemAsUser),
     ("system system user text system user system", Rewrite::OneSystem),
@@ -57,11 +60,14 @@ impl Rewrites {
     /// Returns the rewrites with which `render` shows more conversations. It returns `None` for those that it refuses.
     ///
     /// `joins_itself` means that `render` joins messages that an engine would not join.
-    pub(super) fn by_probing(joins_itself: bool, render: impl Fn(Vec<Value>) -> Option<String>) -> Self {
+    pub(super) fn by_probing(joins_itself: bool, render: impl Fn(ChatInput) -> Option<String>) -> Self {
         let mut found = Self::default();
         for (script, rewrite) in PROBES {
+            let mut tools = probe::tools();
+            let bare_tool = json!({ "type": "function", "function": { "name": "bare" } });
+            tools.extend((rewrite == Rewrite::CompleteTools).then_some(bare_tool));
             let prompt = |rewrites: &Self| {
-                render(rewrites.apply(probe::messages(script)))
+                render(rewrites.apply(ChatInput { messages: probe::messages(script), tools: tools.clone() }))
                     .filter(|prompt| probe::is_shown(script, prompt))
             };
             let (before, mut extended) = (prompt(&found), found.clone());
@@ -81,14 +87,14 @@ impl Rewrites {
         self.0.extend(&other.0);
     }
 
-    /// Returns the rewritten messages.
-    pub fn apply(&self, messages: Vec<Value>) -> Vec<Value> {
-        self.0.iter().fold(messages, |messages, rewrite| rewrite.apply(messages))
+    /// Returns the rewritten messages and tools.
+    pub fn apply(&self, input: ChatInput) -> ChatInput {
+        self.0.iter().fold(input, |input, rewrite| rewrite.apply(input))
     }
 }
 
 impl Rewrite {
-    fn apply(self, mut messages: Vec<Value>) -> Vec<Value> {
+    fn apply(self, ChatInput { mut messages, mut tools }: ChatInput) -> ChatInput {
         match self {
             Self::DeveloperAsSystem => {
                 change_role(&mut messages, |message| message["role"] == "developer", "system")
@@ -112,9 +118,15 @@ impl Rewrite {
                 join_messages(&mut messages, "tool", |message| message["role"] == "user")
             }
             Self::ShortIds => shorten_ids(&mut messages),
-            Self::OneCall => return split_calls(messages),
+            Self::OneCall => messages = split_calls(messages),
+            Self::CompleteTools => {
+                for function in tools.iter_mut().filter_map(|tool| tool["function"].as_object_mut()) {
+                    function.entry("description").or_insert("".into());
+                    function.entry("parameters").or_insert(json!({ "type": "object", "properties": {} }));
+                }
+            }
         }
-        messages
+        ChatInput { messages, tools }
     }
 }
 

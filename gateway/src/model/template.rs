@@ -12,7 +12,8 @@ use dynamo_renderer::{
 use minijinja::Value as TemplateValue;
 use serde_json::{Map, Value, json};
 
-use super::{ChatInput, template_arguments};
+use super::ChatInput;
+use crate::protocols::chat::template_arguments;
 
 /// Marks the end of a text that the model continues. Real messages do not contain it.
 const TEXT_END: char = '\u{1}';

@@ -6,9 +6,9 @@ use axum::response::sse::Event;
 use dynamo_protocols::types as api;
 use serde_json::{Map, Value, json};
 
-use super::{Answer, ApiError, EventEncoder, Fields, GenerateRequest, Protocol, parse_parts};
+use super::{Answer, ApiError, EventEncoder, Fields, GenerateRequest, Protocol, parse_part, parse_parts};
 use crate::protocols::conversation::{
-    Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, TOOLS_MAX, ToolCall, ToolDefinition, text_of,
+    Conversation, FREE_TEXT_ARGUMENT, Item, ItemContent, Part, TOOLS_MAX, ToolCall, ToolDefinition, text_of,
 };
 
 /// Reads the fields of a request that contain its prompt.
@@ -58,7 +58,16 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
     } else if role == "assistant" && !content.is_string() {
         unchanged.insert("content".into(), content.clone());
     }
-    let parts = parse_parts(content)?;
+    // The engine decides about the parts that are not plain text.
+    let read_part = |part: Value| match (part["type"] == "text" && part["text"].is_string(), part) {
+        (false, part @ Value::Object(_)) => Ok(Part::Media(part)),
+        (_, part) => parse_part(part),
+    };
+    let parts = match content {
+        Value::Array(parts) => parts.into_iter().map(read_part).collect::<Result<_, _>>()?,
+        other => parse_parts(other)?,
+    };
+    let mut calls = fields.list("tool_calls")?;
     let contents = match role.as_str() {
         "system" | "developer" => vec![ItemContent::System(parts)],
         "user" => vec![ItemContent::User(parts)],
@@ -70,7 +79,6 @@ fn parse_message(index: usize, message: Value) -> Result<Vec<Item>, ApiError> {
             // Engines and their clients use both names.
             let reasoning = fields.optional("reasoning")?.or(fields.optional("reasoning_content")?);
             let mut contents: Vec<_> = reasoning.map(ItemContent::Reasoning).into_iter().collect();
-            let mut calls = fields.list("tool_calls")?;
             // The deprecated field `function_call` has no id. Its result refers to the call by the name of the
             // function.
             if let Some(function) = fields.take("function_call").filter(|_| calls.is_empty()) {
@@ -129,6 +137,7 @@ pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
             "a tool has the type {kind:?}, which only OpenAI's servers know; define it as a `function`"
         )));
     }
+    let is_deferred = fields.take("defer_loading");
     let mut definition = match fields.take(&kind) {
         Some(nested) => Fields::new(nested, "the definition of a tool")?,
         // The Responses API has the same fields, but does not nest them in `function`.
@@ -137,6 +146,7 @@ pub(super) fn parse_tool(tool: Value) -> Result<ToolDefinition, ApiError> {
     let (name, format) = (definition.required("name")?, definition.take("format").unwrap_or_default());
     let mut function = definition.into_map();
     function.retain(|_, value| !value.is_null());
+    function.extend(is_deferred.map(|is_deferred| ("defer_loading".into(), is_deferred)));
     if takes_free_text {
         function.insert("parameters".into(), free_text_schema(&format));
     }
@@ -192,6 +202,19 @@ pub(super) fn read_tool_choice(choice: Option<Value>, request: &mut GenerateRequ
         return Err(ApiError::invalid("`tool_choice` requires a call, but there is no tool; send `tools`"));
     }
     Ok(())
+}
+
+/// Returns the variables that vLLM gives to a template for the fields of a request.
+pub fn template_arguments(fields: &Map<String, Value>) -> Map<String, Value> {
+    let mut arguments =
+        fields.get("chat_template_kwargs").and_then(Value::as_object).cloned().unwrap_or_default();
+    let present = |name: &str| fields.get(name).filter(|value| !value.is_null()).cloned();
+    if let Some(effort) = present("reasoning_effort") {
+        arguments.entry("enable_thinking").or_insert((effort != "none").into());
+        arguments.insert("reasoning_effort".into(), effort);
+    }
+    arguments.extend(present("documents").map(|documents| ("documents".into(), documents)));
+    arguments
 }
 
 /// Returns the engine's body or chunk with the gateway's id and counts, and with the calls of tools that take free text.
@@ -289,7 +312,10 @@ impl EventEncoder for ChatEncoder {
     fn pass_on(&mut self, mut chunk: Value, answer: &Answer) -> Option<Event> {
         // The gateway always requests the usage from the engine.
         if !self.includes_usage
-            && chunk.as_object_mut()?.shift_remove("usage").is_some_and(|_| chunk["choices"][0].is_null())
+            && chunk
+                .as_object_mut()?
+                .shift_remove("usage")
+                .is_some_and(|usage| usage.is_object() && chunk["choices"][0].is_null())
         {
             return None;
         }

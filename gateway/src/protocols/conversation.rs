@@ -219,16 +219,6 @@ impl Conversation {
         self.items.iter().take_while(|item| matches!(item.content, ItemContent::System(_))).count()
     }
 
-    /// Whether an engine has to process images or other media.
-    pub fn has_media(&self) -> bool {
-        self.items.iter().any(|item| match &item.content {
-            ItemContent::System(parts) | ItemContent::User(parts) | ItemContent::ToolResult { parts, .. } => {
-                parts.iter().any(|part| matches!(part, Part::Media(_)))
-            }
-            _ => false,
-        })
-    }
-
     /// Returns the number of first items whose media may be omitted if an engine refuses them. A user who has just sent an
     /// image receives the refusal, except in an agent, which would keep the image in its conversation.
     pub fn count_omissible_items(&self) -> usize {
@@ -236,9 +226,8 @@ impl Conversation {
         self.items.len() - usize::from(is_question && self.tools.is_empty())
     }
 
-    /// Replaces the media in the first `items` items by texts. Returns whether there were any.
-    pub fn replace_media(&mut self, items: usize, mut text_for: impl FnMut(&Value) -> String) -> bool {
-        let mut is_replaced = false;
+    /// Replaces the media in the first `items` items by texts.
+    pub fn replace_media(&mut self, items: usize, mut text_for: impl FnMut(&Value) -> String) {
         for item in self.items.iter_mut().take(items) {
             let (ItemContent::System(parts)
             | ItemContent::User(parts)
@@ -248,11 +237,10 @@ impl Conversation {
             };
             for part in parts {
                 if let Part::Media(media) = part {
-                    (*part, is_replaced) = (Part::Text(text_for(media)), true);
+                    *part = Part::Text(text_for(media));
                 }
             }
         }
-        is_replaced
     }
 
     /// Returns the messages in the form of chat completions.
@@ -282,6 +270,14 @@ impl Conversation {
 }
 
 impl ItemContent {
+    /// Whether the item has an image or other media, which an engine has to process.
+    pub fn has_media(&self) -> bool {
+        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
+            return false;
+        };
+        parts.iter().any(|part| matches!(part, Part::Media(_)))
+    }
+
     /// Whether the model generated it.
     pub fn is_generated(&self) -> bool {
         matches!(self, Self::Reasoning(_) | Self::Text(_) | Self::ToolCall(_))

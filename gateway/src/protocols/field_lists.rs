@@ -27,7 +27,7 @@ pub fn is_own_field(name: &str) -> bool {
 
 /// Moves the fields that a protocol has not read to those of the engine. `also_passed` are the operator's additions.
 ///
-/// Returns the names of the fields that no engine and no protocol has. They are ignored, as engines ignore them.
+/// Returns the names of the fields that the protocol and the known engines lack. They are ignored, as engines do.
 ///
 /// # Errors
 /// [`ApiError`]: a field would change the answer, and cannot be passed on.

@@ -1,6 +1,7 @@
 //! What clients report about a request and its session, in all forms that they use.
 //!
-//! Headers take precedence over fields of the body. Everything is a hint: an invalid value has no effect.
+//! Headers take precedence over fields of the body. An invalid value has no effect. Only Dynamo's two sampling
+//! parameters change an answer.
 
 use std::cmp::Reverse;
 use std::time::Duration;

@@ -175,6 +175,12 @@ fn parse_item(item: Value) -> Result<Option<ItemContent>, ApiError> {
             parts: parse_parts(item.take("output").unwrap_or_default())?,
         },
         "reasoning" => return Ok(parse_reasoning(item).map(ItemContent::Reasoning)),
+        kind @ ("compaction" | "computer_call_output" | "mcp_approval_response") => {
+            return Err(ApiError::unsupported(
+                kind,
+                "only OpenAI's servers can read this item; send its content as a message",
+            ));
+        }
         // Other items are dropped, such as calls that OpenAI's servers made.
         _ => return Ok(None),
     };

@@ -50,6 +50,8 @@ struct SharedSession(Arc<Mutex<Session>>);
 struct Session {
     tools: ToolOrder,
     history: PromptHistory,
+    /// The model of the last request, to which the findings apply.
+    model: String,
     findings: SessionFindings,
 }
 
@@ -128,10 +130,13 @@ impl Sessions {
         request: &mut GenerateRequest,
         orders_tools: bool,
     ) -> SessionTurn {
-        let GenerateRequest { conversation, hints, .. } = request;
+        let GenerateRequest { conversation, hints, model, .. } = request;
         let (shared, _) =
             self.sessions.get_with_by_ref(name, || (SharedSession::default(), SESSION_BYTES as u32));
         let mut session = shared.lock();
+        if session.model != *model {
+            (session.model, session.findings) = (model.clone(), SessionFindings::default());
+        }
         let id_suffix = if orders_tools { session.tools.restore(conversation) } else { String::new() };
         let is_auxiliary = hints.class == RequestClass::Auxiliary;
         let asks_about_unknown = is_auxiliary && !hints.is_final && session.history.is_empty();

@@ -8,7 +8,7 @@ use moka::sync::Cache;
 use serde_json::Value;
 
 use crate::protocols::conversation::{Item, ItemContent, Part};
-use crate::protocols::{Answer, ApiError, ErrorKind, GenerateRequest};
+use crate::protocols::{Answer, AnswerItem, ApiError, ErrorKind, GenerateRequest, StopReason};
 
 /// Memory for conversations, and the same for the items of answers.
 const BYTES_MAX: u64 = 256 << 20;
@@ -102,8 +102,12 @@ impl StoredResponses {
             self.items.insert(id.to_owned(), Arc::new(item.clone()));
         }
         let earlier = request.conversation.items.iter().filter(|item| item.message.is_some()).cloned();
+        // A call that the limit has cut off gets no result, and would make every continuation invalid.
+        let is_cut =
+            answer.stop == StopReason::Length && matches!(answer.items.last(), Some(AnswerItem::ToolCall(_)));
+        let generated = &answer.items[..answer.items.len() - usize::from(is_cut)];
         let conversation =
-            earlier.chain(answer.items.iter().map(|item| Item::new(Some(0), item.into()))).collect();
+            earlier.chain(generated.iter().map(|item| Item::new(Some(0), item.into()))).collect();
         self.responses.insert(answer.id.clone(), Arc::new(StoredResponse { body, conversation }));
     }
 

@@ -2,9 +2,6 @@
 //!
 //! Prefixes are counted by their content, as the store keeps them. A prefix that several prompts share counts once, and
 //! a client cannot free any budget by reusing or changing the name of a session.
-//!
-//! A hint replaces the retention of a block in the store. The table therefore also remembers until when each prefix was
-//! promised, so that a later request with a shorter retention repeats the longer one.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
@@ -15,8 +12,6 @@ use rustc_hash::FxHashMap;
 
 /// Tokens are counted in chunks of this size, which limits the entries.
 const CHUNK_TOKENS: usize = 64;
-/// Limit of the runs of a prompt. Engines accept 64 hints in a request.
-const RUNS_MAX: usize = 16;
 /// The pause after a search for expired chunks, as a multiple of the duration of that search.
 const SWEEP_PAUSE_FACTOR: u32 = 20;
 
@@ -61,27 +56,16 @@ pub struct RetainedPrefix {
     pub is_marked: bool,
 }
 
-/// Consecutive tokens with the same retention.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RetainedRun {
-    /// Index after the last token. The run begins where the previous one ends.
-    pub end: usize,
-    /// How long the tokens are retained.
-    pub duration: Duration,
-}
-
 /// The part of a prompt that a budget has admitted.
 #[derive(Debug, Default)]
 pub struct Retention {
-    /// The admitted prefixes.
+    /// The admitted prefixes, from the shortest to the longest.
     pub prefixes: Vec<RetainedPrefix>,
-    /// The retention of their tokens, including what earlier requests were promised.
-    pub runs: Vec<RetainedRun>,
     digests: Vec<u64>,
 }
 
 impl RetentionBudgets {
-    /// Admits the `prefixes` of a prompt that fit into the budget of a tenant, which is `tokens_max` of this model. The models
+    /// Admits the `prefixes` of the `tokens` of a prompt that fit into the budget of a tenant, which is `tokens_max` of this model. The models
     /// that the tenant uses share it equally. `scope` is whatever else distinguishes the blocks of the prompt.
     pub fn admit(
         &self,
@@ -91,7 +75,6 @@ impl RetentionBudgets {
         tokens: &[u32],
         mut prefixes: Vec<RetainedPrefix>,
     ) -> Retention {
-        prefixes.retain(|prefix| (1..=tokens_max.min(tokens.len())).contains(&prefix.tokens));
         prefixes.sort_by_key(|prefix| (!prefix.is_marked, prefix.tokens));
         let longest = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
         let chain = tokens.chunks(CHUNK_TOKENS).scan(self.hasher.hash_one(scope), |digest, chunk| {
@@ -119,8 +102,8 @@ impl RetentionBudgets {
                 .increment(1);
             is_admitted
         });
-        let end = prefixes.iter().map(|prefix| prefix.tokens).max().unwrap_or_default();
-        Retention { runs: table.runs(&digests, end, now), prefixes, digests }
+        prefixes.sort_by_key(|prefix| prefix.tokens);
+        Retention { prefixes, digests }
     }
 
     /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
@@ -184,72 +167,32 @@ impl ChunkTable {
             self.next_sweep = Some(now + SWEEP_PAUSE_FACTOR * now.elapsed());
         }
     }
-
-    /// Returns the runs of the first `end` tokens, whose chunks are all in the table.
-    fn runs(&self, digests: &[u64], end: usize, now: Instant) -> Vec<RetainedRun> {
-        let (mut runs, mut previous) = (Vec::<RetainedRun>::new(), Duration::ZERO);
-        for (index, digest) in digests.iter().enumerate().take(end.div_ceil(CHUNK_TOKENS)) {
-            let own = self.chunks.get(digest).map_or(Duration::ZERO, |chunk| chunk.until - now);
-            // An earlier prefix may end within the next chunk, whose digest then differs in this prompt.
-            let duration = own.max(std::mem::replace(&mut previous, own));
-            let (end, is_full) = (end.min((index + 1) * CHUNK_TOKENS), runs.len() == RUNS_MAX);
-            match runs.last_mut() {
-                Some(run) if run.duration == duration || is_full => {
-                    *run = RetainedRun { end, duration: duration.max(run.duration) }
-                }
-                _ => runs.push(RetainedRun { end, duration }),
-            }
-        }
-        runs
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Admits a whole prompt with a chunk for each number to a budget of five chunks, and returns its runs in chunks and minutes.
-    fn admit(
-        budgets: &RetentionBudgets,
-        tenant: &str,
-        chunks: &[u32],
-        minutes: u64,
-        is_marked: bool,
-    ) -> Vec<(usize, u64)> {
-        let tokens: Vec<u32> = chunks.iter().flat_map(|token| [*token; CHUNK_TOKENS]).collect();
-        let prefix =
-            RetainedPrefix { tokens: tokens.len(), duration: Duration::from_secs(60 * minutes), is_marked };
-        budgets.table.lock().expect("no panic").next_sweep = None;
-        let runs = budgets.admit([tenant, "m"], 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).runs;
-        runs.iter().map(|run| (run.end / CHUNK_TOKENS, run.duration.as_secs().div_ceil(60))).collect()
-    }
-
     #[test]
     fn equal_prefixes_count_once_until_they_expire() {
         let budgets = RetentionBudgets::default();
-        let is_admitted =
-            |tenant, chunks: &[u32], minutes| !admit(&budgets, tenant, chunks, minutes, true).is_empty();
-        assert!(is_admitted("a", &[9; 5], 0));
-        assert!(is_admitted("a", &[1, 2, 3], 10), "the first prompt has expired");
-        assert!(!is_admitted("a", &[7, 2, 3], 10));
-        assert!(is_admitted("a", &[1, 2, 3, 4], 10) && is_admitted("a", &[1, 5], 10));
-        assert!(is_admitted("a", &[1, 2, 3, 4], 0));
-        assert!(!is_admitted("a", &[6], 10), "a shorter duration releases nothing");
-        assert!(is_admitted("b", &[6; 5], 10), "each tenant has its own budget");
-    }
-
-    #[test]
-    fn unmarked_prefixes_do_not_displace_marked_ones() {
-        let budgets = RetentionBudgets::default();
-        assert_eq!(admit(&budgets, "a", &[1; 5], 10, false), [(5, 10)]);
-        assert_eq!(admit(&budgets, "a", &[2], 10, false), []);
-        assert_eq!(admit(&budgets, "a", &[3; 5], 10, true), [(5, 10)]);
-    }
-
-    #[test]
-    fn a_shorter_retention_repeats_the_longer_one_of_its_prefix() {
-        let budgets = RetentionBudgets::default();
-        admit(&budgets, "a", &[1, 2], 60, true);
-        assert_eq!(admit(&budgets, "b", &[1, 2, 3, 4, 5], 1, false), [(3, 60), (5, 1)]);
+        for (tenant, chunks, seconds, is_marked, is_admitted, reason) in [
+            ("a", &[9; 5][..], 0, true, true, "the budget is empty"),
+            ("a", &[1, 2, 3], 600, true, true, "the first prompt has expired"),
+            ("a", &[7, 2, 3], 600, true, false, "it has no chunk in common"),
+            ("a", &[1, 2, 3, 4, 5], 600, true, true, "only two chunks are new"),
+            ("a", &[1, 2, 3, 4], 0, true, true, "no chunk is new"),
+            ("a", &[6], 600, true, false, "a shorter duration releases nothing"),
+            ("b", &[6; 5], 600, false, true, "each tenant has its own budget"),
+            ("b", &[7], 600, false, false, "the budget is full"),
+            ("b", &[8; 5], 600, true, true, "unmarked prefixes do not displace marked ones"),
+        ] {
+            let tokens: Vec<u32> = chunks.iter().flat_map(|token| [*token; CHUNK_TOKENS]).collect();
+            let prefix =
+                RetainedPrefix { tokens: tokens.len(), duration: Duration::from_secs(seconds), is_marked };
+            budgets.table.lock().expect("no panic").next_sweep = None;
+            let admitted = budgets.admit([tenant, "m"], 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).prefixes;
+            assert_eq!(!admitted.is_empty(), is_admitted, "{reason}");
+        }
     }
 }

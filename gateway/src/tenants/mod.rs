@@ -14,7 +14,7 @@ use serde::Deserialize;
 use crate::placement::TenantShare;
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
-pub use budget::{RetainedPrefix, RetainedRun, Retention, RetentionBudgets};
+pub use budget::{RetainedPrefix, Retention, RetentionBudgets};
 pub use memory::TenantMemory;
 
 /// Name of the tenant of `--api-keys`, and of all clients if no key is required.

@@ -175,7 +175,7 @@ async fn unreadable_images_and_invalid_unicode_do_not_end_a_session() {
     let image = |data: &str| json!({ "type": "image", "source": { "type": "base64", "media_type": "image/png", "data": data } });
     let mut messages = vec![json!({ "role": "user", "content": [image("BBBB")] })];
     let reply = fixture.ask(PATHS[2], &json!({ "model": MODEL, "messages": messages })).await;
-    assert!(reply.text.contains("not a multimodal model"), "the user has just sent it: {}", reply.text);
+    assert!(reply.text.contains("cannot identify image"), "the user has just sent it: {}", reply.text);
     for (data, images) in [("AAAA", 1), ("BBBB", 0)] {
         let call = json!({ "type": "tool_use", "id": data, "name": "look", "input": {} });
         let result = json!({ "type": "tool_result", "tool_use_id": data, "content": [image(data)] });

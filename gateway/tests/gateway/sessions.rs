@@ -181,12 +181,12 @@ async fn the_markers_of_every_api_retain_the_prompt_unless_retention_is_off() {
 }
 
 #[tokio::test]
-async fn each_part_of_an_agents_prompt_keeps_its_longest_retention() {
+async fn each_part_of_an_agents_prompt_has_its_longest_retention() {
     let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
     let mut body = agent_request(PATHS[2], &["a"]);
     let text = |letter: &str| json!({ "type": "text", "text": letter.repeat(1_000) });
     (body["system"], body["messages"][0]["content"]) = (json!([text("s")]), json!([text("u")]));
-    for (is_marked, instructions_s) in [(false, 600), (true, 3_600), (false, 3_600)] {
+    for (is_marked, instructions_s) in [(false, 600), (true, 3_600)] {
         body["system"][0]["cache_control"] = is_marked.then(|| json!({ "ttl": "1h" })).into();
         let (_, request) = fixture.exchange(PATHS[2], &body, &[]).await;
         let (instructions, all) = (request.tokens.len() as u64 - 1_000, request.tokens.len() as u64);
@@ -196,9 +196,8 @@ async fn each_part_of_an_agents_prompt_keeps_its_longest_retention() {
             panic!("{:?}", retained(&request.body))
         };
         assert!(
-            (instructions - 30..instructions + 128).contains(&end)
-                && first_s > instructions_s - 60
-                && first_s <= instructions_s
+            (instructions - 30..instructions).contains(&end) && first_s == instructions_s,
+            "{end}, {first_s}"
         );
         assert_eq!([start, prompt_end, answer_start], [end, all, all]);
     }

@@ -121,7 +121,7 @@ impl ScriptedEngine {
             let text = |part: &Value| match (part["text"].as_str(), part["image_url"]["url"].as_str()) {
                 (Some(text), _) => Ok(text.to_owned()),
                 (_, Some(url)) if url.ends_with("AAAA") => Ok("<image>".to_owned()),
-                _ => Err("scripted is not a multimodal model".to_owned()),
+                _ => Err("cannot identify image file".to_owned()),
             };
             if let Some(parts) = content.as_array() {
                 *content = parts.iter().map(text).collect::<Result<Vec<_>, _>>()?.join("\n").into();
