@@ -275,11 +275,13 @@ test-releases: test-vllm test-sglang test-lmcache
 			"$(dir $(VLLM_DIR))$$engine/venv/bin/python" tests/engines/releases.py $$engine || exit 1; \
 	done
 
-# Tests the gateway with the official clients, Claude Code and Codex, and compares prompts with vLLM's.
-test-agents: vllm-environment
+# Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex and real nodes.
+test-agents: setup-python-dev vllm-environment
 	tests/agents/install.sh "$(AGENTS_DIR)"
-	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM="$(VLLM_DIR)/venv/bin/vllm" \
-		PYTHONDONTWRITEBYTECODE=1 "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
+	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
+		SGLANG_DIR="$(SGLANG_DIR)" env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" \
+		"$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Runs two agents on three nodes, two vLLM engines with a small model, and the gateway.
 agents: vllm-environment

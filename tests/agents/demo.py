@@ -41,6 +41,8 @@ READ = {
         },
     },
 }
+# The template of the small model has no tools.
+TEMPLATE = Path(__file__).resolve().parents[2] / "gateway/tests/scripted/chat_template.jinja"
 START_SECONDS_MAX = 600
 
 
@@ -62,6 +64,7 @@ def serve_engine(vllm: str, hearth: Path, addr: str, index: int, log: Any) -> tu
     port = free_port()
     arguments = ["--port", str(port), "--max-model-len", "8192", "--enforce-eager", "--max-num-seqs", "4", "--dtype", "float32"]
     arguments += ["--enable-prompt-tokens-details", "--served-model-name", "small"]
+    arguments += ["--chat-template", str(TEMPLATE), "--enable-auto-tool-choice", "--tool-call-parser", "hermes"]
     for name, value in flags.items():
         arguments += [f"--{name.replace('_', '-')}", value if isinstance(value, str) else json.dumps(value)]
     environment = os.environ | {"VLLM_CPU_KVCACHE_SPACE": "1", "VLLM_NO_USAGE_STATS": "1", "PYTHONHASHSEED": "0"}
@@ -70,12 +73,12 @@ def serve_engine(vllm: str, hearth: Path, addr: str, index: int, log: Any) -> tu
 
 
 def write_model(folder: Path) -> Path:
-    """Writes the model's tokenizer with a template that has tools, which the small model's own one does not."""
+    """Writes the model's tokenizer and the template of the engines, with which the gateway predicts prompts."""
     folder.mkdir()
     files = Path(MODEL) if Path(MODEL).is_dir() else Path(snapshot_download(MODEL, allow_patterns=["*.json"]))
     for name in ("config.json", "tokenizer.json", "tokenizer_config.json"):
         shutil.copy(files / name, folder)
-    shutil.copy(Path(__file__).parents[2] / "gateway/tests/scripted/chat_template.jinja", folder)
+    shutil.copy(TEMPLATE, folder)
     return folder
 
 
@@ -132,7 +135,7 @@ def run_anthropic_agent(url: str) -> Iterator[Turn]:
                     first = first or time.monotonic() - began
             answer = stream.get_final_message()
         cached = answer.usage.cache_read_input_tokens
-        yield Turn(answer.usage.input_tokens + cached, cached, first)
+        yield Turn(answer.usage.input_tokens + answer.usage.cache_creation_input_tokens + cached, cached, first)
         calls = [block for block in answer.content if block.type == "tool_use"]
         results = [{"type": "tool_result", "tool_use_id": call.id, "content": read_log(turn)} for call in calls]
         messages += [{"role": "assistant", "content": answer.content}, {"role": "user", "content": results}]

@@ -1,15 +1,20 @@
 #!/usr/bin/env bash
-# Installs Claude Code, Codex, the official clients for Python, and the chat templates of many models (900 MB).
-# Usage: install.sh FOLDER. Needs Node.js 20.
+# Installs Claude Code, Codex, client libraries for Python and Node.js, and the chat templates of many models (1.2 GB).
+# Usage: install.sh FOLDER. Needs Node.js 22, or micromamba to install it.
 set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
 folder="$1"
 "$here/../../scripts/venv.sh" "$folder" "$here/requirements.txt"
 [ -d "$folder/templates" ] || "$folder/venv/bin/python" "$here/templates.py" "$folder/templates"
-cmp -s "$here/package.json" "$folder/package.json" && exit
-command -v npm >/dev/null || { echo "agents: npm is missing: install Node.js 20 or newer" >&2; exit 1; }
-# shellcheck disable=SC2046 # Each package is an argument.
-(cd "$folder" && rm -rf node_modules && npm install --no-audit --no-fund --no-save --prefix . \
-  $(sed -n 's/^ *"\(@[^"]*\)": "\(.*\)".*/\1@\2/p' "$here/package.json"))
+
+PATH="$folder/conda/bin:$PATH"
+if ! node -e 'process.exit(parseInt(process.versions.node) < 22 ? 1 : 0)' 2>/dev/null; then
+  command -v micromamba >/dev/null || { echo "agents: install Node.js 22 or newer, or micromamba" >&2; exit 1; }
+  micromamba create --quiet --yes --prefix "$folder/conda" --channel conda-forge nodejs=22
+  hash -r
+fi
+cmp -s "$here/package.json" "$folder/installed.json" && exit
 cp "$here/package.json" "$folder/package.json"
+(cd "$folder" && npm install --no-audit --no-fund --no-package-lock)
+cp "$here/package.json" "$folder/installed.json"

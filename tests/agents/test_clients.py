@@ -2,12 +2,15 @@
 
 import os
 import subprocess
+import time
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
-from conftest import MODEL, Gateway
+from conftest import AGENTS_DIR, MODEL, Scripted, ask, send, serve_gateway, serve_proxy, serve_scripted
 
-PROGRAMS = Path(os.environ["AGENTS_DIR"]) / "node_modules/.bin"
+PROGRAMS = AGENTS_DIR / "node_modules/.bin"
 COMMANDS = ["echo one > first.txt", "cat first.txt", "cat first.txt first.txt > second.txt"]
 STEPS = [
     {
@@ -27,9 +30,17 @@ name = "hearth"
 base_url = "{url}/v1"
 env_key = "HEARTH_KEY"
 wire_api = "responses"
+stream_idle_timeout_ms = {idle_ms}
+stream_max_retries = 0
 """
+# Longer than the interval of the gateway's pings, which is 10 seconds.
+IDLE_SECONDS = 14
 
-pytestmark = pytest.mark.parametrize("gateway", [STEPS], indirect=True)
+
+@pytest.fixture
+def gateway(tmp_path: Path) -> Iterator[Scripted]:
+    with serve_scripted(tmp_path, STEPS) as started:
+        yield started
 
 
 def run(command: list[str], home: Path, **variables: str) -> str:
@@ -51,15 +62,16 @@ def run(command: list[str], home: Path, **variables: str) -> str:
     return finished.stdout
 
 
-def assert_prefixes_are_stable(gateway: Gateway) -> None:
+def assert_prefixes_are_stable(gateway: Scripted) -> None:
     """Checks that each request after a tool call repeats at least 95% of what the engine knows."""
-    later = [request for request in gateway.requests() if "<tool_response>" in request["prompt"]]
+    later = [request for request in ask(f"{gateway.engine}/requests") if "<tool_response>" in request["prompt"]]
     assert len(later) >= len(COMMANDS)
+    print(f"lowest share of cached tokens: {min(request['cached'] / request['tokens'] for request in later):.1%}")
     for request in later:
         assert request["cached"] >= 0.95 * request["tokens"], request["prompt"][request["cached"] :][:1_000]
 
 
-def test_claude_code(gateway: Gateway, tmp_path: Path):
+def test_claude_code(gateway: Scripted, tmp_path: Path):
     command = ["claude", "-p", TASK, "--dangerously-skip-permissions"]
     output = run(
         command,
@@ -67,7 +79,6 @@ def test_claude_code(gateway: Gateway, tmp_path: Path):
         ANTHROPIC_BASE_URL=gateway.url,
         ANTHROPIC_AUTH_TOKEN="-",
         ANTHROPIC_MODEL=MODEL,
-        ANTHROPIC_DEFAULT_HAIKU_MODEL=MODEL,
         CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC="1",
         CLAUDE_CODE_GATEWAY_HINT_HEADERS="1",
         # The agent runs as root in containers.
@@ -77,10 +88,28 @@ def test_claude_code(gateway: Gateway, tmp_path: Path):
     assert_prefixes_are_stable(gateway)
 
 
-def test_codex(gateway: Gateway, tmp_path: Path):
-    home = tmp_path / "home"
+def run_codex(url: str, home: Path) -> None:
     (home / ".codex").mkdir(parents=True)
-    (home / ".codex/config.toml").write_text(CODEX.format(model=MODEL, url=gateway.url))
+    (home / ".codex/config.toml").write_text(CODEX.format(model=MODEL, url=url, idle_ms=1_000 * IDLE_SECONDS))
     command = ["codex", "exec", "--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox", TASK]
     assert "All steps are done." in run(command, home)
+
+
+def test_codex(gateway: Scripted, tmp_path: Path):
+    run_codex(gateway.url, tmp_path / "home")
     assert_prefixes_are_stable(gateway)
+
+
+def test_codex_waits_longer_than_its_idle_timeout(gateway: Scripted, tmp_path: Path):
+    # Codex starts its timer with the first ping, after 5 seconds.
+    waits_s = [5 + IDLE_SECONDS + 3]
+
+    def answer(path: str, body: Any) -> tuple[int, str]:
+        if path == "/v1/chat/completions" and waits_s:
+            time.sleep(waits_s.pop())
+        return send(gateway.engine + path, body)
+
+    (folder := tmp_path / "slow").mkdir()
+    with serve_proxy(answer) as engine, serve_gateway(engine, folder) as url:
+        run_codex(url, folder / "home")
+    assert not waits_s
