@@ -277,7 +277,7 @@ test-releases: test-vllm test-sglang test-lmcache
 
 # Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex and real nodes.
 test-agents: setup-python-dev vllm-environment
-	tests/agents/install.sh "$(AGENTS_DIR)"
+	tests/agents/setup/install.sh "$(AGENTS_DIR)"
 	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
 	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
 		SGLANG_DIR="$(SGLANG_DIR)" env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" \

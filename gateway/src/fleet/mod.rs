@@ -7,6 +7,7 @@ mod registration;
 mod served_model;
 
 use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
@@ -35,8 +36,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// Failed health checks in a row after which an engine counts as down. One is too few, because a busy engine may answer
 /// late.
 const FAILURES_MAX: u32 = 3;
-/// Shortest time between two checks of an engine's template that wrong predictions cause.
-const RECHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// Time between two checks of an engine's template: after a wrong prediction, and otherwise.
+const RECHECK_INTERVAL: Range<Duration> = Duration::from_secs(60)..Duration::from_secs(600);
 
 /// Which engines the gateway uses, and how it reaches them and the router.
 #[derive(Debug, Clone, PartialEq)]
@@ -352,7 +353,8 @@ impl FollowedEngine {
         let previous = self.checks.get(&model.id);
         if let Some(CheckedModel { check, candidates: before, checked_at: Some(at) }) = previous
             && before.iter().map(Arc::as_ptr).eq(candidates.iter().map(Arc::as_ptr))
-            && (at.elapsed() < RECHECK_INTERVAL || !self.engine.replace_misprediction(false))
+            && at.elapsed() < RECHECK_INTERVAL.end
+            && (at.elapsed() < RECHECK_INTERVAL.start || !self.engine.replace_misprediction(false))
         {
             return Arc::clone(check);
         }

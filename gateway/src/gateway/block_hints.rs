@@ -50,11 +50,11 @@ pub(super) struct ContinuedPrompt {
 }
 
 /// Returns the prefixes of a prompt with `tokens` tokens that should be retained. `prefix_tokens` returns the number of tokens
-/// in the tools and the first items of the conversation.
+/// up to a [`MarkerPosition::Items`].
 pub(super) fn prefixes_to_retain(
     request: &GenerateRequest,
     tokens: usize,
-    prefix_tokens: impl Fn(usize) -> usize,
+    prefix_tokens: impl Fn(usize, usize) -> usize,
 ) -> Vec<RetainedPrefix> {
     let (conversation, mut prefixes) = (&request.conversation, Vec::new());
     // Templates show the tools beside the instructions, in either order, so both form one prefix.
@@ -62,17 +62,18 @@ pub(super) fn prefixes_to_retain(
     let mut item_markers = 0..MARKERS_MAX;
     for marker in request.hints.markers.iter().rev() {
         let tokens = match marker.end {
-            MarkerPosition::Items(_) if item_markers.next().is_none() => continue,
-            MarkerPosition::Items(items) => prefix_tokens(items.max(instructions)),
+            MarkerPosition::Items(..) if item_markers.next().is_none() => continue,
+            MarkerPosition::Items(0, _) => prefix_tokens(instructions, usize::MAX),
+            MarkerPosition::Items(items, parts) => prefix_tokens(items, parts),
             MarkerPosition::Tokens(end) => end.min(tokens),
-            MarkerPosition::Prompt => prefix_tokens(usize::MAX).max(tokens),
+            MarkerPosition::Prompt => prefix_tokens(usize::MAX, usize::MAX).max(tokens),
         };
         prefixes.push(RetainedPrefix { tokens, duration: marker.duration, is_marked: true });
     }
     let unmarked = |tokens, duration| RetainedPrefix { tokens, duration, is_marked: false };
     let has_tools = !conversation.tools.is_empty();
     if has_tools || instructions > 0 {
-        prefixes.push(unmarked(prefix_tokens(instructions), INSTRUCTIONS_DURATION));
+        prefixes.push(unmarked(prefix_tokens(instructions, usize::MAX), INSTRUCTIONS_DURATION));
     }
     // Engines accept hints only with a request, before it is known whether the answer calls a tool.
     prefixes.extend(

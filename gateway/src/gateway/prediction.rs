@@ -9,9 +9,9 @@ use serde_json::{Map, Value};
 
 use crate::fleet::ServedModel;
 use crate::model::{ChatInput, LONG_PROMPT_BYTES, PROMPT_BYTES_MAX};
-use crate::protocols::GenerateRequest;
 use crate::protocols::chat::template_arguments;
 use crate::protocols::conversation::{Conversation, Item, ItemContent, Part, ToolDefinition};
+use crate::protocols::{ErrorKind, GenerateRequest};
 use crate::sessions::PromptSource;
 use crate::tenants::Tenant;
 
@@ -33,6 +33,8 @@ pub(super) struct Prompt {
     pub(super) source: PromptSource,
     /// Whether the engine must report exactly this number of tokens.
     pub(super) is_exact: bool,
+    /// Whether an engine did not tokenize the prompt in time.
+    pub(super) is_late: bool,
     /// The time that the tokenizer or the engine took.
     pub(super) tokenization: Duration,
 }
@@ -77,24 +79,32 @@ impl Predictor<'_> {
         (json, prompt)
     }
 
-    /// Returns how many tokens of the `prompt` come from the tools and the first `items` items. `digests` are those of the
-    /// request's turn. Returns the length of the prompt if that is unknown, so that no shared block counts as the session's own.
-    pub(super) fn prefix_tokens(&self, prompt: &Prompt, digests: &[u64], items: usize) -> usize {
-        let (Conversation { tools, items: all }, mut fields) =
-            (&self.request.conversation, self.request.fields.clone());
+    /// Returns how many tokens of the `prompt` come from the tools and the first `items` items, of which the last one counts
+    /// with its first `parts` parts. `digests` are those of the request's turn. Returns the length of the prompt if the
+    /// number is unknown, so that no shared block counts as the session's own.
+    pub(super) fn prefix_tokens(
+        &self,
+        prompt: &Prompt,
+        digests: &[u64],
+        items: usize,
+        parts: usize,
+    ) -> usize {
+        let (Conversation { tools, items: all }, fields) = (&self.request.conversation, &self.request.fields);
         let items = items.min(all.len());
-        let key = FxBuildHasher.hash_one((
-            &self.served.name,
-            prompt.source,
-            template_arguments(&fields),
-            &digests[..=items],
-        ));
+        let shortened = all[..items].last().and_then(|last| last.content.shortened(parts));
+        let whole = items - usize::from(shortened.is_some());
+        let content = (template_arguments(fields), &digests[..=whole], &shortened);
+        let key = FxBuildHasher.hash_one((&self.served.name, prompt.source, content));
         // Agents mark the end of their previous prompt, so its length is remembered too.
         let count = self.tenant.memory().prefix_tokens.optionally_get_with(key, || {
-            if items == all.len() {
+            if whole == all.len() {
                 return Some(prompt.tokens.len());
             }
-            let mut prefix = Conversation { tools: tools.clone(), items: all[..items].to_vec() };
+            let (mut prefix, mut fields) =
+                (Conversation { tools: tools.clone(), items: all[..items].to_vec() }, fields.clone());
+            if let Some(shortened) = shortened {
+                prefix.items[whole].content = shortened;
+            }
             if !prefix.items.iter().any(|item| matches!(item.content, ItemContent::User(_))) {
                 // Some templates refuse a conversation without a user, or show the tools in the first user message.
                 prefix.items.push(Item::new(None, ItemContent::User(vec![Part::Text(UNKNOWN_TEXT.into())])));
@@ -138,6 +148,7 @@ impl Predictor<'_> {
                 tokens,
                 source: PromptSource::Engine,
                 is_exact: false,
+                is_late: false,
                 tokenization: Duration::ZERO,
             };
         }
@@ -166,13 +177,21 @@ impl Predictor<'_> {
                 .ok()
         });
         let (began, salt) = (Instant::now(), self.request.hints.cache_salt.as_deref().unwrap_or_default());
-        let from_engine = || {
+        let mut is_late = false;
+        let mut from_engine = || {
             // The limit keeps a tenant from occupying all threads while an engine is slow.
             let _permit = memory.tokenizing.try_acquire().ok().filter(|_| first <= PromptSource::Engine)?;
             let engine = self.served.tokenizing_engine(&self.tenant.settings.engines)?;
-            tokio::runtime::Handle::current()
-                .block_on(engine.tokenize(&self.served.base, conversation, fields))
-                .ok()
+            let tokens = tokio::runtime::Handle::current().block_on(engine.tokenize(
+                &self.served.base,
+                conversation,
+                fields,
+            ));
+            is_late = tokens.as_ref().is_err_and(|error| error.kind == ErrorKind::Overloaded);
+            if is_late {
+                engine.advise("/tokenize did not answer in time, so such sessions stay on their engines; set --model-folder");
+            }
+            tokens.ok()
         };
         let estimate = || json.as_chunks().0.iter().map(|bytes| u32::from_le_bytes(*bytes)).collect();
         let from_files = files.zip(text).and_then(|(files, text)| files.tokenize(&text, salt).ok());
@@ -180,6 +199,12 @@ impl Predictor<'_> {
         let (tokens, source) = (from_files.map(|tokens| (tokens, PromptSource::Files)))
             .or_else(|| Some((from_engine()?, PromptSource::Engine)))
             .unwrap_or_else(|| (estimate(), PromptSource::Estimate));
-        Prompt { tokens, source, is_exact: source != PromptSource::Estimate, tokenization: began.elapsed() }
+        Prompt {
+            tokens,
+            source,
+            is_exact: source != PromptSource::Estimate,
+            is_late,
+            tokenization: began.elapsed(),
+        }
     }
 }

@@ -86,11 +86,14 @@ impl Gateway {
         let predictor =
             Predictor { served: &served, tenant: &tenant, request: &request, rewrites: policy.rewrites };
         let (conversation, prompt) = predictor.predict(turn.findings().source);
-        let prefix_tokens = |items| predictor.prefix_tokens(&prompt, &turn.digests, items);
+        if prompt.is_late {
+            turn.update_findings(|findings| findings.source = PromptSource::Estimate);
+        }
+        let prefix_tokens = |items, parts| predictor.prefix_tokens(&prompt, &turn.digests, items, parts);
         // Without nodes, the engines have no connector that uses hints, and vLLM warns about each of them.
         let has_nodes = served.placement.has_router() && request.protocol != Protocol::Embeddings;
         let mut hints = match has_nodes {
-            true => BlockHints::new(&request, &turn, || prefix_tokens(turn.shared_items)),
+            true => BlockHints::new(&request, &turn, || prefix_tokens(turn.shared_items, usize::MAX)),
             false => BlockHints::default(),
         };
         let prefixes = prefixes_to_retain(&request, prompt.tokens.len(), prefix_tokens);
@@ -157,6 +160,8 @@ impl Gateway {
             remove_attribution(&mut request.conversation);
         }
         request.hints.cache_salt = tenant.cache_salt(request.hints.cache_salt.as_deref());
+        let priority = &mut request.hints.precedence.priority;
+        *priority = tenant.settings.priority_max.unwrap_or(i64::MAX).min(*priority);
         Ok(served)
     }
 

@@ -35,7 +35,7 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
         let markers = request.hints.markers.len();
         request.hints.take_markers(&mut message, 0);
         request.conversation.items.extend(parse_message(index, message)?);
-        request.hints.move_markers(markers, request.conversation.items.len());
+        request.hints.move_markers(markers, request.conversation.items.len(), None);
     }
     if request.conversation.items.is_empty() {
         return Err(ApiError::invalid("`messages` is empty"));

@@ -228,17 +228,9 @@ impl Conversation {
 
     /// Replaces the media in the first `items` items by texts.
     pub fn replace_media(&mut self, items: usize, mut text_for: impl FnMut(&Value) -> String) {
-        for item in self.items.iter_mut().take(items) {
-            let (ItemContent::System(parts)
-            | ItemContent::User(parts)
-            | ItemContent::ToolResult { parts, .. }) = &mut item.content
-            else {
-                continue;
-            };
-            for part in parts {
-                if let Part::Media(media) = part {
-                    *part = Part::Text(text_for(media));
-                }
+        for part in self.items.iter_mut().take(items).filter_map(|item| item.content.parts_mut()).flatten() {
+            if let Part::Media(media) = part {
+                *part = Part::Text(text_for(media));
             }
         }
     }
@@ -270,12 +262,31 @@ impl Conversation {
 }
 
 impl ItemContent {
+    /// Returns the parts of an input; `None` for what the model generated.
+    pub fn parts_mut(&mut self) -> Option<&mut Vec<Part>> {
+        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
+            return None;
+        };
+        Some(parts)
+    }
+
+    fn parts(&self) -> &[Part] {
+        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
+            return &[];
+        };
+        parts
+    }
+
+    /// Returns the item with only its first `count` parts; `None` if it has no more than these.
+    pub fn shortened(&self, count: usize) -> Option<Self> {
+        let mut shortened = (count < self.parts().len()).then(|| self.clone())?;
+        shortened.parts_mut()?.truncate(count);
+        Some(shortened)
+    }
+
     /// Whether the item has an image or other media, which an engine has to process.
     pub fn has_media(&self) -> bool {
-        let (Self::System(parts) | Self::User(parts) | Self::ToolResult { parts, .. }) = self else {
-            return false;
-        };
-        parts.iter().any(|part| matches!(part, Part::Media(_)))
+        self.parts().iter().any(|part| matches!(part, Part::Media(_)))
     }
 
     /// Whether the model generated it.

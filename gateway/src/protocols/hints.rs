@@ -152,8 +152,8 @@ pub struct CacheMarker {
 /// The end of a marked prefix.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MarkerPosition {
-    /// After the tools and this number of items.
-    Items(usize),
+    /// After the tools and this number of items, of which the last one counts only with this number of parts.
+    Items(usize, usize),
     /// After this number of tokens.
     Tokens(usize),
     /// At the end of the prompt.
@@ -161,9 +161,9 @@ pub enum MarkerPosition {
 }
 
 impl CacheMarker {
-    /// Returns a marker with a `ttl` such as `5m`, `1h` or `90s`.
+    /// Returns a marker with a `ttl` such as `5m`, `1h` or `90s`, or a number of seconds.
     fn new(end: MarkerPosition, ttl: &Value, default: Duration) -> Self {
-        let duration = ttl.as_str().and_then(parse_duration).unwrap_or(default);
+        let duration = parse_duration(ttl).unwrap_or(default);
         Self { end, duration: duration.min(CACHE_DURATION_MAX) }
     }
 
@@ -181,15 +181,13 @@ impl CacheMarker {
     }
 }
 
-fn parse_duration(text: &str) -> Option<Duration> {
-    let (count, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let seconds = match unit {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3_600,
-        _ => return None,
-    };
-    Some(Duration::from_secs(u64::from(count.parse::<u32>().ok()?) * seconds))
+fn parse_duration(ttl: &Value) -> Option<Duration> {
+    let text = ttl.as_str().map_or_else(|| ttl.to_string(), str::to_owned);
+    let units = [("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0), ("", 1.0)];
+    let seconds = units
+        .iter()
+        .find_map(|(unit, seconds)| Some(text.strip_suffix(unit)?.parse::<f64>().ok()? * seconds));
+    Duration::try_from_secs_f64(seconds?).ok()
 }
 
 fn text_of(value: &Value) -> Option<String> {
@@ -213,7 +211,13 @@ impl RequestHints {
         let mut take = |name| fields.take(name).unwrap_or_default();
         let mut hints = Self::from_nvext(&nvext);
         hints.precedence.priority = take("priority").as_i64().unwrap_or(hints.precedence.priority);
-        hints.cache_salt = text_of(&take("cache_salt")).or(hints.cache_salt);
+        // A salt of another type separates the cache too, because its client relies on that.
+        let salt = take("cache_salt");
+        hints.cache_salt = if salt.is_string() || salt.is_null() {
+            text_of(&salt).or(hints.cache_salt)
+        } else {
+            Some(salt.to_string())
+        };
         let (control, options) = (take("cache_control"), take("prompt_cache_options"));
         let retention = take("prompt_cache_retention");
         for (is_set, ttl, default) in [
@@ -258,24 +262,34 @@ impl RequestHints {
             [("cache_control", CACHE_DURATION), ("prompt_cache_breakpoint", BREAKPOINT_DURATION)]
         {
             if let Some(marker @ Value::Object(_)) = fields.shift_remove(name) {
-                self.markers.push(CacheMarker::new(MarkerPosition::Items(items), &marker["ttl"], default));
+                self.markers.push(CacheMarker::new(
+                    MarkerPosition::Items(items, usize::MAX),
+                    &marker["ttl"],
+                    default,
+                ));
             }
         }
         let contents = fields.iter_mut().filter(|(name, _)| *name == "content" || *name == "output");
-        for part in contents.filter_map(|(_, parts)| parts.as_array_mut()).flatten() {
+        for (index, part) in contents.filter_map(|(_, parts)| parts.as_array_mut()).flatten().enumerate() {
+            let first = self.markers.len();
             self.take_markers(part, items);
+            self.move_markers(first, items, Some(index + 1));
         }
     }
 
-    /// Moves the markers from the index `first` on to the end of the first `items` items.
-    pub(super) fn move_markers(&mut self, first: usize, items: usize) {
-        self.markers[first..].iter_mut().for_each(|marker| marker.end = MarkerPosition::Items(items));
+    /// Moves the markers from the index `first` on to the last of `items` items, and to the end of its first `parts` parts.
+    pub(super) fn move_markers(&mut self, first: usize, items: usize, parts: Option<usize>) {
+        for marker in &mut self.markers[first..] {
+            if let MarkerPosition::Items(_, before) = marker.end {
+                marker.end = MarkerPosition::Items(items, parts.unwrap_or(before));
+            }
+        }
     }
 
     /// Moves the markers of items behind `count` items that are inserted before them.
     pub fn shift_markers(&mut self, count: usize) {
         for marker in &mut self.markers {
-            if let MarkerPosition::Items(items) = &mut marker.end {
+            if let MarkerPosition::Items(items, _) = &mut marker.end {
                 *items += count;
             }
         }

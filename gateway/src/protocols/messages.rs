@@ -154,7 +154,8 @@ fn read_content(
             | (Some(ItemContent::User(parts)), Some(ItemContent::User(more))) => parts.extend(more),
             (_, content) => items.extend(content.map(|content| Item::new(message, content))),
         }
-        hints.move_markers(markers, items.len());
+        let parts = items.last_mut().and_then(|last| last.content.parts_mut()).map(|parts| parts.len());
+        hints.move_markers(markers, items.len(), parts);
     }
     Ok(())
 }

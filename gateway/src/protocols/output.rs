@@ -33,7 +33,7 @@ pub enum StopReason {
     EndOfTurn,
     /// The answer ends with tool calls.
     ToolCalls,
-    /// The limit of tokens is reached.
+    /// The answer is incomplete, usually because the limit of tokens is reached.
     Length,
     /// One of the stop sequences of the request was generated.
     StopSequence(String),
@@ -161,6 +161,10 @@ pub struct OutputReader {
     waiting: VecDeque<(Option<u64>, OutputEvent)>,
     last_index: Option<u64>,
     has_calls: bool,
+    /// Whether the engine has sent output that fits no item.
+    has_lost_output: bool,
+    /// Whether the client receives only the items, and not the engine's JSON.
+    is_translated: bool,
     answer_bytes: usize,
 }
 
@@ -168,14 +172,21 @@ impl OutputReader {
     /// Returns a reader for the answer to a request, which retains the first `retained_tokens` tokens of its prompt. The id of
     /// the first call receives `id_suffix`.
     pub fn new(request: &GenerateRequest, id_suffix: &str, retained_tokens: usize) -> Self {
-        let keeps_logprobs = request.protocol.is_translated() && request.fields.contains_key("logprobs");
-        Self { id_suffix: id_suffix.to_owned(), keeps_logprobs, retained_tokens, ..Self::default() }
+        let is_translated = request.protocol.is_translated();
+        let keeps_logprobs = is_translated && request.fields.contains_key("logprobs");
+        Self {
+            id_suffix: id_suffix.to_owned(),
+            keeps_logprobs,
+            retained_tokens,
+            is_translated,
+            ..Self::default()
+        }
     }
 
     /// Returns the events in a chunk or a body, and completes the ids of the calls in it. Sets why the `answer` stopped.
     ///
     /// # Errors
-    /// [`ErrorKind::EngineFailed`]: the answer is too long.
+    /// [`ErrorKind::EngineFailed`]: the answer is too long, or cannot be translated.
     pub fn read(&mut self, chunk: &mut Value, answer: &mut Answer) -> Result<Vec<OutputEvent>, ApiError> {
         let mut events = Vec::new();
         let choices = chunk.get_mut("choices").and_then(Value::as_array_mut).into_iter().flatten();
@@ -183,6 +194,8 @@ impl OutputReader {
         let Some(choice) = first.next().and_then(Value::as_object_mut) else { return Ok(events) };
         let part = if choice.contains_key("message") { "message" } else { "delta" };
         if let Some(delta) = choice.get_mut(part) {
+            let is_text = |name: &str| delta[name].is_string() || delta[name].is_null();
+            self.has_lost_output |= !(delta.is_object() || delta.is_null()) || !is_text("content");
             let reasoning = text_of(&delta["reasoning_content"]).or_else(|| text_of(&delta["reasoning"]));
             let texts =
                 [reasoning.map(OutputEvent::Reasoning), text_of(&delta["content"]).map(OutputEvent::Text)];
@@ -204,13 +217,18 @@ impl OutputReader {
             return Err(ApiError { message, kind: ErrorKind::EngineFailed });
         }
         let finish_reason = choice.get("finish_reason").and_then(Value::as_str);
+        if self.is_translated && self.has_lost_output {
+            let message = "the engine sent output that is neither text nor a call with a name".into();
+            return Err(ApiError { message, kind: ErrorKind::EngineFailed });
+        }
         self.release(finish_reason.is_some(), &mut events);
         if let Some(reason) = finish_reason {
             // vLLM calls this field `stop_reason`, and SGLang `matched_stop`.
             let sequence =
                 ["stop_reason", "matched_stop"].iter().find_map(|name| text_of(choice.get(*name)?));
             answer.stop = match sequence {
-                _ if reason == "length" => StopReason::Length,
+                // Engines also end an answer that repeats itself.
+                _ if !matches!(reason, "stop" | "tool_calls" | "function_call") => StopReason::Length,
                 _ if self.has_calls => StopReason::ToolCalls,
                 Some(sequence) => StopReason::StopSequence(sequence),
                 None => StopReason::EndOfTurn,
@@ -255,7 +273,10 @@ impl OutputReader {
     /// Adds the start of a call, or more of its arguments.
     fn add_call(&mut self, call: &mut Value, events: &mut Vec<OutputEvent>) {
         let name = text_of(&call["function"]["name"]);
-        let arguments = text_of(&call["function"]["arguments"]).unwrap_or_default();
+        let arguments = match &call["function"]["arguments"] {
+            object @ Value::Object(_) => object.to_string(),
+            text => text_of(text).unwrap_or_default(),
+        };
         self.answer_bytes += arguments.len();
         // The calls of a whole body have no index, or all the same one.
         let next = self.last_index.map_or(0, |last| last.saturating_add(name.is_some().into()));
@@ -279,6 +300,8 @@ impl OutputReader {
             self.answer_bytes += size_of::<ToolCall>() + id.len() + name.len();
             self.waiting.push_back((Some(index), OutputEvent::ToolCall(ToolCall { id, name, arguments })));
             (self.last_index, self.has_calls) = (Some(index), true);
+        } else {
+            self.has_lost_output |= !arguments.trim().is_empty();
         }
     }
 

@@ -69,7 +69,7 @@ pub(super) fn parse(fields: &mut Fields, request: &mut GenerateRequest) -> Resul
         conversation.items.push(Item::new(None, ItemContent::System(vec![Part::Text(instructions)])));
     }
     reply.previous_response = fields.optional("previous_response_id")?;
-    reply.is_stored = fields.take("store") != Some(Value::Bool(false));
+    reply.is_stored = fields.optional("store")?.unwrap_or(true);
     match fields.take("input") {
         None if reply.previous_response.is_some() => {}
         Some(Value::Array(items)) => {

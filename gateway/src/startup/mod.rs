@@ -128,7 +128,8 @@ fn tls_for_clients(gateway: &Arc<Gateway>) -> anyhow::Result<Arc<ServerConfig>> 
         .with_safe_default_protocol_versions()?
         .with_no_client_auth()
         .with_cert_resolver(Arc::new(LatestCertificate(Arc::clone(gateway))));
-    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    // With HTTP/2, some clients lose an error that is sent before their body has been read.
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
     Ok(Arc::new(config))
 }
 

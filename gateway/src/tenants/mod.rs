@@ -38,6 +38,8 @@ pub struct TenantSettings {
     pub tokens_per_minute: Option<u32>,
     /// Limit of requests at a time for each model. Further requests wait.
     pub concurrent_requests: Option<usize>,
+    /// Limit of the priority of requests, with which they overtake those of other tenants in engines.
+    pub priority_max: Option<i64>,
     /// Limit of tokens whose blocks are evicted later than others. The default is the tenant's share of `retained_percent`.
     pub retained_tokens: Option<usize>,
     /// The tenant's share of the engines while requests wait, and of the budget for retention, relative to the other tenants. The default is 1.

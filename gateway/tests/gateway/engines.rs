@@ -200,6 +200,7 @@ async fn an_endless_or_invalid_answer_ends_with_an_error() {
         .into_response(),
         Some(1) => endless(" ".repeat(100_000)).into_response(),
         Some(2) => "[1]".into_response(),
+        Some(5) => r#"{"choices": [{"message": {"content": 5}, "finish_reason": "stop"}]}"#.into_response(),
         Some(3) => r#"{"choices": [{"finish_reason": "stop"}]}"#.into_response(),
         _ => yes(),
     };
@@ -212,9 +213,9 @@ async fn an_endless_or_invalid_answer_ends_with_an_error() {
             .rfind(|line| !line.is_empty())
             .is_some_and(|last| last.contains("an answer of more than"))
     );
-    for seed in 1..5 {
+    for seed in 1..=5 {
         assert_eq!(
-            engines.ask(json!({ "seed": seed, "stream": false })).await.status,
+            engines.gateway.ask(PATHS[2], &question(json!({ "seed": seed, "stream": false }))).await.status,
             StatusCode::BAD_GATEWAY,
             "{seed}"
         );

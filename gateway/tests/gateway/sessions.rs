@@ -181,6 +181,23 @@ async fn the_markers_of_every_api_retain_the_prompt_unless_retention_is_off() {
 }
 
 #[tokio::test]
+async fn a_marker_within_a_message_retains_only_the_parts_before_it() {
+    let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
+    for (path, field) in PATHS.into_iter().zip(["messages", "input", "messages"]) {
+        let document = json!({ "type": "text", "text": "d".repeat(500), "cache_control": { "ttl": "1.5h" } });
+        let content = json!([document, { "type": "text", "text": path.repeat(100) }]);
+        let (_, request) = fixture
+            .exchange(path, &json!({ "model": MODEL, field: [{ "role": "user", "content": content }] }), &[])
+            .await;
+        assert_eq!(
+            retained(&request.body),
+            [(0, Some(tokens_of(&[("user", "")]) - 2 + 500), 5_400)],
+            "{path}"
+        );
+    }
+}
+
+#[tokio::test]
 async fn each_part_of_an_agents_prompt_has_its_longest_retention() {
     let fixture = Fixture::start_with(1, WITH_NODES, yes).await;
     let mut body = agent_request(PATHS[2], &["a"]);

@@ -5,7 +5,7 @@ set -euo pipefail
 
 here="$(cd "$(dirname "$0")" && pwd)"
 folder="$1"
-"$here/../../scripts/venv.sh" "$folder" "$here/requirements.txt"
+"$here/../../../scripts/venv.sh" "$folder" "$here/requirements.txt"
 [ -d "$folder/templates" ] || "$folder/venv/bin/python" "$here/templates.py" "$folder/templates"
 
 PATH="$folder/conda/bin:$PATH"
