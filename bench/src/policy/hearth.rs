@@ -6,7 +6,7 @@ use hearth_proto::{Priority, Retention};
 use hearth_store::model::TierModel;
 
 use super::cache::SimulatedCache;
-use super::trace::{BlockTrace, CacheRequest, SessionGaps};
+use super::trace::{BlockTrace, CacheRequest};
 
 pub(super) struct HearthPolicy<'a> {
     trace: &'a BlockTrace,
@@ -14,9 +14,13 @@ pub(super) struct HearthPolicy<'a> {
     hints: AgentHints,
     /// The last blocks of the latest request of each session.
     latest: HashMap<u32, Vec<u32>>,
-    gaps: SessionGaps,
-    /// The end of each retention, in microseconds.
-    retained_until: HashMap<u32, u64>,
+    /// The gateway's budget in blocks. All sessions belong to one tenant.
+    retained_max: usize,
+    /// For each block, the end of its retention in microseconds, and whether a marker pays for it. The end is 0 without one.
+    retentions: Vec<(u64, bool)>,
+    /// The blocks with a retention, and the number of those that markers pay for.
+    retained: (Vec<u32>, usize),
+    next_sweep_us: u64,
 }
 
 /// The hints of a harness about the blocks of its sessions.
@@ -24,12 +28,10 @@ pub(super) struct HearthPolicy<'a> {
 pub(super) struct AgentHints {
     /// Demotes the blocks of a session when it ends, except for the setup that sessions share.
     pub(super) demotes_ended: bool,
-    /// Retains that setup for an hour.
-    pub(super) retains_setup: bool,
+    /// Retains that setup and each conversation, as the gateway does for requests with tools.
+    pub(super) retains_unmarked: bool,
     /// Retains each prompt for five minutes, as the markers `cache_control` of Claude Code request.
     pub(super) retains_marked: bool,
-    /// Retains a conversation for twice the time that its tools usually take.
-    pub(super) retains_tool_calls: bool,
     /// Demotes the blocks of a request that the next one of its session lacks.
     pub(super) demotes_replaced: bool,
 }
@@ -38,38 +40,57 @@ pub(super) struct AgentHints {
 const REMEMBERED_BLOCKS: usize = 2_048;
 /// Default duration of a marker in Anthropic's API.
 const MARKED_MS: u64 = 300_000;
-const SETUP_MS: u64 = 3_600_000;
-/// The gateway's default limit for the retained tokens of a tenant. All sessions belong to one.
-const RETAINED_TOKENS_MAX: usize = 1_000_000;
+/// The gateway's durations for instructions and for conversations with tools.
+const SETUP_MS: u64 = 600_000;
+const TOOL_CALL_MS: u64 = 45_000;
+/// The gateway's default budget, in percent of the capacity.
+const RETAINED_PERCENT: usize = 5;
+/// Interval at which expired retentions leave the budget.
+const SWEEP_US: u64 = 5_000_000;
 /// Priority of retained blocks. That of others is 35.
-const RETAINED: u8 = 50;
+const RETAINED: u8 = 90;
 
 impl<'a> HearthPolicy<'a> {
     pub(super) fn new(trace: &'a BlockTrace, capacity: usize, hints: AgentHints) -> Self {
-        let capacity = u32::try_from(capacity).expect("a trace has fewer than 2^32 blocks");
         Self {
             trace,
-            tier: TierModel::new(capacity),
+            tier: TierModel::new(u32::try_from(capacity).expect("a trace has fewer than 2^32 blocks")),
             hints,
             latest: HashMap::new(),
-            gaps: SessionGaps::default(),
-            retained_until: HashMap::new(),
+            retained_max: capacity * RETAINED_PERCENT / 100,
+            retentions: vec![(0, false); trace.parents.len()],
+            retained: (Vec::new(), 0),
+            next_sweep_us: 0,
         }
     }
 
-    /// Retains blocks, unless that would exceed the limit.
-    fn retain(&mut self, blocks: &[u32], duration_ms: u64, now_us: u64) {
-        self.retained_until.retain(|_, until_us| *until_us > now_us);
-        let new = blocks.iter().filter(|block| !self.retained_until.contains_key(block)).count();
-        if (self.retained_until.len() + new) * self.trace.block_tokens > RETAINED_TOKENS_MAX {
+    /// Retains blocks by the rules of the gateway's budget: all or none, and marked ones whatever the others use.
+    fn retain(&mut self, blocks: &[u32], duration_ms: u64, is_marked: bool, now_us: u64) {
+        let (retentions, (retained, marked)) = (&mut self.retentions, &mut self.retained);
+        if now_us >= self.next_sweep_us {
+            for block in
+                retained.extract_if(.., |block| retentions[*block as usize].0 <= now_us).collect::<Vec<_>>()
+            {
+                *marked -= usize::from(std::mem::take(&mut retentions[block as usize]).1);
+            }
+            self.next_sweep_us = now_us + SWEEP_US;
+        }
+        let until_us = now_us + 1_000 * duration_ms;
+        let is_paid =
+            |(end_us, by_marker): (u64, bool)| end_us > 0 && (!is_marked || by_marker || end_us >= until_us);
+        let free = self.retained_max.saturating_sub(if is_marked { *marked } else { retained.len() });
+        if blocks.iter().filter(|block| !is_paid(retentions[**block as usize])).nth(free).is_some() {
             return;
         }
-        let priority = Priority::new(RETAINED).expect("50 is between 0 and 100");
-        let retention = Retention { priority, duration_ms: Some(duration_ms) };
+        let priority = Priority::new(RETAINED).expect("90 is between 0 and 100");
         for block in blocks {
-            self.tier.retain(*block, retention, now_us);
-            let until_us = self.retained_until.entry(*block).or_default();
-            *until_us = (now_us + 1_000 * duration_ms).max(*until_us);
+            let entry = &mut retentions[*block as usize];
+            retained.extend((entry.0 == 0).then_some(*block));
+            let becomes_marked = is_marked && !is_paid(*entry);
+            *marked += usize::from(becomes_marked);
+            *entry = (entry.0.max(until_us), entry.1 || becomes_marked);
+            let duration_ms = Some((entry.0 - now_us).div_ceil(1_000));
+            self.tier.retain(*block, Retention { priority, duration_ms }, now_us);
         }
     }
 }
@@ -89,16 +110,15 @@ impl SimulatedCache for HearthPolicy<'_> {
                 self.tier.insert(*block, depth, Retention::default(), request.at_us);
             }
         }
-        if self.hints.retains_setup {
-            self.retain(&chain[..setup], SETUP_MS, request.at_us);
-        }
-        if self.hints.retains_marked {
-            self.retain(chain, MARKED_MS, request.at_us);
-        }
-        if self.hints.retains_tool_calls
-            && let Some(gap_us) = self.gaps.expected_us(request)
-        {
-            self.retain(chain, 2 * gap_us / 1_000, request.at_us);
+        for (is_on, blocks, duration_ms, is_marked) in [
+            (self.hints.retains_marked, &chain[..setup], MARKED_MS, true),
+            (self.hints.retains_marked, chain, MARKED_MS, true),
+            (self.hints.retains_unmarked, &chain[..setup], SETUP_MS, false),
+            (self.hints.retains_unmarked, chain, TOOL_CALL_MS, false),
+        ] {
+            if is_on {
+                self.retain(blocks, duration_ms, is_marked, request.at_us);
+            }
         }
         if self.hints.demotes_replaced {
             let latest = chain[chain.len().saturating_sub(REMEMBERED_BLOCKS)..].to_vec();

@@ -1,6 +1,6 @@
 //! Workloads for simulated caches: requests in order of time, each with a chain of numbered blocks.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::time::Duration;
 
 use hearth_proto::Priority;
@@ -23,8 +23,6 @@ pub(super) struct CacheRequest {
 /// All requests, and the tree of their blocks. Block 0 is the root and not a real block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BlockTrace {
-    /// Tokens in a block; 0 if the trace has no workload.
-    pub(super) block_tokens: usize,
     pub(super) parents: Vec<u32>,
     pub(super) depths: Vec<u32>,
     pub(super) requests: Vec<CacheRequest>,
@@ -41,7 +39,7 @@ impl BlockTrace {
     /// begins when the one before it has ended.
     pub(super) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
         let parents = vec![0; workload.tree.block_count() + 1];
-        let mut trace = Self { block_tokens: workload.block_tokens as usize, parents, ..Self::default() };
+        let mut trace = Self { parents, ..Self::default() };
         let mut next_start = Duration::ZERO;
         for (number, session) in workload.sessions.iter().enumerate() {
             let start = session.start.unwrap_or(next_start);
@@ -121,26 +119,6 @@ impl BlockTrace {
             block = self.parents[block as usize];
         }
         chain.reverse();
-    }
-}
-
-/// The time of the latest request of each session, and the expected time until the next one, in microseconds.
-#[derive(Debug, Default)]
-pub(super) struct SessionGaps(HashMap<u32, (u64, Option<u64>)>);
-
-/// Longer times between requests are those of people, not of tools.
-const GAP_US_MAX: u64 = 600_000_000;
-
-impl SessionGaps {
-    /// Records a request, and returns the expected time until the next one of its session. The estimate is the moving
-    /// average that the gateway uses for each tool. Traces do not name tools.
-    pub(super) fn expected_us(&mut self, request: &CacheRequest) -> Option<u64> {
-        let (latest_us, expected_us) = self.0.entry(request.session).or_insert((request.at_us, None));
-        let gap_us = request.at_us - std::mem::replace(latest_us, request.at_us);
-        if (1..GAP_US_MAX).contains(&gap_us) {
-            *expected_us = Some((7 * expected_us.unwrap_or(gap_us) + 3 * gap_us) / 10);
-        }
-        *expected_us
     }
 }
 
