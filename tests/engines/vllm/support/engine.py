@@ -16,8 +16,8 @@ from models import configuration
 
 NEW_TOKENS = 16
 WEIGHTS_FACTOR = 100
-BATCH_SECONDS_MAX = 240
-"""An engine that has not answered a batch after this time hangs."""
+HANG_SECONDS = 240
+"""Time without any new token after which the remaining requests of a batch count as unanswered."""
 
 
 def make_answers_telling() -> None:
@@ -51,12 +51,16 @@ def allow_pipeline_stages() -> None:
     """vLLM for CPUs allocates the inputs of later stages only while it compiles the model, which these engines skip."""
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 
-    def warm_up(runner: CPUModelRunner) -> None:
-        runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
-            runner.max_num_tokens, runner.model_config.dtype, runner.device
-        )
+    gather = CPUModelRunner.sync_and_gather_intermediate_tensors
 
-    CPUModelRunner.warming_up_model = warm_up
+    def allocate_and_gather(runner: CPUModelRunner, *arguments: Any, **options: Any) -> Any:
+        if runner.intermediate_tensors is None:
+            runner.intermediate_tensors = runner.model.make_empty_intermediate_tensors(
+                runner.max_num_tokens, runner.model_config.dtype, runner.device
+            )
+        return gather(runner, *arguments, **options)
+
+    CPUModelRunner.sync_and_gather_intermediate_tensors = allocate_and_gather
 
 
 def write_model(folder: Path, name: str) -> str:
@@ -90,11 +94,12 @@ def serve_batch(
     for index, prompt in enumerate(prompts):
         front.add_request(str(index), {"prompt_token_ids": prompt} | ({"cache_salt": salt} if salt else {}), sampling)
     tokens: list[list[int] | None] = [None] * len(prompts)
-    end, steps = time.monotonic() + BATCH_SECONDS_MAX, 0
+    end, steps = time.monotonic() + HANG_SECONDS, 0
     while core.scheduler.has_requests() and time.monotonic() < end:
         if aborted := [index for index, step in aborts.items() if step == steps]:
             front.abort_request(aborted)
         for output in front.step():
+            end = time.monotonic() + HANG_SECONDS
             if output.finished:
                 tokens[int(output.request_id)] = list(output.outputs[0].token_ids)
         steps += 1

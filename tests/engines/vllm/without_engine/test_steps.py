@@ -4,7 +4,7 @@ from unittest.mock import MagicMock
 
 import pytest
 from nodes import Node
-from test_scheduler import BLOCK_TOKENS, BLOCKS, asked, make_scheduler, step, store
+from test_scheduler import BLOCK_TOKENS, BLOCKS, asked, make_scheduler, report, step, store
 from vllm import SamplingParams
 from vllm.v1.outputs import KVConnectorOutput
 from vllm.v1.request import Request
@@ -12,6 +12,7 @@ from vllm.v1.request import Request
 import hearth
 from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.connector.scheduling import steps as limits
+from hearth.vllm.connector.scheduling.load_cost import STEP_TOKENS_MIN
 from hearth.vllm.connector.scheduling.steps import IDLE_SECONDS, WAIT_SECONDS_MAX, WAIT_SHARE, EngineSteps, Step
 
 __all__ = ["asked"]
@@ -54,6 +55,18 @@ def test_a_step_that_was_planned_early_begins_with_the_output_before_it():
     steps.add(first)
     steps.add(second)
     assert [steps.finish(now) for now in (3, 5, 6)] == [(first, 3), (second, 2), None]
+
+
+def test_the_output_of_an_empty_step_does_not_end_the_next_one(cluster: list[Node], asked):
+    """With asynchronous scheduling or several stages, a prefill would seem to take no time, and no load would be faster."""
+    scheduler = make_scheduler(cluster[0], 10_000)
+    step(scheduler, asked, 0, 0)
+    step(scheduler, asked, 0, STEP_TOKENS_MIN)
+    report(scheduler, is_empty_step=True)
+    assert scheduler._cost.compute.seconds(0, 1) is None
+    report(scheduler)
+    assert scheduler._cost.compute.seconds(0, 1) > 0
+    scheduler.close()
 
 
 def test_a_new_request_of_a_busy_engine_misses_no_step(cluster: list[Node], asked, monkeypatch):

@@ -68,6 +68,8 @@ class TransferPlan(KVConnectorMetadata):
     needs_registrations: bool = False
     """Whether the workers are to report their layouts. vLLM's handshake cannot carry them, because only one connector of
     an engine can use it, and NIXL does."""
+    is_empty: bool = False
+    """Whether the step computes no tokens."""
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,8 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The parts of blocks that were stored, if the engine publishes events."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
+    is_empty_step: bool = False
+    """Whether the step had no tokens. Its output may arrive after the next step is planned, and must not count for that one."""
 
     def aggregate(self, other: KVConnectorWorkerMetadata) -> "WorkerReport":
         assert isinstance(other, WorkerReport)

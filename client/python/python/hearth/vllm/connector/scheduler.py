@@ -238,16 +238,17 @@ class Scheduler:
         if self._state_groups:
             saves += self._plan_state_saves(output)
         self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs))
-        return TransferPlan(loads, saves, needs_registrations=not self._clients)
+        return TransferPlan(loads, saves, needs_registrations=not self._clients, is_empty=not output.total_num_scheduled_tokens)
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
-        now = time.monotonic()
-        if finished := self._steps.finish(now):
+        now, report = time.monotonic(), output.kv_connector_worker_meta
+        is_empty = isinstance(report, WorkerReport) and report.is_empty_step
+        if not is_empty and (finished := self._steps.finish(now)):
             step, seconds = finished
             if step.tokens >= STEP_TOKENS_MIN:
                 self._cost.compute.record(step.tokens, step.pairs, seconds)
-        if isinstance(report := output.kv_connector_worker_meta, WorkerReport):
+        if isinstance(report, WorkerReport):
             self._take_report(report)
         if invalid := output.invalid_block_ids:
             # The load ends with the report of the last worker, possibly several steps later.

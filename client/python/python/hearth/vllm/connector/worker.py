@@ -34,7 +34,7 @@ class Worker:
         self._settings = settings
         self._stats = HearthStats()
         self._invalid: set[int] = set()
-        self._needs_registration = False
+        self._needs_registration = self._is_empty_step = False
         # One per layout: for blocks, and for the states of each group.
         self._loaders: list[BlockLoader] = []
         self._savers: list[BlockSaver] = []
@@ -95,6 +95,7 @@ class Worker:
     def load(self, plan: TransferPlan) -> None:
         """Starts the planned loads."""
         self._needs_registration |= plan.needs_registrations
+        self._is_empty_step = plan.is_empty
         for transfer in plan.loads:
             self._loading[transfer.request] = self._loading.get(transfer.request, 0) + 1
             self._loaders[transfer.layout].begin(transfer)
@@ -144,8 +145,9 @@ class Worker:
         loads, *_ = (loader.take_measured() for loader in self._loaders)
         stored, *_ = (saver.take_stored() for saver in self._savers)
         registrations, self._needs_registration = [self.registration] * self._needs_registration, False
-        if loads or stored or registrations:
-            report = WorkerReport(report.skipped if report else {}, self._savers[0].free_blocks, loads, stored, registrations)
+        if loads or stored or registrations or self._is_empty_step:
+            skipped = report.skipped if report else {}
+            report = WorkerReport(skipped, self._savers[0].free_blocks, loads, stored, registrations, self._is_empty_step)
         return report
 
     def take_stats(self) -> HearthStats | None:
