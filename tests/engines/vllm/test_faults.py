@@ -1,10 +1,11 @@
 """Engines with a small cache answer every request and release every page while the store stalls (INV-HARMLESS, INV-LEAK).
 
-`SOAK_SECONDS` is the duration of the soak test.
+`SOAK_SECONDS` is the duration of the soak test, and `SOAK_KINDS` a regular expression that selects its kinds of attention.
 """
 
 import os
 import random
+import re
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -148,7 +149,8 @@ def soak(name: str, ours: Engine) -> str:
 
 def test_soak_with_stalls_and_aborts(engine: Callable[..., Engine], cluster: list[Node]):
     # With little staging memory, a load takes several steps, in which it can be interrupted.
-    engines = {name: engine(settings={"staging_bytes": 4 << 20}, **SMALL | options) for name, options in SOAKED.items()}
+    names = [name for name in SOAKED if re.search(os.environ.get("SOAK_KINDS", ""), name)]
+    engines = {name: engine(settings={"staging_bytes": 4 << 20}, **SMALL | SOAKED[name]) for name in names}
     for each in engines.values():
         each.wait()
     generator = random.Random(1)
@@ -158,6 +160,7 @@ def test_soak_with_stalls_and_aborts(engine: Callable[..., Engine], cluster: lis
             time.sleep(generator.uniform(1, 10))
             with stalled(generator.choice([cluster, cluster[:1]])):
                 time.sleep(generator.choice([0.08, 0.5, STALL_SECONDS]))
-        print("", *(each.result() for each in soaks), sep="\n")
+        for each in soaks:
+            print(each.result())
     for each in engines.values():
         each.end()
