@@ -5,6 +5,7 @@ The engine publishes events itself, or nodes publish them, which receive the nam
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
@@ -29,16 +30,30 @@ PUBLISHED_CHUNKS_MAX = 1 << 20
 """Limit of chunks whose removal is published. For older ones, routers learn of the removal later."""
 
 
+@dataclass
+class PendingBlock:
+    """A block that is not published yet."""
+
+    event: BlockStored
+    parent: bytes | None
+    missing: set[bytes] = field(default_factory=set)
+    """The layout ids of the workers that have not stored their part."""
+    children: set[bytes] = field(default_factory=set)
+    """The keys of the stored blocks that wait for this one."""
+
+
 class StoredBlockEvents:
-    """Publishes each block once all workers have stored their parts of it."""
+    """Publishes each block once all workers have stored their parts of it, and never before its parent.
+
+    Puts finish in any order, and a router drops a block whose parent it does not know.
+    """
 
     def __init__(self, block_tokens: int, locality: str | None) -> None:
         self.workers: frozenset[bytes] = frozenset()
         """The layout ids of all workers."""
         self._block_tokens = block_tokens
         self._locality = locality
-        # The workers without a stored part, and the event, by block key.
-        self._pending: OrderedDict[bytes, tuple[frozenset[bytes], BlockStored]] = OrderedDict()
+        self._pending: OrderedDict[bytes, PendingBlock] = OrderedDict()
         self._events: list[KVCacheEvent] = []
 
     def expect_blocks(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
@@ -58,7 +73,7 @@ class StoredBlockEvents:
                 extra_keys=event_extra_keys([extra_keys]),
                 locality=self._locality,
             )
-            self._pending[key] = self.workers, event
+            self._pending.setdefault(key, PendingBlock(event, parent)).missing = set(self.workers)
             parent = key
         while len(self._pending) > PENDING_BLOCKS_MAX:
             self._pending.popitem(last=False)
@@ -66,11 +81,24 @@ class StoredBlockEvents:
     def record_stored(self, parts: list[BlockPart]) -> None:
         """Records stored parts. A worker may store its part twice, if another one had to skip the block."""
         for worker, key in parts:
-            missing, event = self._pending.pop(key, (frozenset(), None))
-            if missing - {worker}:
-                self._pending[key] = missing - {worker}, event
-            elif event is not None:
-                self._events.append(event)
+            if block := self._pending.get(key):
+                block.missing.discard(worker)
+                self._publish(key)
+
+    def _publish(self, first: bytes) -> None:
+        """Publishes a block if it is ready, and then the blocks that have waited for it."""
+        keys = [first]
+        while keys:
+            key = keys.pop()
+            block = self._pending.get(key)
+            if block is None or block.missing:
+                continue
+            if block.parent in self._pending:
+                self._pending[block.parent].children.add(key)
+            else:
+                del self._pending[key]
+                self._events.append(block.event)
+                keys += block.children
 
     def clear(self) -> None:
         """Clears the state after the engine has published that all blocks are removed."""
