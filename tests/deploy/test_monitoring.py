@@ -222,7 +222,7 @@ class Deployment:
         self.client.put_from(keys[-1:], [BLOCK], deadline_ms=500)
 
     def chat(self) -> None:
-        body = {"model": MODEL, "messages": [{"role": "user", "content": "Well?"}]}
+        body = {"model": MODEL, "messages": [{"role": "user", "content": "Well?"}], "stream": True}
         call(f"http://{self.gateway}/v1/chat/completions", body)
 
     def query(self, expression: str) -> list[dict[str, Any]]:
