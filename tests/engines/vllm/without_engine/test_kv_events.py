@@ -3,9 +3,10 @@
 import random
 
 import pytest
-from hearth.vllm.kv_events import StoredBlockEvents
 from vllm import SamplingParams
 from vllm.v1.request import Request
+
+from hearth.vllm.kv_events import StoredBlockEvents
 
 BLOCKS, BLOCK_TOKENS = 6, 16
 TOKENS = list(range(BLOCKS * BLOCK_TOKENS))
