@@ -105,7 +105,7 @@ impl BlockHints {
                     id: origin.id,
                     previous: origin.previous,
                     own_from: shared_tokens(),
-                })
+                });
             }
         }
         hints

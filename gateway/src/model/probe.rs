@@ -26,7 +26,7 @@ pub(super) fn messages(script: &str) -> Vec<Value> {
         match (*kind, messages.last_mut().and_then(|last| last.get_mut("tool_calls")?.as_array_mut())) {
             ("call", Some(calls)) => calls.push(call),
             ("call", None) => {
-                messages.push(json!({ "role": "assistant", "content": "", "tool_calls": [call] }))
+                messages.push(json!({ "role": "assistant", "content": "", "tool_calls": [call] }));
             }
             ("result", _) => messages.push(json!({ "role": "tool", "tool_call_id": id, "content": text })),
             ("text", _) => messages.push(json!({ "role": "assistant", "content": text })),

@@ -97,7 +97,7 @@ impl Rewrite {
     fn apply(self, ChatInput { mut messages, mut tools }: ChatInput) -> ChatInput {
         match self {
             Self::DeveloperAsSystem => {
-                change_role(&mut messages, |message| message["role"] == "developer", "system")
+                change_role(&mut messages, |message| message["role"] == "developer", "system");
             }
             Self::SystemAsUser | Self::OneSystem => {
                 let leading = messages
@@ -115,7 +115,7 @@ impl Rewrite {
             }
             Self::JoinUsers => join_messages(&mut messages, "user", |message| message["role"] == "user"),
             Self::JoinUserToResult => {
-                join_messages(&mut messages, "tool", |message| message["role"] == "user")
+                join_messages(&mut messages, "tool", |message| message["role"] == "user");
             }
             Self::ShortIds => shorten_ids(&mut messages),
             Self::OneCall => messages = split_calls(messages),

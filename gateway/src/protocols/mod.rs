@@ -142,7 +142,7 @@ impl GenerateRequest {
             Protocol::Responses => responses::parse(&mut fields, &mut request)?,
             Protocol::Messages => messages::parse(&mut fields, &mut request)?,
             Protocol::Chat | Protocol::Completions | Protocol::Embeddings => {
-                chat::parse(&mut fields, &mut request)?
+                chat::parse(&mut fields, &mut request)?;
             }
         }
         request.ignored =

@@ -153,7 +153,7 @@ impl ChunkTable {
             match self.chunks.get_mut(digest).filter(|chunk| is_paid(chunk)) {
                 Some(chunk) => chunk.until = chunk.until.max(until),
                 None => {
-                    drop(self.chunks.insert(*digest, RetainedChunk { until, counter: Arc::clone(counter) }))
+                    drop(self.chunks.insert(*digest, RetainedChunk { until, counter: Arc::clone(counter) }));
                 }
             }
         }

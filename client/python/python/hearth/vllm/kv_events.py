@@ -93,7 +93,7 @@ class StoredBlockEvents:
             block = self._pending.get(key)
             if block is None or block.missing:
                 continue
-            if block.parent in self._pending:
+            if block.parent is not None and block.parent in self._pending:
                 self._pending[block.parent].children.add(key)
             else:
                 del self._pending[key]
