@@ -14,7 +14,7 @@ from nodes import Node, until
 import hearth
 from hearth.engine import weights
 from hearth.engine.weight_versions import UsedBlocks, WeightVersions
-from hearth.engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
+from hearth.engine.weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, identify_checkpoint
 from hearth.vllm import Settings
 
 COMMIT = "a" * 40
@@ -30,6 +30,7 @@ class Resolved(str):
 
 @pytest.fixture
 def model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    (tmp_path / "cache").mkdir()
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     folder, header = tmp_path / "model", json.dumps({"__metadata__": {}, "k_scale": {}}).encode()
     folder.mkdir()
@@ -116,6 +117,42 @@ def test_weights_that_are_elsewhere_or_were_replaced_meanwhile_are_unknown(model
         identify_checkpoint(str(model), read_since_ns=began_ns)
 
 
+def later_time() -> int:
+    """Returns a time after all earlier changes of files and before all later ones, whose timestamps lag by a tick."""
+    now = time.time_ns()
+    time.sleep(0.05)
+    return now
+
+
+@pytest.mark.parametrize("swap", ["folder", "link behind a link", "hub reference"])
+def test_a_checkpoint_that_is_swapped_for_an_older_one_is_unknown_even_with_a_revision(model: Path, swap: str):
+    hub, link, inner = model.with_name("models--org--model"), model.with_name("link"), model.with_name("inner")
+    other = shutil.copytree(model, hub / "snapshots" / COMMIT)
+    shutil.copytree(model, hub / "snapshots" / "former")
+    (hub / "refs").mkdir()
+    (hub / "refs" / "main").write_text("former")
+    inner.symlink_to(model)
+    link.symlink_to(inner)
+    name, began_ns = "org/model" if swap == "hub reference" else str(link), later_time()
+
+    def identify() -> Checkpoint:
+        return identify_checkpoint(name, None, str(model.parent), read_since_ns=began_ns)
+
+    identify()
+    if swap == "folder":
+        shutil.rmtree(model)
+        (other.rename(model) / ".done").touch()
+    elif swap == "link behind a link":
+        inner.unlink()
+        inner.symlink_to(other)
+    else:
+        (hub / "refs" / "main").write_text(COMMIT)
+    with pytest.raises(ChangedWeightsError):
+        identify()
+    settings = Settings.read({"addr": "unused", "revision": "7"})
+    assert WeightVersions(settings, identify).id != WeightVersions(settings, identify).id
+
+
 def engine(first: Checkpoint | None = FIRST, **settings: str) -> WeightVersions:
     return WeightVersions(Settings.read({"addr": "unused"} | settings), identifying(first))
 
@@ -129,6 +166,7 @@ def after(versions: WeightVersions, events: str) -> str:
     actions = {
         "reload": lambda: versions.record_checkpoint(identifying(SECOND)),
         "partial": lambda: versions.record_checkpoint(identifying(Checkpoint("part", "", frozenset({"a"})))),
+        "larger": lambda: versions.record_checkpoint(identifying(Checkpoint("larger", "", frozenset("abc")))),
         "update": lambda: versions.record_change("a trainer has sent tensors"),
         "reset": lambda: versions.record_reset(includes_store=False),
         "external": lambda: versions.record_reset(includes_store=True),
@@ -147,6 +185,7 @@ def after(versions: WeightVersions, events: str) -> str:
         ("", "reload v1 external", "update reload reset", True),
         ("", "partial", "partial", True),
         ("", "partial", "reload partial", False),
+        ("", "larger reload", "reload", False),
         ("", "v1", "v1", False),
         ("", "update v1", "update v1", False),
         ("run", "update v1 external external", "reload v1", True),

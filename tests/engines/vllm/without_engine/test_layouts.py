@@ -3,11 +3,15 @@
 import dataclasses
 import inspect
 import re
+import shutil
+import time
 import typing
 from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
-from configuration import served
+from configuration import served, write_model
 from vllm import envs
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.v1.engine import core
@@ -98,6 +102,37 @@ def test_weights_in_a_bucket_are_shared_only_at_the_same_address_and_revision():
 
     assert name("a", revision="1") == name("a", revision="1")
     assert len({name("a"), name("a"), name("a", revision="1"), name("a", revision="2"), name("b", revision="1")}) == 5
+
+
+def write_files(folder: Path, *names: str) -> Path:
+    """Returns a checkpoint whose files of weights all differ."""
+    folder.mkdir()
+    shutil.copy(write_model("tiny") / "config.json", folder)
+    for name in names:
+        (folder / name).write_text(f"{folder.name}/{name}")
+    # Timestamps lag by a tick of the kernel.
+    time.sleep(0.05)
+    return folder
+
+
+def weights_of(folder: Path, **flags: str) -> EngineWeights:
+    return EngineWeights(served(folder, **flags), Settings.read({"addr": "unused"}), lambda: None)
+
+
+@pytest.mark.parametrize("other", ["model-2.safetensors", "consolidated.safetensors"])
+def test_load_formats_share_only_if_they_select_the_same_files(tmp_path: Path, other: str):
+    folder = write_files(tmp_path / "model", "model.safetensors", other)
+    names = {weights_of(folder, load_format=name).name for name in ("auto", "safetensors")}
+    assert len(names) == 1 + other.startswith("consolidated")
+
+
+def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights(tmp_path: Path):
+    first, second = (write_files(tmp_path / name, "model.safetensors") for name in ("first", "second"))
+    weights = weights_of(first)
+    with pytest.raises(KeyError):
+        weights._call_workers(Mock(side_effect=KeyError), "update_config", args=({"load_config": {"model": str(second)}},))
+    weights._call_workers(Mock(), "reload_weights")
+    assert weights.traits()["weights"].startswith("unknown")
 
 
 @pytest.mark.parametrize(("policy", "count", "fix"), [("fail", 1, "at the top level"), ("recompute", 2, "only one")])

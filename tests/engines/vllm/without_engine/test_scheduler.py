@@ -20,8 +20,9 @@ from vllm.v1.request import Request
 
 import hearth
 from hearth.client import KEYS_MAX
+from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
-from hearth.vllm.adapters import adapter_of, forget_unknown_adapters, record_added_adapter
+from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapters
 from hearth.vllm.connector.plan import BlockTransfer, LoadMeasurement, WorkerReport
 from hearth.vllm.connector.scheduler import Scheduler
 from hearth.vllm.layout import WorkerRegistration, with_weights
@@ -237,6 +238,21 @@ def test_a_load_waits_until_all_loads_could_be_computed_instead(cluster, asked):
     scheduler.close()
 
 
+def test_before_release_31_a_prompt_that_does_not_fit_waits_for_the_loads_behind_it(cluster, asked, monkeypatch):
+    monkeypatch.setattr("hearth.vllm.connector.scheduling.admission.STARTS_LOADED_REQUESTS_FIRST", False)
+    store(cluster[0], asked)
+    scheduler = make_scheduler(cluster[0], 10_000, pages=2 * BLOCKS)
+    large = Request("large", PROMPT, SamplingParams(), None)
+    small = Request("small", PROMPT[: BLOCK_TOKENS + 1], SamplingParams(), None, block_hasher=lambda _: asked.block_hashes[:1])
+    assert (loadable(scheduler, small), loadable(scheduler, asked)) == (1, BLOCKS)
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
+    assert scheduler.loadable_tokens(large, 0) is None
+    assert scheduler.loadable_tokens(small, 0) is None, "further loads would keep the large prompt waiting"
+    step(scheduler, asked, BLOCKS * BLOCK_TOKENS, 1)
+    assert (loadable(scheduler, large), loadable(scheduler, small)) == (0, 1)
+    scheduler.close()
+
+
 def test_with_context_parallelism_a_page_number_covers_the_tokens_of_all_ranks(cluster):
     config, keys = served(), [os.urandom(32) for _ in range(BLOCKS // 2)]
     config.parallel_config.decode_context_parallel_size = 2
@@ -321,17 +337,37 @@ def test_a_request_stores_nothing_after_its_adapter_was_replaced(scheduler, aske
     asked.lora_request = LoRARequest("adapter", 101, str(tmp_path / "old"))
     loadable(scheduler, asked)
     assert step(scheduler, asked, 0, STEP_TOKENS)
-    record_added_adapter(LoRARequest("adapter", 101, str(tmp_path / "new"), load_inplace=True))
+    add_adapter(LoRARequest("adapter", 101, str(tmp_path / "new"), load_inplace=True), lambda: None)
     assert not step(scheduler, asked, STEP_TOKENS, STEP_TOKENS)
 
 
+@pytest.mark.parametrize("moment", ["while it is added", "while its request waits"])
+def test_an_adapter_that_is_overwritten_before_it_is_used_has_no_digest(scheduler, asked, tmp_path: Path, moment: str):
+    file = tmp_path / "adapter_model.safetensors"
+    file.write_text("old")
+    began_ns, asked.lora_request = file.stat().st_ctime_ns, LoRARequest("adapter", 102 + len(moment), str(tmp_path))
+
+    def overwrite() -> None:
+        until(lambda: file.write_text("new") and file.stat().st_ctime_ns > began_ns)
+
+    if moment == "while it is added":
+        add_adapter(asked.lora_request, overwrite)
+        assert adapter_of(asked).hex() != adapter_id(str(tmp_path))
+    else:
+        loadable(scheduler, asked)
+        scheduler.plan_load(asked, PAGES, 0)
+        overwrite()
+        assert not step(scheduler, asked, 0, STEP_TOKENS)
+
+
+@pytest.mark.parametrize("tokens", [BLOCK_TOKENS - 1, STEP_TOKENS])
 @pytest.mark.parametrize("is_trained", [False, True])
-def test_blocks_after_those_of_another_connector_are_stored_only_if_weights_never_change(scheduler, asked, is_trained):
+def test_blocks_after_those_of_another_connector_are_stored_only_if_weights_never_change(scheduler, asked, is_trained, tokens):
     if is_trained:
         scheduler.reset()
     assert loadable(scheduler, asked) == 0
     scheduler.plan_load(asked, PAGES, 0)
-    assert bool(step(scheduler, asked, STEP_TOKENS, STEP_TOKENS)) != is_trained
+    assert bool(step(scheduler, asked, tokens, STEP_TOKENS)) != is_trained
 
 
 def test_blocks_of_an_unknown_adapter_are_not_shared(tmp_path: Path):

@@ -13,7 +13,7 @@ from threading import Lock, Thread
 from ..client import Client, key_batches
 from ..errors import Error
 from .settings import EngineSettings
-from .weights import Checkpoint, UnknownWeightsError, digest_of
+from .weights import ChangedWeightsError, Checkpoint, UnknownWeightsError, digest_of
 
 log = logging.getLogger("hearth")
 
@@ -41,6 +41,8 @@ class WeightVersions:
         self._changes_at_version = self._changes_at_reset = 0
         try:
             checkpoint = identify()
+        except ChangedWeightsError as error:
+            self._make_unknown(f"the model cannot be identified, because {error}", "restart the engine")
         except UnknownWeightsError as error:
             if settings.revision:
                 self.id = f"revision {settings.revision}"
@@ -62,6 +64,8 @@ class WeightVersions:
         else:
             # Engines accept a checkpoint without some tensors, and keep the former values of those.
             self.id = digest_of([self.id, checkpoint.weights])
+        if self._tensors:
+            self._tensors |= checkpoint.tensors
 
     def record_change(self, cause: str) -> None:
         """Records that the weights may have changed in an unknown way. `cause` is a clause for the log."""

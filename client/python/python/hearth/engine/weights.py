@@ -51,6 +51,13 @@ class UnknownWeightsError(Exception):
     """The bytes of a checkpoint cannot be determined. The message gives the reason, and never contains a URL."""
 
 
+class ChangedWeightsError(UnknownWeightsError):
+    """The files of a checkpoint have changed while an engine has read them."""
+
+    def __init__(self) -> None:
+        super().__init__("its files have changed since the engine began to read them")
+
+
 @dataclass(frozen=True)
 class Checkpoint:
     """The identity of a model's files."""
@@ -61,6 +68,8 @@ class Checkpoint:
     """Digest of the files that an engine reads only at its start, such as configurations and code."""
     tensors: frozenset[str] = frozenset()
     """The names of the tensors in safetensors files."""
+    weight_files: frozenset[str] = frozenset()
+    """The relative names of the files with tensors."""
 
 
 def identify_checkpoint(
@@ -78,7 +87,7 @@ def identify_checkpoint(
         UnknownWeightsError: The checkpoint is not on this host, cannot be read, or has changed since `read_since_ns`.
     """
     try:
-        root = _local_path(model, revision, download_dir)
+        root, ref = _local_path(model, revision, download_dir)
         files = {"": root} if root.is_file() else dict(_files_below(root))
         weights = [name for name in files if not name or _matches(name, WEIGHT_FILES)]
         if not weights:
@@ -90,12 +99,14 @@ def identify_checkpoint(
         paths = [files[name] for name in weights if not _hub_digest(files[name])]
         # An engine downloads the index with the weights, and the hub does not name small files by their SHA-256.
         paths = [path for path in paths if path.suffix != ".json" or path.resolve().parent.name != "blobs"]
-        if read_since_ns is not None and any(_is_replaced(path, read_since_ns) for path in (*paths, root, *root.parents)):
-            raise UnknownWeightsError("its files have changed since the engine began to read them")
+        if read_since_ns is not None:
+            route = {part for path in (*paths, root) for part in _route_to(path)}
+            if _is_swapped(root, ref, read_since_ns) or any(_is_replaced(part, read_since_ns) for part in route):
+                raise ChangedWeightsError
     except OSError as error:
         raise UnknownWeightsError(f"a file cannot be read: {error.strerror}") from error
     of_weights = {name: digests.pop(name) for name in weights}
-    return Checkpoint(digest_of(of_weights), digest_of(digests), tensors)
+    return Checkpoint(digest_of(of_weights), digest_of(digests), tensors, frozenset(weights))
 
 
 def adapter_id(path: str) -> str | None:
@@ -119,11 +130,13 @@ def without_file_keys(config: Any) -> Any:
     return {key: without_file_keys(value) for key, value in config.items() if key not in FILE_KEYS}
 
 
-def _local_path(model: str, revision: str | None, download_dir: str | None) -> Path:
-    """Returns the path of a local model, or the snapshot of a Hugging Face model in a cache of that client."""
+def _local_path(model: str, revision: str | None, download_dir: str | None) -> tuple[Path, Path | None]:
+    """Returns the path of a local model, or the snapshot of a Hugging Face model in a cache of that client. The second
+    result is the file that has selected the snapshot, if any.
+    """
     path = Path(os.path.expanduser(model)).absolute()
     if os.path.exists(path):
-        return path
+        return path, None
     # The engine may have resolved the revision on the hub.
     revision = str(getattr(revision, "resolved", None) or revision or "main")
     for cache in _hub_caches(download_dir):
@@ -131,7 +144,7 @@ def _local_path(model: str, revision: str | None, download_dir: str | None) -> P
         ref = folder / "refs" / revision
         snapshot = folder / "snapshots" / (ref.read_text().strip() if ref.is_file() else revision)
         if snapshot.is_dir():
-            return snapshot
+            return snapshot, ref if ref.is_file() else None
     raise UnknownWeightsError("its files are not on this host")
 
 
@@ -159,6 +172,24 @@ def _files_below(root: Path) -> Iterator[tuple[str, Path]]:
 
 def _matches(name: str, patterns: tuple[str, ...]) -> bool:
     return any(fnmatchcase(name, pattern) for pattern in patterns)
+
+
+def _route_to(path: Path) -> Iterator[Path]:
+    """Returns a path, and all folders and links that lead to its content."""
+    for part in (path, *path.parents):
+        yield part
+        if part.is_symlink():
+            yield from _route_to(part.parent / part.readlink())
+
+
+def _is_swapped(root: Path, ref: Path | None, since_ns: int) -> bool:
+    """Returns whether the name of a checkpoint may have meant another folder since a time."""
+    root = root.resolve()
+    if root.parent.name == "snapshots" and root.parent.parent.name.startswith("models--"):
+        # The first download of a model creates its snapshot and the reference to it.
+        return ref is not None and ref.stat().st_ctime_ns > since_ns and len(list(root.parent.iterdir())) > 1
+    # A new entry hides the renaming of a folder from `_is_replaced`, but the renaming also modifies the parent.
+    return min(root.stat().st_ctime_ns, root.parent.stat().st_mtime_ns) > since_ns
 
 
 def _is_replaced(path: Path, since_ns: int) -> bool:

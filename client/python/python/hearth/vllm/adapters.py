@@ -6,8 +6,10 @@ version. From then on, the path has a random id, and the engine shares its block
 """
 
 import os
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
@@ -49,11 +51,22 @@ def has_adapter(request: Request, adapter: bytes) -> bool:
     return request.lora_request is None or _adapters[request.lora_request.path].id == adapter
 
 
-def record_added_adapter(lora: LoRARequest) -> None:
-    """Records that the engine has loaded an adapter. This reads its files, so that its first request does not have to."""
+def check_adapter_files(request: Request) -> None:
+    """Notices a change of the files of a request's adapter since `adapter_of`. Workers read them when the request runs."""
+    if request.lora_request is not None:
+        _adapter_at(request.lora_request.path)
+
+
+def add_adapter(lora: LoRARequest, load: Callable[[], Any]) -> Any:
+    """Lets the workers load an adapter, and returns the result of `load`. This reads the adapter's files, so that its first
+    request does not have to.
+    """
+    # Without a folder, the workers first download the files.
+    version, result = _version(lora.path), load()
     adapter = _identify(lora)
-    if not adapter.is_digest:
+    if not adapter.is_digest or version not in (None, adapter.version):
         adapter.make_unknown()
+    return result
 
 
 def forget_adapter_number(number: int) -> None:
@@ -72,17 +85,22 @@ def forget_unknown_adapters() -> None:
 
 def _identify(lora: LoRARequest) -> Adapter:
     former_path, _paths[lora.lora_int_id] = _paths.get(lora.lora_int_id, lora.path), lora.path
-    version, adapter = _version(lora.path), _adapters.get(lora.path)
-    if adapter is None:
-        digest = adapter_id(lora.path)
-        adapter = Adapter(version, bytes.fromhex(digest) if digest else os.urandom(ID_BYTES), digest is not None)
-        _adapters[lora.path] = adapter
-    elif adapter.version != version:
-        adapter.version = version
-        adapter.make_unknown()
+    adapter = _adapter_at(lora.path)
     if former_path != lora.path:
         # The workers know adapters only by number. They keep the former one unless the request replaces it.
         (_adapters[former_path] if getattr(lora, "load_inplace", False) else adapter).make_unknown()
+    return adapter
+
+
+def _adapter_at(path: str) -> Adapter:
+    version, adapter = _version(path), _adapters.get(path)
+    if adapter is None:
+        digest = adapter_id(path)
+        adapter = Adapter(version, bytes.fromhex(digest) if digest else os.urandom(ID_BYTES), digest is not None)
+        _adapters[path] = adapter
+    elif adapter.version != version:
+        adapter.version = version
+        adapter.make_unknown()
     return adapter
 
 

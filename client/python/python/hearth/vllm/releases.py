@@ -28,6 +28,8 @@ FULL_ATTENTION: type | None = getattr(kv_cache_interface, "FullAttentionSpec", N
 
 IS_RESTART_POSSIBLE = hasattr(connector_base, "KVConnectorTransferResults")
 """Whether a request can be computed from the start after a load has failed. Release 0.29 cannot do that."""
+STARTS_LOADED_REQUESTS_FIRST = vllm.__version_tuple__[:2] >= (0, 31)
+"""Whether a request that holds pages starts even if an earlier one does not fit."""
 
 
 def check_release() -> None:

@@ -19,7 +19,7 @@ from vllm.v1.request import Request
 
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
-from .adapters import forget_adapter_number, forget_unknown_adapters, record_added_adapter
+from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
 from .releases import has_draft_model
 from .settings import Settings
 
@@ -185,17 +185,14 @@ class EngineWeights:
             def arguments(*names: str) -> dict[str, Any]:
                 return dict(zip(names, given.get("args") or (), strict=False)) | (given.get("kwargs") or {})
 
+            run = partial(call, method, *rest, **options)
             if method == "reload_weights":
-                reload = partial(call, method, *rest, **options)
-                return self._reload(reload, arguments("weights_iterator", "weights_path", "is_checkpoint_format"))
+                return self._reload(run, arguments("weights_iterator", "weights_path", "is_checkpoint_format"))
             if method == "update_config":
-                self._update_config(arguments("overrides").get("overrides"))
-            elif method == "add_lora":
-                # The workers may first have to download the files.
-                is_added = call(method, *rest, **options)
-                record_added_adapter(arguments("lora_request")["lora_request"])
-                return is_added
-            elif method == "remove_lora":
+                return self._update_config(run, arguments("overrides").get("overrides"))
+            if method == "add_lora":
+                return add_adapter(arguments("lora_request")["lora_request"], run)
+            if method == "remove_lora":
                 forget_adapter_number(arguments("lora_id")["lora_id"])
             elif method == "reset_encoder_cache":
                 self._current.has_media = self._stale.has_media = False
@@ -225,8 +222,9 @@ class EngineWeights:
             self._record_change("the engine has loaded tensors that are not a checkpoint")
         return result
 
-    def _update_config(self, overrides: Any) -> None:
+    def _update_config(self, update: Callable[[], Any], overrides: Any) -> Any:
         """Records new settings of the workers. Those that select a checkpoint take effect with the next reload."""
+        former = dict(self._source)
         for section, values in overrides.items() if isinstance(overrides, Mapping) else ():
             for name, value in values.items() if isinstance(values, Mapping) else ():
                 if name in self._source:
@@ -234,6 +232,13 @@ class EngineWeights:
                 else:
                     self._other_traits[f"{section}.{name}"] = f"digest {digest_of(repr(value))}"
                     self._apply_change()
+        try:
+            return update()
+        except BaseException:
+            if self._source != former:
+                # The workers may have applied a part of the update.
+                self._source["load_format"] = None
+            raise
 
     def _load_weights(self, load: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         if not self._is_reloading:
@@ -299,11 +304,17 @@ def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
 
 
 def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
-    if source["load_format"] == "dummy":
+    load_format = source["load_format"]
+    if load_format == "dummy":
         return Checkpoint("made up", "not read")
-    if source["load_format"] not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:
-        raise UnknownWeightsError(f"the load format {source['load_format']} does not read its files")
+    if load_format is None:
+        raise UnknownWeightsError("an update of the settings that select it has failed")
+    if load_format not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:
+        raise UnknownWeightsError(f"the load format {load_format} does not read its files")
     checkpoint = identify_checkpoint(source["model"], source["revision"], source["download_dir"], read_since_ns=began_ns)
-    if source["load_format"] in OTHER_FILE_FORMATS:
-        return replace(checkpoint, weights=f"{checkpoint.weights} as {source['load_format']}")
+    if load_format == "auto" and any(re.search(r"consolidated.*\.safetensors$", name) for name in checkpoint.weight_files):
+        # vLLM then prefers these files to the usual ones.
+        load_format = "mistral"
+    if load_format in OTHER_FILE_FORMATS:
+        return replace(checkpoint, weights=f"{checkpoint.weights} as {load_format}")
     return checkpoint

@@ -18,7 +18,7 @@ from ...engine.hints import FinishedHints, Hints
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
-from ..adapters import adapter_of, has_adapter
+from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..kv_events import BlockNamer, StoredBlockEvents
 from ..layout import WorkerRegistration, check_compatibility, with_weights
 from ..lookup import RetryingLookup
@@ -92,6 +92,12 @@ class Scheduler:
         """Returns the number of tokens that can be loaded after the `computed` ones in the engine's own cache; `None` if the
         request has to wait for the answer. vLLM calls this in every step until the request has pages.
         """
+        tokens = self._stored_tokens(request, computed, may_load)
+        if tokens is None or self._admission.must_wait(request.request_id, request.num_tokens, is_load=tokens > 0):
+            return None
+        return tokens
+
+    def _stored_tokens(self, request: "Request", computed: int, may_load: bool) -> int | None:
         tracked = self._tracked(request)
         tracked.computed, tracked.loaded = computed, 0
         if not has_adapter(request, tracked.adapter):
@@ -224,9 +230,12 @@ class Scheduler:
             has_started = self._admission.remove(name)
             if (tracked := self._requests.get(name)) is None:
                 continue
+            if has_started:
+                check_adapter_files(tracked.request)
             if has_started and self._weights.is_trained:
-                # Further tokens come from another connector. `tracked.computed` omits a partial block.
-                tracked.is_stale |= computed[name] >= max(tracked.computed, tracked.loaded) + self._block_tokens
+                # Further tokens come from another connector. `tracked.computed` omits the hashes within a block.
+                omitted = self._block_tokens - self._hash_tokens
+                tracked.is_stale |= computed[name] > max(tracked.computed + omitted, tracked.loaded)
             self._weights.record_prompt(tracked.request, is_stale=tracked.is_stale)
             if self._may_save(tracked):
                 end = (computed[name] + tokens) // self._block_tokens
