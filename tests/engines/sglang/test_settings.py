@@ -106,7 +106,8 @@ def test_unknown_weights_are_shared_only_with_a_revision(engine, options, caplog
     assert caplog.text.count("cannot be identified") == 1
     assert engine(**options).load(tokens) == ({}, 0)
     engine(**options, revision="7").save(tokens)
-    assert engine(**options, revision="7").load(tokens)[1] == PROMPT_TOKENS
+    # An engine whose files have changed may have read any mixture of their versions.
+    assert engine(**options, revision="7").load(tokens)[1] == (0 if "started_ns" in options else PROMPT_TOKENS)
     assert engine(**options | {"model": "s3://bucket/other"}, revision="7").load(tokens) == ({}, 0)
 
 
