@@ -17,7 +17,7 @@ fn output() -> Vec<Value> {
         json!({ "tool_calls": [{ "index": index, "id": id, "function": function }] })
     };
     let deltas = [
-        json!({ "reasoning": "Hm" }),
+        json!({ "role": "assistant", "reasoning": "Hm" }),
         json!({ "reasoning_content": "m." }),
         json!({ "content": "Lis" }),
         json!({ "content": "ting." }),
@@ -152,6 +152,7 @@ async fn chat_completions_end_with_the_usage() {
         encode(Protocol::Chat, json!({ "tools": tools, "stream_options": { "include_usage": true } }), None)
             .await;
     let deltas: Vec<&Value> = events.iter().map(|event| &event["choices"][0]["delta"]).collect();
+    assert_eq!(deltas[0]["role"], "assistant");
     assert_eq!((&deltas[0]["reasoning_content"], &deltas[1]["reasoning"]), (&json!("Hm"), &json!("m.")));
     let calls: Vec<&Value> =
         deltas.iter().map(|delta| &delta["tool_calls"][0]).filter(|call| !call.is_null()).collect();
