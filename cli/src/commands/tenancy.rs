@@ -52,7 +52,9 @@ fn changed_namespace(known: Option<v1::NamespaceSpec>, args: NamespacePutArgs) -
     let mut spec = known.unwrap_or(new);
     spec.quota_bytes = args.quota.unwrap_or(spec.quota_bytes);
     spec.floor_bytes = args.floor.unwrap_or(spec.floor_bytes);
-    spec.pin_quota_bytes = args.pin_quota.unwrap_or(spec.pin_quota_bytes);
+    // A quota below the present pin quota lowers that too. A quota of 0 is unlimited.
+    let pin_bytes_max = args.quota.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
+    spec.pin_quota_bytes = args.pin_quota.unwrap_or(spec.pin_quota_bytes.min(pin_bytes_max));
     spec.default_priority = args.priority.map_or(spec.default_priority, u32::from);
     spec.default_duration_ms =
         args.ttl.map_or(spec.default_duration_ms, |seconds| seconds.saturating_mul(1_000));

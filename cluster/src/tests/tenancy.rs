@@ -185,8 +185,10 @@ fn invalid_commands_are_refused_with_a_reason() {
         };
         assert_eq!(claim(stranger, 1_000).await, v1::RefusalReason::UnknownNamespace);
         assert_eq!(claim(DEFAULT, u64::MAX).await, v1::RefusalReason::Malformed);
+        // With the largest length, these blocks have 1 TiB, which exceeds the default pin quota.
+        let keys: Vec<_> = (0..=u8::MAX).map(key).collect();
         let pin = async |namespace, len| {
-            cluster.pin(namespace, [1; 16], &[key(1)], 5_000, |_| len, deadline).await.unwrap_err()
+            cluster.pin(namespace, [1; 16], &keys, 5_000, |_| len, deadline).await.unwrap_err()
         };
         assert_eq!(reason(pin(stranger, Some(1)).await), v1::RefusalReason::UnknownNamespace);
         assert_eq!(reason(pin(DEFAULT, Some(u32::MAX)).await), v1::RefusalReason::Quota);

@@ -32,6 +32,7 @@ pub struct ConnectionTimeouts {
     /// Server: for a free slot, while a put delays the frames behind it.
     pub slot_wait: Duration,
     /// Server: for the payload of a put. A client that takes longer loses its connection if others need the memory.
+    /// A large put waits this long for the payloads of other connections.
     pub slow_receipt: Duration,
     /// Server: for the requests in progress when it shuts down.
     pub drain: Duration,

@@ -51,7 +51,8 @@ const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 512 << 20;
 const COPIES_IN_FLIGHT_MAX: usize = 16;
 /// Largest number of these copies that can be new blocks. The others are reserved for repairs.
 const NEW_BLOCK_COPIES_IN_FLIGHT_MAX: usize = 12;
-/// Payload size of concurrent copies above which no further one starts.
+/// Payload size of concurrent copies above which no further one starts. One repair may start regardless, because a few
+/// large new blocks reach this size and would otherwise postpone all repairs.
 const COPY_BYTES_IN_FLIGHT_MAX: usize = 64 << 20;
 /// Number of attempts to copy a block before it is left to the next search.
 const COPY_ATTEMPTS_MAX: u32 = 3;
@@ -328,9 +329,10 @@ impl Replicator {
     fn start_copies(&mut self, now: Instant) -> Option<Instant> {
         while self.is_active
             && self.in_flight.len() < COPIES_IN_FLIGHT_MAX
-            && self.bytes_in_flight < COPY_BYTES_IN_FLIGHT_MAX
+            && (self.bytes_in_flight < COPY_BYTES_IN_FLIGHT_MAX || self.in_flight.len() == self.new_in_flight)
         {
-            let may_be_new = self.new_in_flight < NEW_BLOCK_COPIES_IN_FLIGHT_MAX;
+            let may_be_new = self.new_in_flight < NEW_BLOCK_COPIES_IN_FLIGHT_MAX
+                && self.bytes_in_flight < COPY_BYTES_IN_FLIGHT_MAX;
             if let Some(task) = may_be_new.then(|| self.queue.pop_new(now)).flatten() {
                 self.start_copy(task, now);
                 continue;

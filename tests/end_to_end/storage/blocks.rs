@@ -2,9 +2,10 @@
 
 use hearth_client::{GetOptions, GetResult, PrefetchResult, PrefetchTarget, RequestError};
 use hearth_proto::{AckLevel, NodeId, Tier};
-use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
 use hearth_tests::{NodeOptions, TIMEOUT};
 use hearth_workload::content;
+use tokio::task::{JoinSet, LocalSet};
 
 use crate::support::{start_nodes, start_nodes_with, wait_until, wait_visible};
 
@@ -130,4 +131,25 @@ async fn a_prefetch_fills_at_most_half_of_the_memory() {
     let moved = results.iter().take_while(|result| **result == PrefetchResult::Ready).count();
     assert!((10..=16).contains(&moved), "{moved} blocks of 8 MiB are ready in half of 256 MiB");
     assert!(results[moved..].iter().all(|result| *result == PrefetchResult::Full), "{results:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn eight_clients_store_and_read_blocks_of_10_to_64_mib() {
+    // 17,568 KiB are 256 tokens of DeepSeek-V3.
+    const LENS: [usize; 8] =
+        [10 << 20, 10 << 20, 10 << 20, 16 << 20, 17_568 << 10, 17_568 << 10, 32 << 20, 64 << 20];
+    let node = NodeOptions { host_capacity: "512MiB".into(), ..NodeOptions::default() };
+    let cluster = start_nodes_with(1, node).await;
+    let (local_set, mut ranks) = (LocalSet::new(), JoinSet::new());
+    for (seed, len) in (0..).zip(LENS) {
+        let client = cluster.client(0).await.expect("the node answers");
+        let rank = async move {
+            let chain = chain(seed, 1);
+            put_all(&client, &chain, len, AckLevel::Durable).await.expect("stored durably");
+            let got = get_until_found(&client, &chain, len).await.expect("all bytes are correct");
+            assert_eq!(got.hits.len(), 1, "{len} bytes: {:?}", got.misses);
+        };
+        ranks.spawn_local_on(rank, &local_set);
+    }
+    local_set.run_until(ranks.join_all()).await;
 }

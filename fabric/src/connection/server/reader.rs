@@ -4,6 +4,7 @@ use std::future::ready;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use futures::future::Either;
 use hearth_proto::frame::{
     BlockStatus, Body, CopyBlock, FetchBlock, Get, GetInto, Goodbye, GoodbyeReason, Header, Hello, HelloAck,
@@ -35,6 +36,9 @@ use crate::transport::PutAck;
 const LEASE_POLL_MS: u64 = 100;
 /// Commands of one connection that may wait for its writer task. While the queue is full, no requests are read.
 const WRITER_QUEUE_MAX: usize = 64;
+/// Payload size from which a put waits separately for its share of the memory for arriving payloads. Only a few such
+/// payloads arrive at a time, and those of other connections may take longer than a put waits for a slot.
+const LARGE_PAYLOAD_BYTES_MIN: usize = 8 << 20;
 
 /// A server connection, from its first frame to its last.
 pub(super) struct ServerConnection<S: BlockService, I, O> {
@@ -112,6 +116,7 @@ impl<S: BlockService, I: ReadHalf, O: WriteHalf> ServerConnection<S, I, O> {
             traces,
             work_permits,
             put_wait: SlotWait::new(timeouts.slot_wait),
+            large_payload_wait: SlotWait::new(timeouts.slow_receipt),
             durable_permits: Arc::new(Semaphore::new(CONNECTION_BLOCKS_IN_FLIGHT_MAX)),
             durable_wait: SlotWait::new(timeouts.slot_wait),
             remove_wait: SlotWait::new(timeouts.slot_wait),
@@ -222,6 +227,7 @@ struct RequestReader<S: BlockService, I> {
     /// Limits the puts and removes of this connection that are in progress.
     work_permits: Arc<Semaphore>,
     put_wait: SlotWait,
+    large_payload_wait: SlotWait,
     /// Durable puts have their own, because they wait for the disk and must not delay others.
     durable_permits: Arc<Semaphore>,
     durable_wait: SlotWait,
@@ -441,6 +447,14 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         if len > self.service.peer_info().block_bytes_max {
             return Err(BlockStatus::TooLarge);
         }
+        let is_shared = matches!(source, PayloadSource::SharedMemory(_));
+        // A durable put does not need the longer wait, because its client sends the block again.
+        let admitted = if !is_shared && ack == AckLevel::Host && len >= LARGE_PAYLOAD_BYTES_MIN {
+            let admit = self.connection.admit(len, self.timeouts.slow_receipt).map(Ok);
+            Some(self.large_payload_wait.wait_for(admit, BlockStatus::Full, deadline).await?)
+        } else {
+            None
+        };
         let (permits, wait) = match ack {
             AckLevel::Durable => (&self.durable_permits, &mut self.durable_wait),
             AckLevel::Host => (&self.work_permits, &mut self.put_wait),
@@ -448,9 +462,10 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let reserved = async {
             let permit = acquire_permit(permits).await?;
             // A reservation evicts blocks, although the payload may never arrive. One in shared memory is there already.
-            let held = match source {
-                PayloadSource::SharedMemory(_) => None,
-                _ => Some(self.connection.admit(len, self.timeouts.slow_receipt).await),
+            let held = if is_shared || admitted.is_some() {
+                admitted
+            } else {
+                Some(self.connection.admit(len, self.timeouts.slow_receipt).await)
             };
             let slot = self.service.reserve(namespace, len, ack, deadline).await?;
             Ok((slot, permit, held))

@@ -151,6 +151,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
         commands: mpsc::Receiver<ServerCommand<S::Lease>>,
         stall: Duration,
     ) -> Self {
+        let arena_bytes = traces.service.arena().map_or(0, |arena| arena.len);
         Self {
             service: Arc::clone(&traces.service),
             namespace: traces.namespace,
@@ -166,7 +167,7 @@ impl<S: BlockService, O: WriteHalf> ResponseWriter<S, O> {
             window: UnreadWindow::new(),
             answer_rate: AnswerRate::default(),
             batch: WriteBatch::new(),
-            budget: Arc::default(),
+            budget: Arc::new(WorkBudget::new(arena_bytes)),
             out_of_band,
             goodbye: None,
         }

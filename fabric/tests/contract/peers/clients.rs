@@ -367,6 +367,22 @@ async fn headers_of_puts_reserve_only_a_share_of_the_memory() {
 }
 
 #[tokio::test]
+async fn a_large_put_waits_for_the_payloads_of_other_connections() {
+    let timeouts = ConnectionTimeouts { slot_wait: short_timeouts().slot_wait, ..TIMEOUTS };
+    let (server, stalled) = start_with_stalled_puts(timeouts).await;
+    let other_clients = async {
+        // Each refusal takes as long as a put waits for a slot.
+        for _ in 0..4 {
+            assert_eq!(put_once(&server, STALLED_BYTES).await, Err(BlockStatus::Full));
+        }
+        drop(stalled);
+    };
+    let (large_put, ()) = tokio::join!(put_once(&server, 10 << 20), other_clients);
+    assert_eq!(large_put, Ok(()));
+    server.finish().await;
+}
+
+#[tokio::test]
 async fn slow_connections_stay_while_the_memory_suffices() {
     let timeouts = ConnectionTimeouts { slow_receipt: Duration::ZERO, ..TIMEOUTS };
     let (server, stalled) = start_with_stalled_puts(timeouts).await;

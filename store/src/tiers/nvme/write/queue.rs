@@ -16,6 +16,9 @@ use crate::eviction::QueuePosition;
 /// Bytes that are written to each slab at a time. A fast device has enough to do while the index commits, and a slow one
 /// needs some seconds for them.
 const IN_FLIGHT_BYTES_PER_SLAB: u64 = 64 << 20;
+/// Number of writes for each slab that may together exceed these bytes. With a single large block in flight, a device
+/// would be idle between two writes.
+const LARGE_WRITES_PER_SLAB: usize = 2;
 /// Maximum part of the arena that is being written, as a divisor.
 const IN_FLIGHT_ARENA_DIVISOR: u64 = 4;
 /// Time that the disk must be behind before unwritten blocks may be evicted. Until then puts wait for the disk, so a
@@ -34,6 +37,8 @@ pub(crate) struct WriteQueue {
     candidates_until: Generation,
     in_flight: usize,
     in_flight_bytes: u64,
+    slabs: usize,
+    /// The part of the arena that may be in flight.
     in_flight_bytes_max: u64,
 }
 
@@ -54,15 +59,14 @@ struct WriteRank {
 
 impl WriteQueue {
     pub(crate) fn new(slabs: usize, arena_bytes: u64) -> Self {
-        let in_flight_bytes_max =
-            (slabs as u64 * IN_FLIGHT_BYTES_PER_SLAB).min(arena_bytes / IN_FLIGHT_ARENA_DIVISOR);
         Self {
             waiting: BTreeMap::new(),
             ranks: BTreeMap::new(),
             candidates_until: Generation(0),
             in_flight: 0,
             in_flight_bytes: 0,
-            in_flight_bytes_max,
+            slabs,
+            in_flight_bytes_max: arena_bytes / IN_FLIGHT_ARENA_DIVISOR,
         }
     }
 
@@ -85,7 +89,10 @@ impl WriteQueue {
     /// Returns the next job that begins now, if the devices have capacity for it.
     pub(super) fn next(&mut self) -> Option<WriteJob> {
         let next_bytes = self.waiting.first_key_value()?.1.record_bytes();
-        if self.in_flight > 0 && self.in_flight_bytes + next_bytes > self.in_flight_bytes_max {
+        let bytes = self.in_flight_bytes + next_bytes;
+        let are_slabs_busy = self.in_flight >= self.slabs * LARGE_WRITES_PER_SLAB
+            && bytes > self.slabs as u64 * IN_FLIGHT_BYTES_PER_SLAB;
+        if self.in_flight > 0 && (are_slabs_busy || bytes > self.in_flight_bytes_max) {
             return None;
         }
         let (rank, mut job) = self.waiting.pop_first()?;
