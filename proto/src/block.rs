@@ -6,8 +6,11 @@ use std::str::FromStr;
 use crate::hex;
 use crate::ids::{IdError, NamespaceId};
 use crate::layout::LayoutId;
-use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN};
+use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
+
+/// Marks the key of a part. Other keys have these bytes by chance, which is harmless: their other parts do not exist.
+const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
 
 /// The engine's chained hash of all tokens up to the end of a block: 8 to 64 opaque bytes.
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -66,6 +69,28 @@ impl BlockKey {
         hasher.update(prefix.as_bytes());
         Self(*hasher.finalize().as_bytes())
     }
+
+    /// Returns the key of one of the `count` parts of the segment with this key. A single part has the key itself.
+    ///
+    /// *Shapes*: the first 26 bytes of this key, a marker of two bytes, then `count` and `index` in little-endian
+    /// order. A store can therefore find the other parts without any metadata.
+    #[must_use]
+    pub fn part(mut self, index: u16, count: u16) -> Self {
+        if count > 1 {
+            self.0[26..]
+                .copy_from_slice([PART_MARKER, count.to_le_bytes(), index.to_le_bytes()].as_flattened());
+        }
+        self
+    }
+
+    /// Returns the keys of the other parts of the same segment; none if this is not the key of a part.
+    pub fn other_parts(self) -> impl Iterator<Item = Self> {
+        let number = |at: usize| u16::from_le_bytes([self.0[at], self.0[at + 1]]);
+        let (count, own_index) = (number(28), number(30));
+        let is_part = self.0[26..28] == PART_MARKER && own_index < count && count <= SEGMENT_PARTS_MAX;
+        let indices = 0..if is_part { count } else { 0 };
+        indices.filter(move |index| *index != own_index).map(move |index| self.part(index, count))
+    }
 }
 
 impl fmt::Display for BlockKey {
@@ -123,6 +148,15 @@ pub struct BlockDelta {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn each_part_names_the_other_parts_of_its_segment() {
+        let key = BlockKey([7; 32]);
+        assert_eq!((key.part(0, 1), key.other_parts().count()), (key, 0));
+        assert_eq!(key.part(1, 258).0[25..], [7, 0xa7, 0x5e, 2, 1, 1, 0]);
+        assert!(key.part(1, 3).other_parts().eq([key.part(0, 3), key.part(2, 3)]));
+        assert_eq!(key.part(0, SEGMENT_PARTS_MAX + 1).other_parts().count(), 0);
+    }
 
     #[test]
     fn a_key_depends_on_layout_and_prefix() {

@@ -12,6 +12,8 @@ pub const PREFIX_HASH_BYTES_MAX: usize = 64;
 pub const DIRECTORY_GROUPS_MAX: u32 = 64;
 /// Maximum number of blocks that one request may name.
 pub const CHAIN_BLOCKS_MAX: usize = 4_096;
+/// Maximum number of parts of a segment. Each distinct shard of an engine's cache is one.
+pub const SEGMENT_PARTS_MAX: u16 = 1_024;
 /// Largest payload of one block.
 pub const BLOCK_BYTES_MAX: usize = 64 << 20;
 
@@ -105,8 +107,9 @@ pub const RAFT_ELECTION_MS_MAX: u64 = 400;
 /// Longest name or address of a node.
 pub const NODE_TEXT_BYTES_MAX: usize = 256;
 
-/// Initial pin quota of the default namespace.
-pub const PIN_QUOTA_BYTES_DEFAULT: u64 = 1 << 30;
+/// Initial pin quota of the default namespace. It holds six prompts of 128,000 tokens of Llama-70B. Whatever the quota,
+/// a node pins at most half of a tier.
+pub const PIN_QUOTA_BYTES_DEFAULT: u64 = 256 << 30;
 /// Shortest lifetime of a pin.
 pub const PIN_TTL_MS_MIN: u64 = 1_000;
 /// Shortest lifetime of a claim.

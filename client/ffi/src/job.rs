@@ -8,6 +8,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use hearth_client::{BlockBuf, EngineBuf, Gpu, Hit, TraceId};
+use hearth_proto::Tier;
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
@@ -33,6 +34,8 @@ pub struct JobHandle<M> {
     id: u64,
     trace_id: TraceId,
     deadline: Instant,
+    /// Number of consecutive outcomes that belong to one key of the caller.
+    parts: usize,
     block_state: Mutex<BlockState<M>>,
     status: Mutex<JobStatus<M>>,
     ended: Condvar,
@@ -56,9 +59,10 @@ struct JobStatus<M> {
 }
 
 impl<M> JobHandle<M> {
-    /// Creates a job for `blocks` blocks with an initial outcome.
+    /// Creates a job for `keys` keys with `parts` blocks each, and with an initial outcome.
     pub(crate) fn new(
-        blocks: usize,
+        keys: usize,
+        parts: usize,
         outcome: BlockOutcome,
         memory: Vec<M>,
         deadline: Instant,
@@ -68,9 +72,10 @@ impl<M> JobHandle<M> {
             id: NEXT_ID.fetch_add(1, Ordering::Relaxed),
             trace_id,
             deadline,
+            parts,
             block_state: Mutex::new(BlockState {
                 is_closed: false,
-                outcomes: vec![outcome; blocks],
+                outcomes: vec![outcome; keys * parts],
                 bufs: Arc::default(),
                 memory,
             }),
@@ -99,9 +104,19 @@ impl<M> JobHandle<M> {
         self.status().has_ended
     }
 
-    /// The outcome of each block so far.
+    /// The outcome of each key so far. With several parts it is the first failure, or else the slowest tier.
     pub fn outcomes(&self) -> Vec<BlockOutcome> {
-        self.block_state().outcomes.clone()
+        let worse = |first: BlockOutcome, next: BlockOutcome| match (first, next) {
+            (Ok(_), Err(_)) => next,
+            (Ok(_), Ok(tier)) if tier == Tier::Nvme.as_str() => next,
+            _ => first,
+        };
+        let block_state = self.block_state();
+        block_state
+            .outcomes
+            .chunks(self.parts)
+            .filter_map(|parts| parts.iter().copied().reduce(worse))
+            .collect()
     }
 
     /// Returns the memory of a get after the job has ended.

@@ -157,12 +157,15 @@ impl<M: BlockMemory> JobClient<M> {
     /// Starts an operation that needs no memory of the caller.
     ///
     /// # Errors
-    /// [`JobError::Closed`].
+    /// [`JobError::Closed`] and [`JobError::SeveralParts`].
     pub fn submit(
         &self,
         request: JobRequest,
         operation: BlockOperation,
     ) -> Result<Arc<JobHandle<M>>, JobError> {
+        if matches!(operation, BlockOperation::Claim { .. }) && request.parts.selected() > 1 {
+            return Err(JobError::SeveralParts);
+        }
         self.start(request, Vec::new(), async |executor, chain, job, until| {
             executor.execute(&chain, operation, &job, until).await;
         })
@@ -172,7 +175,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// it afterwards.
     ///
     /// # Errors
-    /// [`JobError::Closed`], [`JobError::Buffers`] and [`JobError::BlockTooLarge`].
+    /// [`JobError::Closed`], [`JobError::SeveralParts`], [`JobError::Buffers`] and [`JobError::BlockTooLarge`].
     pub fn submit_get(
         &self,
         request: JobRequest,
@@ -246,18 +249,26 @@ impl<M: BlockMemory> JobClient<M> {
         memory: Vec<M>,
         work: impl FnOnce(Arc<JobExecutor>, Chain, Arc<JobHandle<M>>, Instant) -> F + Send + 'static,
     ) -> Result<Arc<JobHandle<M>>, JobError> {
-        let JobRequest { layout, hashes, until, trace } = request;
+        let JobRequest { layout, hashes, parts, until, trace } = request;
         let resources = self.reserve_resources()?;
         // The outcome of blocks without a response.
         let reason = resources.as_ref().err().copied().unwrap_or(MissReason::Deadline);
-        let job = JobHandle::new(hashes.len(), Err(reason.as_str()), memory, until, trace.trace_id);
+        let job = JobHandle::new(
+            hashes.len(),
+            parts.selected(),
+            Err(reason.as_str()),
+            memory,
+            until,
+            trace.trace_id,
+        );
         match resources {
             Ok(JobResources { executor, runtime, permit }) if !hashes.is_empty() => {
                 let handle = Arc::clone(&job);
                 job.spawn(runtime, async move {
                     let _permit = permit;
-                    let chain = Chain::new(layout, &hashes)
-                        .expect("the job request has validated the number of keys");
+                    let keys = hashes.iter().flat_map(|hash| parts.keys(layout, hash)).collect();
+                    let chain =
+                        Chain::from_keys(keys).expect("the job request has validated the number of keys");
                     with_trace(Some(trace), work(executor, chain, handle, until)).await;
                 });
             }

@@ -40,4 +40,4 @@ mod runtime;
 pub use job::{BlockOutcome, CompletedJobs, JobHandle, WRONG_SIZE};
 pub use job_client::JobClient;
 pub use memory::{BlockMemory, Payload, PayloadLease};
-pub use request::{BlockOperation, JobError, JobRequest, PutJobOptions};
+pub use request::{BlockOperation, JobError, JobRequest, PutJobOptions, SegmentParts};

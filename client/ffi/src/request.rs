@@ -1,11 +1,12 @@
 //! Arguments of jobs, and the errors of invalid ones.
 
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use hearth_client::{DiscoveryError, GpuError, PrefetchTarget, TraceParent, new_trace};
-use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
-use hearth_proto::{AckLevel, LayoutId, PrefixHash, Retention};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, SEGMENT_PARTS_MAX};
+use hearth_proto::{AckLevel, BlockKey, LayoutId, PrefixHash, Retention};
 
 use crate::memory::BlockMemory;
 
@@ -25,6 +26,12 @@ pub enum JobError {
     /// The call has too many keys.
     #[error("the call has more than {CHAIN_BLOCKS_MAX} keys; split it")]
     TooManyKeys,
+    /// The parts do not exist.
+    #[error("the parts {0:?} of {1} are invalid; name at least one of 1 to {SEGMENT_PARTS_MAX} parts")]
+    Parts(Range<u16>, u16),
+    /// A get, a put or a claim names several parts.
+    #[error("this call needs a single part of each segment; choose one")]
+    SeveralParts,
     /// The numbers of keys and buffers differ.
     #[error("the numbers of keys and buffers differ; pass {0} buffers for {0} keys")]
     Buffers(usize),
@@ -84,11 +91,49 @@ pub enum BlockOperation {
     },
 }
 
+/// The parts of each segment that a job addresses. Every part is a block of its own. By default a segment has one.
+#[derive(Debug, Clone)]
+pub struct SegmentParts {
+    indices: Range<u16>,
+    count: u16,
+}
+
+impl SegmentParts {
+    /// Selects parts of segments that have `count` parts.
+    ///
+    /// # Errors
+    /// [`JobError::Parts`].
+    pub fn new(indices: Range<u16>, count: u16) -> Result<Self, JobError> {
+        if indices.is_empty() || indices.end > count || count > SEGMENT_PARTS_MAX {
+            return Err(JobError::Parts(indices, count));
+        }
+        Ok(Self { indices, count })
+    }
+
+    /// Returns the keys of the selected parts of a segment.
+    pub fn keys(&self, layout: LayoutId, hash: &PrefixHash) -> impl Iterator<Item = BlockKey> + use<> {
+        let (key, count) = (BlockKey::derive(layout, hash), self.count);
+        self.indices.clone().map(move |index| key.part(index, count))
+    }
+
+    /// Number of selected parts.
+    pub(crate) fn selected(&self) -> usize {
+        self.indices.len()
+    }
+}
+
+impl Default for SegmentParts {
+    fn default() -> Self {
+        Self { indices: 0..1, count: 1 }
+    }
+}
+
 /// The blocks of a job and its deadline.
 #[derive(Debug)]
 pub struct JobRequest {
     pub(crate) layout: LayoutId,
     pub(crate) hashes: Vec<PrefixHash>,
+    pub(crate) parts: SegmentParts,
     pub(crate) until: Instant,
     /// The trace of the job; by default one with a new id.
     pub trace: TraceParent,
@@ -110,9 +155,21 @@ impl JobRequest {
         Ok(Self {
             layout,
             hashes,
+            parts: SegmentParts::default(),
             until: Instant::now() + Duration::from_millis(deadline_ms),
             trace: new_trace(),
         })
+    }
+
+    /// Makes each hash stand for parts of a segment. The job succeeds for a hash if it does for all these parts.
+    ///
+    /// # Errors
+    /// [`JobError::TooManyKeys`]: every part counts as a key.
+    pub fn with_parts(self, parts: SegmentParts) -> Result<Self, JobError> {
+        if self.hashes.len() * parts.selected() > CHAIN_BLOCKS_MAX {
+            return Err(JobError::TooManyKeys);
+        }
+        Ok(Self { parts, ..self })
     }
 
     /// Number of blocks.
@@ -122,6 +179,9 @@ impl JobRequest {
 
     /// Checks that each block has memory of a valid length.
     pub(crate) fn check<M: BlockMemory>(&self, memory: &[M]) -> Result<(), JobError> {
+        if self.parts.selected() > 1 {
+            return Err(JobError::SeveralParts);
+        }
         if memory.len() != self.hashes.len() {
             return Err(JobError::Buffers(self.hashes.len()));
         }

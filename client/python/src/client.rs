@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_client::{ClientConfig, PrefetchTarget, TENANT_URI_PREFIX, Tls, TraceParent, Urgency};
-use hearth_ffi::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions};
+use hearth_ffi::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
 use pyo3::prelude::*;
@@ -22,6 +22,8 @@ pub(crate) struct NativeClient {
     jobs: Arc<JobClient<PythonMemory>>,
     /// The trace of all jobs. Without it, each has a new id.
     trace: Option<TraceParent>,
+    /// The parts of segments that keys stand for.
+    parts: SegmentParts,
 }
 
 impl NativeClient {
@@ -33,12 +35,18 @@ impl NativeClient {
         operation: BlockOperation,
     ) -> Result<Job, ClientError> {
         self.log_outage_change(keys.py());
-        Ok(Job::new(self.jobs.submit(self.traced(job_request(layout, keys, deadline_ms)?), operation)?))
+        Ok(Job::new(self.jobs.submit(self.request(layout, keys, deadline_ms)?, operation)?))
     }
 
-    fn traced(&self, mut request: JobRequest) -> JobRequest {
+    fn request(
+        &self,
+        layout: &[u8],
+        keys: &Bound<'_, PyAny>,
+        deadline_ms: u64,
+    ) -> Result<JobRequest, ClientError> {
+        let mut request = job_request(layout, keys, deadline_ms)?.with_parts(self.parts.clone())?;
         request.trace = self.trace.unwrap_or(request.trace);
-        request
+        Ok(request)
     }
 
     /// Logs a change of the store's availability, once per change.
@@ -74,12 +82,21 @@ impl NativeClient {
                  with a certificate for the URI {TENANT_URI_PREFIX}{name}"
             )));
         }
-        Ok(Self { jobs: Arc::new(JobClient::new(config)?), trace: None })
+        Ok(Self { jobs: Arc::new(JobClient::new(config)?), trace: None, parts: SegmentParts::default() })
     }
 
     /// Returns a client with the same connections whose jobs belong to a trace. An invalid one is ignored.
     fn with_trace(&self, traceparent: &str) -> Self {
-        Self { jobs: Arc::clone(&self.jobs), trace: traceparent.parse().ok() }
+        Self { jobs: Arc::clone(&self.jobs), trace: traceparent.parse().ok(), parts: self.parts.clone() }
+    }
+
+    /// Returns a client with the same connections whose keys stand for the parts from `first` to `end`.
+    fn with_parts(&self, first: u16, end: u16, count: u16) -> Result<Self, ClientError> {
+        Ok(Self {
+            jobs: Arc::clone(&self.jobs),
+            trace: self.trace,
+            parts: SegmentParts::new(first..end, count)?,
+        })
     }
 
     /// Closes the connections after the running jobs have ended.
@@ -97,8 +114,9 @@ impl NativeClient {
         self.jobs.needs_block_names()
     }
 
-    fn name_blocks(&self, names: BlockNames) -> Result<(), ClientError> {
-        Ok(self.jobs.name_blocks(names.request()?)?)
+    fn name_blocks(&self, py: Python<'_>, layout: [u8; 32], names: BlockNames) -> Result<(), ClientError> {
+        let request = py.detach(|| names.request(LayoutId(layout), &self.parts))?;
+        Ok(self.jobs.name_blocks(request)?)
     }
 
     fn report_bandwidth(&self, model: String, instance: String, dp_rank: u32) -> Result<(), ClientError> {
@@ -210,7 +228,7 @@ impl NativeClient {
             }
         };
         self.log_outage_change(keys.py());
-        let request = self.traced(job_request(layout, keys, deadline_ms)?);
+        let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Write, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
         Ok(Job::new(self.jobs.submit_get(request, memory, urgency)?))
@@ -233,7 +251,7 @@ impl NativeClient {
         let retention = Retention { priority: Priority::new(priority)?, duration_ms: retention_ms };
         let ack = if durable { AckLevel::Durable } else { AckLevel::Host };
         self.log_outage_change(keys.py());
-        let request = self.traced(job_request(layout, keys, deadline_ms)?);
+        let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Read, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
         Ok(Job::new(self.jobs.submit_put(request, memory, PutJobOptions { depth, ack, retention })?))

@@ -55,9 +55,11 @@ impl From<JobError> for ClientError {
     fn from(error: JobError) -> Self {
         match error {
             JobError::Config(_) | JobError::Threads(_) => Self::Config(error.to_string()),
-            JobError::Deadline(_) | JobError::TooManyKeys | JobError::Buffers(_) => {
-                Self::Request(error.to_string())
-            }
+            JobError::Deadline(_)
+            | JobError::TooManyKeys
+            | JobError::Parts(..)
+            | JobError::SeveralParts
+            | JobError::Buffers(_) => Self::Request(error.to_string()),
             JobError::BlockTooLarge { .. } => Self::Memory(error.to_string()),
             JobError::Gpu(error) => error.into(),
             JobError::Closed => Self::Closed,

@@ -1,7 +1,8 @@
 //! Conversion of block names, which identify blocks in KV events.
 
+use hearth_ffi::SegmentParts;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockKey, LayoutId, PrefixHash, v1};
+use hearth_proto::{LayoutId, PrefixHash, v1};
 use pyo3::FromPyObject;
 use pyo3::pybacked::PyBackedBytes;
 
@@ -12,8 +13,8 @@ use crate::error::ClientError;
 pub(crate) struct BlockNames {
     model: String,
     lora_name: Option<String>,
-    /// One layout id for each worker, because each stores a part of every block.
-    layouts: Vec<PyBackedBytes>,
+    /// Number of consecutive keys that are stored as one block, under the last of them.
+    segment_blocks: usize,
     /// The hash of the block before the first one.
     parent: Option<PyBackedBytes>,
     keys: Vec<PyBackedBytes>,
@@ -24,8 +25,12 @@ pub(crate) struct BlockNames {
 
 impl BlockNames {
     /// Validates the names and builds the request for nodes.
-    pub(crate) fn request(self) -> Result<v1::NameBlocksRequest, ClientError> {
-        let Self { model, lora_name, layouts, parent, keys, token_ids, extra_keys } = self;
+    pub(crate) fn request(
+        self,
+        layout: LayoutId,
+        parts: &SegmentParts,
+    ) -> Result<v1::NameBlocksRequest, ClientError> {
+        let Self { model, lora_name, segment_blocks, parent, keys, token_ids, extra_keys } = self;
         if !(1..=CHAIN_BLOCKS_MAX).contains(&keys.len()) {
             return Err(ClientError::Request(format!(
                 "the call has {} blocks; it must have 1 to {CHAIN_BLOCKS_MAX}",
@@ -43,24 +48,29 @@ impl BlockNames {
                 "the number of extra keys must be zero or the number of keys".into(),
             ));
         }
-        let layout = |id: &PyBackedBytes| {
-            let id = <[u8; 32]>::try_from(&id[..]);
-            id.map(LayoutId).map_err(|_| ClientError::Request("a layout id has 32 bytes".into()))
+        if segment_blocks == 0 || !keys.len().is_multiple_of(segment_blocks) {
+            return Err(ClientError::Request(
+                "the number of keys must be a multiple of segment_blocks".into(),
+            ));
+        }
+        let hashes = keys.iter().map(|key| PrefixHash::new(key)).collect::<Result<Vec<_>, _>>()?;
+        let engine_block = |index: usize| v1::InnerBlock {
+            hash: event_hash(&hashes[index]),
+            extra_keys: extra_keys.get(index).map(|keys| keys.to_vec().into()).unwrap_or_default(),
         };
-        let layouts = layouts.iter().map(layout).collect::<Result<Vec<_>, _>>()?;
-        let mut parent = parent.map(|parent| PrefixHash::new(&parent)).transpose()?;
-        let mut blocks = Vec::with_capacity(keys.len());
-        for (index, (key, tokens)) in keys.iter().zip(token_ids.chunks(block_tokens)).enumerate() {
-            let hash = PrefixHash::new(key)?;
-            let block_key = |layout: &LayoutId| BlockKey::derive(*layout, &hash).0.to_vec().into();
+        let mut parent = parent.map(|parent| PrefixHash::new(&parent)).transpose()?.as_ref().map(event_hash);
+        let mut blocks = Vec::with_capacity(keys.len() / segment_blocks);
+        for first in (0..keys.len()).step_by(segment_blocks) {
+            let last = first + segment_blocks - 1;
+            let v1::InnerBlock { hash, extra_keys } = engine_block(last);
             blocks.push(v1::BlockName {
-                hash: event_hash(&hash),
-                parent: parent.as_ref().map(event_hash),
-                token_ids: tokens.to_vec(),
-                extra_keys: extra_keys.get(index).map(|keys| keys.to_vec().into()).unwrap_or_default(),
-                keys: layouts.iter().map(block_key).collect(),
+                hash,
+                parent: parent.replace(hash),
+                token_ids: token_ids[first * block_tokens..(last + 1) * block_tokens].to_vec(),
+                extra_keys,
+                keys: parts.keys(layout, &hashes[last]).map(|key| key.0.to_vec().into()).collect(),
+                inner_blocks: (first..last).map(engine_block).collect(),
             });
-            parent = Some(hash);
         }
         Ok(v1::NameBlocksRequest { model, lora_name: lora_name.unwrap_or_default(), blocks })
     }

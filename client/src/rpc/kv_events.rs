@@ -79,7 +79,8 @@ fn split(mut names: v1::NameBlocksRequest) -> Vec<v1::NameBlocksRequest> {
     for block in blocks {
         // An upper bound of the encoded length: a token has up to 5 bytes, and hashes, tags and lengths less than 64.
         let keys_bytes: usize = block.keys.iter().map(|key| key.len() + 2).sum();
-        let bytes = 64 + 5 * block.token_ids.len() + block.extra_keys.len() + keys_bytes;
+        let inner_bytes: usize = block.inner_blocks.iter().map(|inner| 16 + inner.extra_keys.len()).sum();
+        let bytes = 64 + 5 * block.token_ids.len() + block.extra_keys.len() + keys_bytes + inner_bytes;
         if request_bytes > 0 && request_bytes + bytes > NAMES_BYTES_MAX {
             requests.push(std::mem::replace(&mut request, names.clone()));
             request_bytes = 0;

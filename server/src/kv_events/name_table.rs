@@ -3,11 +3,12 @@
 //! It owns the names from engines and the tiers of each block's parts, and derives the events to publish. It
 //! has no clock and no I/O: the caller passes changes in and takes the events out.
 
+use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::replace;
 use std::sync::Arc;
 
-use hearth_proto::{BlockDelta, BlockId, Tier};
+use hearth_proto::{BlockDelta, BlockId, Tier, v1};
 use hearth_router::events::{BatchWriter, NamedBlock};
 use smallvec::SmallVec;
 
@@ -23,9 +24,10 @@ pub(super) const PUBLISHED_MODELS_MAX: usize = 256;
 
 const _: () = assert!(ABSENT_NAMES_DIVISOR > 1);
 
-/// Approximate memory for a name without its tokens and parts, and for each part.
-const NAME_BYTES: usize = 240;
+/// Approximate memory for a name without its tokens and parts, for each part, and for each inner block.
+const NAME_BYTES: usize = 256;
 const PART_BYTES: usize = 100;
+const INNER_BLOCK_BYTES: usize = 90;
 
 /// The table of names.
 ///
@@ -38,6 +40,9 @@ pub(super) struct NameTable {
     present: AgeQueue,
     /// Pairs of parent and child: stored blocks that are not published because their parent is not.
     waiting_for_parent: BTreeSet<(BlockNameId, BlockNameId)>,
+    /// The number of published segments with each inner block, by tier. Prompts that differ within a segment share its
+    /// first blocks.
+    inner_counts: HashMap<(BlockNameId, Tier), u32>,
     pending: PendingBatches,
     last_age: u64,
 }
@@ -54,6 +59,7 @@ struct NameEntry {
     tokens: Box<[u32]>,
     lora_name: Option<Arc<str>>,
     extra_keys: Box<[u8]>,
+    inner_blocks: Box<[v1::InnerBlock]>,
     parts: SmallVec<[BlockId; 1]>,
     /// Tiers that have all parts of the block.
     stored: TierSet,
@@ -92,6 +98,7 @@ impl NameTable {
             absent: queue(absent_max),
             present: queue(bytes_max - absent_max),
             waiting_for_parent: BTreeSet::new(),
+            inner_counts: HashMap::new(),
             pending: PendingBatches::default(),
             last_age: 0,
         }
@@ -173,7 +180,9 @@ impl NameTable {
     pub(super) fn write_blocks(&self, ids: &[BlockNameId], batch: &mut BatchWriter) {
         for id in ids {
             if let Some(name) = self.names.get(id) {
-                name.write_stored(id.hash, name.reported, batch);
+                for tier in name.reported.iter() {
+                    name.engine_blocks(id.hash).for_each(|block| batch.push_stored(&block, tier));
+                }
             }
         }
     }
@@ -203,7 +212,7 @@ impl NameTable {
         stored: &impl Fn(&BlockId) -> TierSet,
     ) {
         self.remove_name(id);
-        let NewBlockName { parent, tokens, extra_keys, parts, .. } = block;
+        let NewBlockName { parent, tokens, extra_keys, inner_blocks, parts, .. } = block;
         for part in &parts {
             // The latest name of a part replaces earlier ones.
             if let Some(other) = self.parts.get(part).map(|part| part.name) {
@@ -219,6 +228,7 @@ impl NameTable {
             tokens,
             lora_name,
             extra_keys,
+            inner_blocks,
             parts,
             stored: TierSet::NONE,
             reported: TierSet::NONE,
@@ -279,9 +289,7 @@ impl NameTable {
             if before == reported {
                 continue;
             }
-            let batch = self.pending.batch_for(id.model);
-            name.write_stored(id.hash, reported.difference(before), batch);
-            before.difference(reported).iter().for_each(|tier| batch.push_removed(id.hash, tier));
+            name.publish(id, before, reported, &mut self.inner_counts, &mut self.pending);
             if !before.any() {
                 let children =
                     (id, BlockNameId { hash: 0, ..id })..=(id, BlockNameId { hash: u64::MAX, ..id });
@@ -301,10 +309,7 @@ impl NameTable {
         if let Some(parent) = name.parent {
             self.waiting_for_parent.remove(&(parent, id));
         }
-        if name.reported.any() {
-            let batch = self.pending.batch_for(id.model);
-            name.reported.iter().for_each(|tier| batch.push_removed(id.hash, tier));
-        }
+        name.publish(id, name.reported, TierSet::NONE, &mut self.inner_counts, &mut self.pending);
     }
 
     fn evict_excess(&mut self) {
@@ -316,18 +321,65 @@ impl NameTable {
 
 impl NameEntry {
     fn bytes(&self) -> usize {
-        NAME_BYTES + size_of_val(&*self.tokens) + self.extra_keys.len() + self.parts.len() * PART_BYTES
+        let inner_bytes: usize =
+            self.inner_blocks.iter().map(|inner| INNER_BLOCK_BYTES + inner.extra_keys.len()).sum();
+        NAME_BYTES
+            + size_of_val(&*self.tokens)
+            + self.extra_keys.len()
+            + self.parts.len() * PART_BYTES
+            + inner_bytes
     }
 
-    fn write_stored(&self, hash: u64, stored: TierSet, batch: &mut BatchWriter) {
-        let block = NamedBlock {
-            hash,
-            parent: self.parent.map(|parent| parent.hash),
-            tokens: &self.tokens,
-            lora_name: self.lora_name.as_deref(),
-            extra_keys: &self.extra_keys,
-        };
-        stored.iter().for_each(|tier: Tier| batch.push_stored(&block, tier));
+    /// Returns the blocks that the engine knows, in their order. The last one has the `hash` of the name.
+    fn engine_blocks(&self, hash: u64) -> impl Iterator<Item = NamedBlock<'_>> {
+        let inner_blocks = self.inner_blocks.iter().map(|inner| (inner.hash, &inner.extra_keys[..]));
+        let tokens = self.tokens.chunks(self.tokens.len() / (self.inner_blocks.len() + 1));
+        let (mut parent, lora_name) = (self.parent.map(|parent| parent.hash), self.lora_name.as_deref());
+        inner_blocks.chain([(hash, &self.extra_keys[..])]).zip(tokens).map(
+            move |((hash, extra_keys), tokens)| NamedBlock {
+                hash,
+                parent: parent.replace(hash),
+                tokens,
+                lora_name,
+                extra_keys,
+            },
+        )
+    }
+
+    /// Adds the events for a change of the published tiers. An inner block is stored while any segment has it.
+    fn publish(
+        &self,
+        id: BlockNameId,
+        before: TierSet,
+        after: TierSet,
+        inner_counts: &mut HashMap<(BlockNameId, Tier), u32>,
+        pending: &mut PendingBatches,
+    ) {
+        for tier in after.difference(before).iter() {
+            for (index, block) in self.engine_blocks(id.hash).enumerate() {
+                if index < self.inner_blocks.len() {
+                    let count =
+                        inner_counts.entry((BlockNameId { hash: block.hash, ..id }, tier)).or_default();
+                    *count += 1;
+                    if *count > 1 {
+                        continue;
+                    }
+                }
+                pending.batch_for(id.model).push_stored(&block, tier);
+            }
+        }
+        for tier in before.difference(after).iter() {
+            pending.batch_for(id.model).push_removed(id.hash, tier);
+            for inner in self.inner_blocks.iter().rev() {
+                let key = (BlockNameId { hash: inner.hash, ..id }, tier);
+                if let Entry::Occupied(count) = inner_counts.entry(key).and_modify(|count| *count -= 1)
+                    && *count.get() == 0
+                {
+                    count.remove();
+                    pending.batch_for(id.model).push_removed(inner.hash, tier);
+                }
+            }
+        }
     }
 }
 

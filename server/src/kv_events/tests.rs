@@ -99,6 +99,29 @@ fn block_is_reported_once_all_parts_are_stored() {
 }
 
 #[test]
+fn the_blocks_of_a_segment_are_reported_while_any_segment_has_them() {
+    let (mut table, mut view) = (NameTable::new(CAPACITY_BYTES), RouterView::new());
+    let segment = |hashes: [u64; 3]| v1::BlockName {
+        hash: hashes[2],
+        token_ids: hashes.iter().flat_map(|hash| [*hash as u32; 16]).collect(),
+        keys: vec![part(hashes[2], 0).key.0.to_vec().into()],
+        inner_blocks: hashes[..2].iter().map(|&hash| v1::InnerBlock { hash, ..Default::default() }).collect(),
+        ..v1::BlockName::default()
+    };
+    let blocks = vec![segment([1, 2, 3]), segment([1, 4, 5])];
+    let mut request = v1::NameBlocksRequest { model: "m".into(), blocks, ..Default::default() };
+    let names = BlockNames::from_request(NamespaceId::DEFAULT, request.clone()).expect("a valid request");
+    table.add_names(names, |_| TierSet::of(Tier::Host));
+    for (expected, evicted) in [(&[1, 2, 3, 4, 5][..], 3), (&[1, 4, 5], 5), (&[], 5)] {
+        apply_published(&mut view, &mut table);
+        assert_eq!(view, expected.iter().map(|hash| (*hash, false)).collect());
+        table.observe(&[delta(part(evicted, 0), Tier::Host, false)]);
+    }
+    request.blocks[0].token_ids.pop();
+    assert!(BlockNames::from_request(NamespaceId::DEFAULT, request).is_err(), "the blocks differ in length");
+}
+
+#[test]
 fn block_named_twice_is_reported_once() {
     let (mut table, mut view) = (NameTable::new(CAPACITY_BYTES), RouterView::new());
     for expected in [vec![(1, false)], vec![]] {

@@ -46,6 +46,8 @@ pub(crate) struct Core {
     /// The eviction policy of each tier.
     pub(crate) policies: TierPolicies,
     pub(crate) pins: Mutex<Pins>,
+    /// Parts of segments that have left the store, and whose other parts are not demoted yet.
+    pub(crate) lost_parts: Mutex<Vec<BlockId>>,
     /// Knows the replicas on other nodes, once the caller has set it.
     pub(crate) remote_replicas: OnceLock<Arc<dyn RemoteReplicas>>,
     pub(crate) deltas: DeltaQueue,

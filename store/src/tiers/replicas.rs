@@ -19,6 +19,9 @@ use crate::index::{
 use crate::sync::lock;
 use crate::tiers::evictor::Evictor;
 
+/// Limit of lost parts that wait for the next put. The other parts of further ones age like any unused block.
+const LOST_PARTS_MAX: usize = 4_096;
+
 /// An NVMe replica that was removed from its index entry and is still in its eviction queue.
 pub(super) struct DetachedReplica {
     pub(super) sector: u32,
@@ -28,6 +31,7 @@ pub(super) struct DetachedReplica {
 impl Core {
     /// Makes a block of the arena a candidate for eviction, if the index still names it.
     pub(crate) fn enqueue_host(&self, id: &BlockId, block: &Arc<HostBlock>) {
+        self.demote_incomplete_segments();
         let mut evictor = lock(&self.host_evictor);
         let mut shard = self.index.shard(id);
         let Some(handle) = shard.find(id) else { return };
@@ -270,6 +274,20 @@ impl Core {
         changed.is_some()
     }
 
+    /// Demotes the remaining parts of segments that have lost one, because an engine needs all parts. The eviction
+    /// itself cannot do this, because it holds the lock of the queues.
+    fn demote_incomplete_segments(&self) {
+        let lost_parts = std::mem::take(&mut *lock(&self.lost_parts));
+        let is_elsewhere = |id: &BlockId| {
+            self.remote_replicas.get().is_some_and(|replicas| replicas.is_durable_elsewhere(id))
+        };
+        for lost in lost_parts.iter().filter(|lost| !is_elsewhere(lost)) {
+            for key in lost.key.other_parts() {
+                self.demote(&BlockId { key, ..*lost });
+            }
+        }
+    }
+
     /// Changes an index entry and moves the block to the eviction queue that matches it. Returns the state of
     /// the NVMe replica if `change` returned true.
     pub(crate) fn update_and_requeue(
@@ -412,6 +430,12 @@ impl Core {
         if entry.is_empty() {
             if entry.is_pinned() {
                 lock(&self.pins).remove(&entry.id());
+            }
+            if entry.id().key.other_parts().next().is_some() {
+                let mut lost_parts = lock(&self.lost_parts);
+                if lost_parts.len() < LOST_PARTS_MAX {
+                    lost_parts.push(entry.id());
+                }
             }
             shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
         }

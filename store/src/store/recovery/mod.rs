@@ -108,6 +108,7 @@ pub(crate) fn new_core(config: &StoreConfig, arena: Arc<Arena>, clock: Clock, se
         clock,
         nvme: None,
         payload_bytes_max: config.payload_bytes_max(),
+        lost_parts: Mutex::default(),
         volatile_generation: AtomicU64::new(1),
         closed: AtomicBool::new(false),
     }
