@@ -18,7 +18,7 @@ import hearth
 NODE_BYTES = 128 << 20
 # Keys and values of the tiny model: 2 layers with 8 heads of 64 numbers in float32.
 TOKEN_BYTES = 2 * 2 * 8 * 64 * 4
-BLOCK_TOKENS = 32
+BLOCK_TOKENS, SEGMENT_TOKENS = 32, 256
 # vLLM's own cache is hardly larger than its window, so that the prompts of the other tenant replace all of its blocks.
 ENGINE_BLOCKS = 36
 
@@ -83,13 +83,13 @@ def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node]
         usage_of(url, "b", unique_text(100))
         until(has_budget)
         assert metric(vllm, "vllm:hearth_token_bytes") == TOKEN_BYTES
-        marked = {"type": "text", "text": unique_text(100), "cache_control": {"type": "ephemeral"}}
+        marked = {"type": "text", "text": unique_text(300), "cache_control": {"type": "ephemeral"}}
         # The tools begin the prompts, and must not be stored already.
         tools = [{"name": "read", "description": unique_text(0), "input_schema": {"type": "object"}} for _ in range(2)]
         requests = {
             "marked": {"content": [marked]},
-            "instructions": {"content": "Hello", "system": unique_text(100), "tools": [tools[0]]},
-            "conversation": {"content": unique_text(100), "tools": [tools[1]]},
+            "instructions": {"content": "Hello", "system": unique_text(300), "tools": [tools[0]]},
+            "conversation": {"content": unique_text(300), "tools": [tools[1]]},
         }
         written = {name: usage_of(url, "a", **request) for name, request in requests.items()}
         flood(url, nodes)
@@ -101,7 +101,7 @@ def test_prefixes_survive_the_writes_of_another_tenant(cluster: tuple[list[Node]
         requests["conversation"]["messages"] = [{"role": "user", "content": requests["conversation"]["content"]}, call, result]
         found = {name: usage_of(url, "a", **request)["cache_read_input_tokens"] for name, request in reversed(requests.items())}
     for name, usage in written.items():
-        # The end of a prompt differs in the second request, and only whole blocks are stored.
+        # The end of a prompt differs in the second request, and only whole segments are stored.
         shared = usage["input_tokens"] + usage["cache_creation_input_tokens"] - 10
-        assert found[name] >= shared // BLOCK_TOKENS * BLOCK_TOKENS > 0 if retains else found[name] == 0, found
+        assert found[name] >= shared // SEGMENT_TOKENS * SEGMENT_TOKENS > 0 if retains else found[name] == 0, found
         assert usage["cache_creation_input_tokens"] >= 3 * BLOCK_TOKENS or not retains, name

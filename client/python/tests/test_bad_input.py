@@ -59,17 +59,26 @@ def test_invalid_keys_are_refused(client, keys):
 
 
 def test_invalid_block_names_are_refused(client):
-    layouts = [client.layout.id]
     for wrong in (
-        hearth.BlockNames("m", layouts, [], []),
-        hearth.BlockNames("m", layouts, [b"short"], [1]),
-        hearth.BlockNames("m", layouts, [KEY, KEY], [1, 2, 3]),
-        hearth.BlockNames("m", [b"no layout"], [KEY], [1]),
-        hearth.BlockNames("m", layouts, [KEY, KEY], [1, 2], extra_keys=[b""]),
+        hearth.BlockNames("m", [], []),
+        hearth.BlockNames("m", [b"short"], [1]),
+        hearth.BlockNames("m", [KEY, KEY], [1, 2, 3]),
+        hearth.BlockNames("m", [KEY], [1], segment_blocks=2),
+        hearth.BlockNames("m", [KEY, KEY], [1, 2], extra_keys=[b""]),
     ):
         with pytest.raises(hearth.RequestError):
             client.name_blocks(wrong)
-    client.name_blocks(hearth.BlockNames("m", layouts, [KEY], [1], parent=b"p" * 32))
+    client.name_blocks(hearth.BlockNames("m", [KEY], [1], parent=b"p" * 32))
+
+
+def test_invalid_parts_are_refused(client):
+    for count, part in [(0, None), (1_025, None), (2, 2), (2, -1)]:
+        with pytest.raises(hearth.RequestError, match="does not exist"):
+            client.with_parts(count, part)
+    with pytest.raises(hearth.RequestError, match="single part"):
+        client.with_parts(2).put_from([KEY], [bytes(BLOCK_BYTES)])
+    with pytest.raises(hearth.RequestError, match="split it"):
+        client.with_parts(1_024).exists([KEY] * 5)
 
 
 def test_invalid_options_are_refused(client):

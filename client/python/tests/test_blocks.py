@@ -20,6 +20,19 @@ def buffers(count: int) -> list[bytearray]:
     return [bytearray(BLOCK_BYTES) for _ in range(count)]
 
 
+def test_a_segment_is_found_and_changed_with_all_of_its_parts(client, blocks):
+    (keys, put), whole, got = blocks(3), client.with_parts(3), buffers(1)
+    for part in range(3):
+        # The last segment lacks a part.
+        count = 2 if part == 1 else 3
+        assert all(client.with_parts(3, part).put_from(keys[:count], [put[part]] * count))
+    assert whole.lookup(keys).statuses == ["host", "host", "not_stored"]
+    assert client.with_parts(3, 2).get_into(keys[:1], got).prefix == 1 and got == put[2:]
+    assert not any(client.exists(keys) + client.with_parts(2).exists(keys))
+    assert whole.remove(keys[:1]) == [True]
+    until(lambda: not any(client.with_parts(3, part).exists(keys[:1])[0] for part in range(3)))
+
+
 def test_blocks_come_back_as_they_were_put(client, blocks):
     keys, put = blocks(24)
     assert list(client.put_from(keys, put)) == [True] * 24

@@ -12,6 +12,7 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
 from sglang.srt.mem_cache.utils import hash_str_to_int64
 
 from hearth import Client
+from hearth.sglang.host_pool import key_of
 
 pytestmark = pytest.mark.skipif(not hasattr(HiCacheStorage, "consumes_kv_hints"), reason="exists since SGLang 1.0")
 
@@ -42,7 +43,7 @@ def test_a_hint_retains_pages_that_are_stored_after_the_lookup(engine):
         ours.load(tokens, kv_hints=envelope("kv.retain", priority=80, token_end=2 * PAGE_TOKENS))
         ours.save(tokens)
         until(lambda: retain.call_count == pool.blocks)
-    assert {key for call in retain.call_args_list for key in call.args[1]} == set(pool.keys(hashes_of(tokens)[:2]))
+    assert {key for call in retain.call_args_list for key in call.args[1]} == set(map(key_of, hashes_of(tokens)[:2]))
     assert retain.call_args.kwargs["priority"] == 80
 
 

@@ -16,6 +16,8 @@ from prometheus_client import REGISTRY
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.hicache_storage import PoolName
 
+from hearth.sglang.host_pool import key_of
+
 HEADS = 2
 GRACE_SECONDS = 0.5
 
@@ -65,11 +67,11 @@ def test_half_a_page_is_a_miss(engine):
     ours = engine()
     storage, indices = ours.controller.storage_backend, ours.pools[PoolName.KV].alloc(PAGE_TOKENS)
     hashes, pool = hashes_of(prompt(PAGE_TOKENS)), storage._pools[PoolName.KV]
-    keys, memory = pool.keys(hashes), pool.memory(indices)
+    keys, memory = list(map(key_of, hashes)), pool.memory(indices)
     for half in (0, 1):
         assert storage.batch_exists(hashes) == 0
         assert storage.batch_get_v1(hashes, indices) == [False]
-        assert list(pool.client.put_from(keys[half : half + 1], memory[half : half + 1])) == [True]
+        assert list(pool.clients[half].put_from(keys, memory[half : half + 1])) == [True]
     assert storage.batch_get_v1(hashes, indices) == [True]
 
 

@@ -14,6 +14,7 @@ from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
 
 from hearth import Client
+from hearth.sglang.host_pool import key_of
 from hearth.sglang.weight_changes import COMPUTING_REQUESTS, PASSIVE_REQUESTS
 
 MISS = {}, 0
@@ -145,8 +146,9 @@ def test_pages_of_replaced_weights_are_demoted(engine):
     with patch.object(Client, "demote", autospec=True) as demote:
         ModellessScheduler(ours).update("ipc")
         ours.load(prompt())
-        until(lambda: demote.called)
-    assert demote.call_args.args == (pool.client, pool.keys(hashes_of(tokens)))
+        until(lambda: demote.call_count == len(pool.clients))
+    keys = list(map(key_of, hashes_of(tokens)))
+    assert [call.args for call in demote.call_args_list] == [(client, keys) for client in pool.clients]
 
 
 def test_a_backend_that_is_attached_to_a_running_engine_does_not_share(engine):

@@ -84,7 +84,7 @@ class Engine:
         assert self.serve([]), "blocks of the cache are still in use"
 
     def hold(self, is_held: bool) -> None:
-        """Makes the engine pause after it has started to load blocks, or continue."""
+        """Makes the engine's loads pause before their next get, or continue."""
         held = self.log.with_suffix(".held")
         if is_held:
             held.touch()

@@ -5,7 +5,8 @@ import os
 import random
 import time
 import urllib.request
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +21,7 @@ from vllm.distributed.kv_events import BlockStored, KVEventBatch, ZmqEventPublis
 import hearth
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
+SEGMENT_TOKENS = 256
 STAGING_BLOCKS = 32
 GRACE_SECONDS = 0.05
 INSTANCE = "other"
@@ -30,8 +32,13 @@ def prompt(seed: int, tokens: int) -> list[int]:
     return random.Random(seed).choices(range(3, 4_096), k=tokens)
 
 
-STORED, LONG, SHARED = prompt(1, 1_000), prompt(2, 2_500), prompt(3, 1_000)
+STORED, LONG, SHARED = prompt(1, 1_050), prompt(2, 2_600), prompt(3, 1_050)
 FOLLOW_UP = SHARED + prompt(4, 100)
+
+
+def stored_tokens(asked: list[int]) -> int:
+    """Returns the number of tokens in the complete segments of a prompt."""
+    return len(asked) - len(asked) % SEGMENT_TOKENS
 
 
 def count_tokens(answer: dict[str, Any], what: str) -> float:
@@ -102,16 +109,16 @@ def later(plain: object, engine: Callable[..., Engine], router: Router) -> Later
 def test_a_restarted_engine_loads_its_blocks(plain, later):
     answer = later.restarted.serve(STORED)
     assert answer["tokens"] == plain(STORED)["tokens"]
-    assert count_tokens(answer, "loaded") >= 0.9 * len(STORED)
+    assert count_tokens(answer, "loaded") == stored_tokens(STORED)
 
 
 def test_engines_share_a_prefix(plain, later):
     before = count_tokens(later.restarted.serve(SHARED), "loaded")
     # Saves are asynchronous. A prompt of three tokens makes the engine report their progress.
-    until(lambda: count_tokens(later.restarted.serve([3, 4, 5]), "saved") >= len(SHARED) - BLOCK_TOKENS)
+    until(lambda: count_tokens(later.restarted.serve([3, 4, 5]), "saved") >= stored_tokens(SHARED))
     answer = later.other.serve(FOLLOW_UP)
     assert answer["tokens"] == plain(FOLLOW_UP)["tokens"]
-    assert count_tokens(answer, "loaded") >= 0.9 * len(SHARED)
+    assert count_tokens(answer, "loaded") == stored_tokens(SHARED)
     loaded = count_tokens(later.restarted.serve(FOLLOW_UP), "loaded") - before
     assert loaded <= len(FOLLOW_UP) - len(SHARED) + BLOCK_TOKENS
 
@@ -120,7 +127,7 @@ def test_a_long_prompt_of_a_single_step_is_loaded_whole(plain, later):
     before = count_tokens(later.other.serve([3, 4, 5]), "loaded")
     answer = later.other.serve(LONG)
     assert answer["tokens"] == plain(LONG)["tokens"]
-    assert count_tokens(answer, "loaded") - before >= 0.9 * len(LONG)
+    assert count_tokens(answer, "loaded") - before == stored_tokens(LONG)
 
 
 def test_a_full_staging_buffer_saves_the_start_of_a_prompt(later):
@@ -133,7 +140,7 @@ def test_a_full_staging_buffer_saves_the_start_of_a_prompt(later):
         now = engine.serve([3, 4, 5])
         return sum(count_tokens(now, kind) - count_tokens(before, kind) for kind in kinds)
 
-    until(lambda: count_new_tokens("saved", "save_failed", "save_skipped") > len(asked) - BLOCK_TOKENS)
+    until(lambda: count_new_tokens("saved", "save_failed", "save_skipped") >= stored_tokens(asked))
     assert count_new_tokens("saved") >= STAGING_BLOCKS * BLOCK_TOKENS
 
 
@@ -153,7 +160,7 @@ def test_engines_compute_a_new_prompt_once(later: LaterEngines):
 def test_routers_measure_how_fast_an_engine_loads(later, cluster: list[Node], router):
     worker = {"instance_id": INSTANCE, "model_name": later.other.model, "block_size": BLOCK_TOKENS}
     ask(cluster[0], "register", worker | {"endpoint": f"tcp://127.0.0.1:{router.port}"})
-    stored = prompt(9, 8 * BLOCK_TOKENS)
+    stored = prompt(9, 2 * SEGMENT_TOKENS)
     before = count_tokens(later.restarted.serve([3, 4, 5]), "saved")
     later.restarted.serve(stored)
     until(lambda: count_tokens(later.restarted.serve([3, 4, 5]), "saved") >= before + len(stored))
@@ -171,7 +178,7 @@ def ask(node: Node, what: str, request_fields: dict[str, Any] | None = None) -> 
 
 def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
     router.take_stored_blocks()
-    asked = prompt(6, 4 * BLOCK_TOKENS)
+    asked = prompt(6, 2 * SEGMENT_TOKENS)
     later.other.serve(asked)
     published: dict[str, dict] = {"GPU": {}, "STORAGE": {}}
 
@@ -180,17 +187,17 @@ def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
         later.other.serve([3, 4, 5])
         for event in router.take_stored_blocks():
             published[event.medium].update(dict.fromkeys(event.block_hashes, event))
-        return len(published["STORAGE"]) >= 4
+        return len(published["STORAGE"]) * BLOCK_TOKENS >= len(asked)
 
     until(is_published)
     assert published["STORAGE"].keys() <= published["GPU"].keys()
-    stored = list(published["STORAGE"].values())[:4]
-    assert [token for event in stored for token in event.token_ids] == asked
-    assert [event.parent_block_hash for event in stored] == [None, *list(published["STORAGE"])[:3]]
+    first, second = list(published["STORAGE"].values())[:: SEGMENT_TOKENS // BLOCK_TOKENS]
+    assert first.token_ids + second.token_ids == asked and first.block_size == BLOCK_TOKENS
+    assert (first.parent_block_hash, second.parent_block_hash) == (None, first.block_hashes[-1])
 
 
 def test_nodes_publish_blocks_that_engines_store(later, cluster: list[Node]):
-    asked = prompt(7, 4 * BLOCK_TOKENS)
+    asked = prompt(7, 2 * SEGMENT_TOKENS)
     follower = Follower(cluster[0], asked)
     later.restarted.serve(asked)
     until(lambda: follower.prompts() == {"CPU": asked, "DISK": asked})
@@ -244,6 +251,17 @@ def test_blocks_of_another_layout_are_misses_and_logged(plain, later, cluster: l
     until(lambda: "tokens of a block: '64' here, '32' there" in later.wider.log.read_text())
 
 
+@contextmanager
+def stalled(nodes: list[Node]) -> Iterator[None]:
+    try:
+        for node in nodes:
+            node.pause()
+        yield
+    finally:
+        for node in nodes:
+            node.resume()
+
+
 def answer_without_store(engine: Engine, asked: list[int], stop_store: Callable[[], object]) -> dict[str, Any]:
     """Stops the store while the engine loads blocks, and returns its answer."""
     engine.log.with_suffix(".loading").unlink(missing_ok=True)
@@ -261,7 +279,7 @@ def test_a_load_from_a_stalled_store_ends_by_its_timeout(later, cluster: list[No
     asked = prompt(10, len(LONG))
     before = count_tokens(later.other.serve([3, 4, 5]), "saved")
     first = later.other.serve(asked)
-    until(lambda: count_tokens(later.other.serve([3, 4, 5]), "saved") >= before + 0.9 * len(asked))
+    until(lambda: count_tokens(later.other.serve([3, 4, 5]), "saved") >= before + stored_tokens(asked))
     try:
         answer = answer_without_store(later.restarted, asked, lambda: [node.pause() for node in cluster])
     finally:

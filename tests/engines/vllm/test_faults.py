@@ -7,14 +7,13 @@ import os
 import random
 import re
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from typing import Any
 
 from conftest import Engine
 from nodes import Node, until
-from test_engine import BLOCK_TOKENS, count_tokens, prompt
+from test_engine import count_tokens, prompt, stalled, stored_tokens
 from test_kinds import KINDS
 
 SOAK_SECONDS = float(os.environ.get("SOAK_SECONDS", "60"))
@@ -27,17 +26,6 @@ SOAKED: dict[str, dict[str, Any]] = {
     "Mamba 2": KINDS["Mamba 2 between layers with attention"] | {"block_size": None, "num_gpu_blocks_override": 40},
 }
 """Each cache has space for about three prompts."""
-
-
-@contextmanager
-def stalled(nodes: list[Node]) -> Iterator[None]:
-    try:
-        for node in nodes:
-            node.pause()
-        yield
-    finally:
-        for node in nodes:
-            node.resume()
 
 
 def serve_batch(engine: Engine, prompts: list[list[int]], **options: Any) -> dict[str, Any]:
@@ -63,7 +51,7 @@ def test_failed_loads_that_fill_the_cache_are_computed(engine: Callable[..., Eng
     plain.wait()
     expected = serve_batch(plain, prompts)["tokens"]
     plain.end()
-    ours = engine(settings={"staging_bytes": 1 << 20}, variables={"IDLE_SECONDS": "5"}, **options)
+    ours = engine(variables={"IDLE_SECONDS": "5"}, **options)
     writer = engine(**options)
     writer.wait()
     for asked in prompts:
@@ -85,15 +73,15 @@ def test_a_short_stall_and_a_lost_prefix_cost_no_later_hit(engine: Callable[...,
     options = {"model": "small-llama", "settings": {"revision": "short stall"}}
     # The second engine stores nothing, so only the first one can supply a prefix.
     first, second = engine(**options), engine(role="kv_consumer", **options)
-    system, long = prompt(40, 1_024), prompt(41, 3_000)
+    system, long = prompt(40, 1_024), prompt(41, 3_100)
     for each in (first, second):
         each.wait()
     expected = first.serve(long)["tokens"]
-    wait_until_saved(first, len(long) - BLOCK_TOKENS)
+    wait_until_saved(first, stored_tokens(long))
     second.serve(prompt(42, 500))
     for seed in (43, 44):
         with stalled(cluster):
-            second.ask(prompt(seed, 100))
+            second.ask(prompt(seed, 300))
             time.sleep(0.08)
         second.answer()
     answer = second.serve(long)
@@ -148,9 +136,9 @@ def soak(name: str, ours: Engine) -> str:
 
 
 def test_soak_with_stalls_and_aborts(engine: Callable[..., Engine], cluster: list[Node]):
-    # With little staging memory, a load takes several steps, in which it can be interrupted.
+    # The staging memory has space for only a few segments.
     names = [name for name in SOAKED if re.search(os.environ.get("SOAK_KINDS", ""), name)]
-    engines = {name: engine(settings={"staging_bytes": 4 << 20}, **SMALL | SOAKED[name]) for name in names}
+    engines = {name: engine(settings={"staging_bytes": 16 << 20}, **SMALL | SOAKED[name]) for name in names}
     for each in engines.values():
         each.wait()
     generator = random.Random(1)

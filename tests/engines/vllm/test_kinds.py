@@ -1,17 +1,14 @@
 """Engines with all kinds of caches, drafts, and two workers."""
 
-import time
 from collections.abc import Callable
 from typing import Any
 
 import pytest
 from conftest import Engine
 from nodes import Node, until
-from test_engine import BLOCK_TOKENS, answer_without_store, count_tokens, prompt
+from test_engine import BLOCK_TOKENS, SEGMENT_TOKENS, answer_without_store, count_tokens, prompt, stalled, stored_tokens
 
 PROMPT_TOKENS = 2_000
-BLOCK_TOKENS_MAX = 256
-"""The largest block that vLLM chooses for these models. Only complete blocks are stored."""
 NO_CHECKPOINTS = {"max_num_batched_tokens": 128}
 """vLLM's Mamba 2 for CPUs has no checkpoints within a step, so no step may exceed a block."""
 KINDS: dict[str, dict[str, Any]] = {
@@ -48,12 +45,13 @@ def test_a_restarted_engine_loads_its_prompt(
     first.wait()
     assert first.serve(asked)["tokens"] == expected
     first.end()
-    # With little staging memory, a load takes several steps, in which it can be interrupted.
-    restarted = engine(settings={"staging_bytes": 1 << 20}, **options)
+    # The staging memory has space for only a few segments.
+    restarted = engine(settings={"staging_bytes": 64 << 20}, **options)
     restarted.wait()
     answer = restarted.serve(asked)
     assert answer["tokens"] == expected
-    assert answer["cached"] >= len(asked) - len(asked) % BLOCK_TOKENS_MAX
+    has_draft_model = options.get("speculative_config", {}).get("method") in ("eagle", "mtp")
+    assert answer["cached"] >= stored_tokens(asked) - BLOCK_TOKENS * has_draft_model
     restarted.clear_cache()
     try:
         answer = answer_without_store(restarted, asked, lambda: [node.pause() for node in cluster])
@@ -72,40 +70,47 @@ def test_a_model_without_prefix_caching_is_refused(engine: Callable[..., Engine]
 
 
 @pytest.mark.parametrize(
-    ("options", "workers"),
-    [({"hf_overrides": WINDOWS}, 1), ({"tensor_parallel_size": 2}, 2), ({"pipeline_parallel_size": 2}, 2)],
-    ids=["windows", "two workers", "two stages"],
+    ("options", "workers", "shards"),
+    [
+        ({"hf_overrides": WINDOWS}, 1, 1),
+        ({"tensor_parallel_size": 2}, 2, 2),
+        ({"tensor_parallel_size": 2, "hf_overrides": {"num_key_value_heads": 1}}, 2, 1),
+        ({"pipeline_parallel_size": 2}, 2, 2),
+    ],
+    ids=["windows", "two workers", "two workers with one KV head", "two stages"],
 )
-def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], options: dict[str, Any], workers: int):
-    ours, asked = engine(**options), prompt(9, 1_000)
+def test_all_layers_and_workers_load_a_prompt(engine: Callable[..., Engine], options: dict[str, Any], workers: int, shards: int):
+    ours, asked = engine(**options), prompt(9, 1_050)
     ours.wait()
     computed = ours.serve(asked)
     assert count_tokens(computed, "loaded") == 0
-    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") > workers * (len(asked) - BLOCK_TOKENS))
+    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") >= shards * stored_tokens(asked))
     ours.clear_cache()
     answer = ours.serve(asked)
     assert answer["tokens"] == computed["tokens"]
-    assert count_tokens(answer, "loaded") >= 0.9 * workers * len(asked)
+    assert count_tokens(answer, "loaded") == workers * stored_tokens(asked)
+    assert count_tokens(answer, "saved") == shards * stored_tokens(asked)
     ours.end()
 
 
-def test_a_partial_load_of_a_window_keeps_the_answer_right(engine: Callable[..., Engine]):
+def test_a_partial_load_of_a_window_keeps_the_answer_right(engine: Callable[..., Engine], cluster: list[Node]):
     """Blocks before the window have no pages, so the engine cannot compute only the missing blocks."""
     timeout_ms, windows = 1_000, {"sliding_window": 20 * BLOCK_TOKENS, "layer_types": ["sliding_attention"] * 8}
-    # The staging buffer of a worker has space for two steps, which are half of the prompt.
-    ours = engine(settings={"load_timeout_ms": timeout_ms}, hf_overrides=windows, max_num_batched_tokens=8 * BLOCK_TOKENS)
-    asked = prompt(10, 1_000)
+    # The staging memory of a worker has space for two gets of one segment each, which are half of the prompt.
+    settings, options = {"load_timeout_ms": timeout_ms, "staging_bytes": 64 << 20}, {"variables": {"FREE_GETS": "2"}}
+    ours = engine(settings=settings, hf_overrides=windows, max_num_batched_tokens=4 * BLOCK_TOKENS, **options)
+    asked = prompt(10, 1_050)
     ours.wait()
     computed = ours.serve(asked)
-    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") > len(asked) - BLOCK_TOKENS)
+    until(lambda: count_tokens(ours.serve([3, 4, 5]), "saved") >= stored_tokens(asked))
     ours.clear_cache()
     ours.hold(True)
     ours.ask(asked)
     until(lambda: ours.is_loading)
-    # The first half is loaded, and the second half exceeds the timeout.
-    time.sleep(timeout_ms / 1_000)
-    ours.hold(False)
-    answer = ours.answer()
-    assert count_tokens(answer, "loaded") == 16 * BLOCK_TOKENS and count_tokens(answer, "load_failed") > 0
+    # The first segments are loaded, and the others exceed the timeout.
+    with stalled(cluster):
+        ours.hold(False)
+        answer = ours.answer()
+    assert count_tokens(answer, "loaded") in (SEGMENT_TOKENS, 2 * SEGMENT_TOKENS) and count_tokens(answer, "load_failed") > 0
     assert answer["tokens"] == computed["tokens"]
     ours.end()

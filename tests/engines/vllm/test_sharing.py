@@ -11,7 +11,7 @@ from models import write_checkpoint
 from nodes import until
 from test_engine import count_tokens, prompt
 
-PROMPT = prompt(21, 1_000)
+PROMPT = prompt(21, 1_050)
 MODEL = {"model": "small-llama"}
 HYBRID = {"model": "qwen3-next", "dtype": "bfloat16", "block_size": None, "enable_prefix_caching": True}
 NGRAM = {"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_min": 1, "prompt_lookup_max": 3}

@@ -5,6 +5,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Literal, Self
 
 from ._hearth import BlockResults, CompletionQueue, Job, NativeClient
+from .errors import RequestError
 from .kv_events import BlockNames
 from .layout import Layout
 
@@ -16,6 +17,8 @@ PRIORITY_DEFAULT = 35
 """Default eviction priority of a block."""
 KEYS_MAX = 4_096
 """Limit of keys in one call."""
+PARTS_MAX = 1_024
+"""Limit of the parts of a segment."""
 BLOCK_BYTES_MAX = 64 << 20
 """Limit of a block's size."""
 
@@ -76,6 +79,7 @@ class Client:
         tls_dir = tls_dir or os.environ.get("HEARTH_TLS_DIR") or None
         self._native = NativeClient(seeds, namespace, tls_dir)
         self._layout = layout or Layout("raw")
+        self._parts = 1
         self._block_bytes = block_bytes
         self._deadline_ms = deadline_ms
 
@@ -94,6 +98,28 @@ class Client:
         other = object.__new__(type(self))
         other.__dict__.update(self.__dict__, _native=self._native.with_trace(traceparent or ""))
         return other
+
+    def with_parts(self, count: int, part: int | None = None) -> Self:
+        """Returns a client for segments that consist of `count` blocks under one key, such as one for each worker of an
+        engine. It shares the connections of this one.
+
+        Gets, puts and claims need one `part`. Without it, a call concerns all parts, each of which counts as a key, and
+        succeeds for a key only if it does for all of them. A node that evicts one part evicts the others soon after.
+
+        Raises:
+            RequestError: `count` is not 1 to 1,024, or `part` is not below it.
+        """
+        first, end = (0, count) if part is None else (part, part + 1)
+        if not 0 <= first < end <= count <= PARTS_MAX:
+            raise RequestError(f"part {part} of {count} does not exist; a segment has 1 to {PARTS_MAX} parts, counted from 0")
+        other = object.__new__(type(self))
+        other.__dict__.update(self.__dict__, _native=self._native.with_parts(first, end, count), _parts=end - first)
+        return other
+
+    @property
+    def parts(self) -> int:
+        """Number of blocks that each key of a call stands for."""
+        return self._parts
 
     @property
     def layout(self) -> Layout:
@@ -426,7 +452,7 @@ class Client:
         Raises:
             RequestError: A hash has an invalid length, or the numbers of blocks and tokens are invalid.
         """
-        self._native.name_blocks(names)
+        self._native.name_blocks(self._layout.id, names)
 
     def report_bandwidth(self, model: str, instance: str, dp_rank: int = 0) -> None:
         """Starts to report the load throughput of this process to the cluster's routers.
@@ -456,6 +482,7 @@ def _notify(queue: CompletionQueue | None, job: Job) -> Job:
     return job
 
 
-def key_batches(count: int) -> Iterable[slice]:
-    """Splits `count` keys into slices that each fit into one call."""
-    return (slice(first, first + KEYS_MAX) for first in range(0, count, KEYS_MAX))
+def key_batches(count: int, parts: int = 1) -> Iterable[slice]:
+    """Splits `count` keys, which stand for `parts` blocks each, into slices that each fit into one call."""
+    size = KEYS_MAX // parts
+    return (slice(first, first + size) for first in range(0, count, size))

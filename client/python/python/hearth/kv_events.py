@@ -11,8 +11,6 @@ class BlockNames:
 
     model: str
     """Name of the model that the engine serves."""
-    layouts: list[bytes]
-    """The `Layout.id` of each worker. Each worker stores a part of every block."""
     keys: list[bytes]
     """The keys of the blocks, at most 4,096."""
     token_ids: list[int]
@@ -23,3 +21,5 @@ class BlockNames:
     extra_keys: list[bytes] = field(default_factory=list)
     """Additional inputs of each block's hash, as MessagePack like in events; `b""` for a block without any. The list is
     empty if no block has any."""
+    segment_blocks: int = 1
+    """Number of consecutive blocks that are stored as one segment, under the key of the last of them."""

@@ -31,6 +31,12 @@ def test_retention_applies_to_ranges_of_tokens():
     assert list(Hints(None).retentions(2, 6, BLOCK_TOKENS)) == [(2, 6, Retention())]
 
 
+@pytest.mark.parametrize(("action", "first"), [("kv.pin", 1), ("kv.prefetch", 1), ("kv.demote", 2)])
+def test_a_range_within_a_segment_protects_it_and_never_demotes_it(action, first):
+    (hint,) = Hints(envelope(action, token_start=300, token_end=400))
+    assert hint.blocks(256) == slice(first, 2)
+
+
 @pytest.mark.parametrize(
     ("invalid", "message"),
     [
@@ -62,6 +68,8 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
     class Recording:
         """Executes calls with the client and records them."""
 
+        parts = 1
+
         def __getattr__(self, name: str) -> Any:
             def call(keys: list[bytes], **options: Any) -> Any:
                 results = getattr(client, name)(keys, **options)
@@ -79,7 +87,7 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
         envelope("kv.demote", token_start=BLOCK_TOKENS),
         envelope("kv.share", token_end=BLOCK_TOKENS),
     ):
-        finished.execute(Hints(hint), [Recording()], keys, BLOCK_TOKENS)
+        finished.execute(Hints(hint), Recording(), keys, BLOCK_TOKENS)
     until(lambda: len(done) == 5)
     assert sorted(done) == [
         ("submit_demote", 3, True),
@@ -89,7 +97,7 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
         ("submit_retain", 4, True),
     ]
     assert not caplog.text
-    finished.execute(Hints(envelope("kv.prefetch")), [client], [bytes(32)], BLOCK_TOKENS)
+    finished.execute(Hints(envelope("kv.prefetch")), client, [bytes(32)], BLOCK_TOKENS)
     until(lambda: "no effect on some blocks: not_stored" in caplog.text)
     finished.close()
 
@@ -102,6 +110,8 @@ def test_blocks_that_the_next_request_lacks_are_demoted(client, blocks):
     class Recording:
         """Records the demoted blocks."""
 
+        parts = 1
+
         def exists(self, keys: list[bytes]) -> list[bool]:
             return client.exists(keys)
 
@@ -112,7 +122,7 @@ def test_blocks_that_the_next_request_lacks_are_demoted(client, blocks):
     finished = FinishedHints(2_000)
 
     def finish(keys: list[bytes], group: int = 0, **names: Any) -> None:
-        finished.execute(Hints(envelope("kv.demote", **names)), [Recording()], keys, BLOCK_TOKENS, group)
+        finished.execute(Hints(envelope("kv.demote", **names)), Recording(), keys, BLOCK_TOKENS, group)
 
     finish(keys[:4], request="a")
     finish(keys[:4], group=1, request="a")

@@ -13,7 +13,7 @@ from models import write_checkpoint
 from nodes import Node, free_port
 from server import Completion, Server
 
-TURN_TOKENS = 700
+TURN_TOKENS = 800
 
 
 @pytest.fixture(params=["NIXL first", "Hearth first"])

@@ -12,7 +12,7 @@ from server import Server
 
 MODEL = "served"
 ADAPTERS = ("first", "second")
-TEXT_BYTES = 1_000
+TEXT_BYTES = 1_030
 HASHES = {"sha256": {}, "xxhash": {"PYTHONHASHSEED": "7"}}
 
 

@@ -12,7 +12,7 @@ from models import write_checkpoint
 from nodes import Node
 from server import Server
 
-PROMPT_TOKENS = 600
+PROMPT_TOKENS = 530
 TRAINER = """
 class Extension:
     def update_of_a_trainer(self):

@@ -1,22 +1,33 @@
-"""`HearthConnector` that reports the start of a load and can then wait, so that a test can stop the store."""
+"""`HearthConnector` that reports the start of a load and can then hold its gets, so that a test can stop the store."""
 
 import os
 import time
+from itertools import count
 from pathlib import Path
 from typing import Any
 
+from hearth import Client, Job
 from hearth.vllm import HearthConnector
 from hearth.vllm.connector.scheduling import steps
 
 # With a long wait, the loads of requests that arrive together start in the same step.
 steps.IDLE_SECONDS = float(os.environ.get("IDLE_SECONDS", steps.IDLE_SECONDS))
+FREE_GETS = int(os.environ.get("FREE_GETS", "0"))
+"""Number of the engine's first gets that are never held."""
+
+submit_get, get_numbers = Client.submit_get, count()
+
+
+def submit_watched_get(*arguments: Any, **options: Any) -> Job:
+    if next(get_numbers) >= FREE_GETS:
+        loading = Path(os.environ["LOADING_FILE"])
+        loading.touch()
+        while loading.with_suffix(".held").exists():
+            time.sleep(0.001)
+    return submit_get(*arguments, **options)
 
 
 class WatchedConnector(HearthConnector):
-    def start_load_kv(self, forward_context: Any, **kwargs: Any) -> None:
-        super().start_load_kv(forward_context, **kwargs)
-        if self._plan.loads:
-            loading = Path(os.environ["LOADING_FILE"])
-            loading.touch()
-            while loading.with_suffix(".held").exists():
-                time.sleep(0.001)
+    def register_kv_caches(self, kv_caches: Any) -> None:
+        Client.submit_get = submit_watched_get
+        super().register_kv_caches(kv_caches)

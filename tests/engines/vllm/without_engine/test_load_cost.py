@@ -1,8 +1,11 @@
 """Tests of the decision whether to load or to compute."""
 
+from itertools import accumulate, groupby
+
 import pytest
 
-from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs, has_fallen_behind
+from hearth.vllm.connector.scheduling.load_cost import BACKOFF_SECONDS_MIN, ComputeSpeed, LoadCost, count_pairs
+from hearth.vllm.connector.transfers.load_deadline import SLACK_SECONDS_MIN, LoadDeadline
 
 BLOCK_TOKENS, BLOCKS = 16, 200
 TOKEN_SECONDS, PAIR_SECONDS = 1e-4, 1e-7
@@ -47,7 +50,9 @@ def make_slow(cost: LoadCost, tier: str) -> None:
 
 
 def chosen(cost: LoadCost, tiers: list[str], now: float = NOW) -> int:
-    return cost.worthwhile(0, tiers, [True] * len(tiers), now)
+    runs = [(len(list(alike)), tier) for tier, alike in groupby(tiers)]
+    ends = accumulate(length for length, _ in runs)
+    return cost.worthwhile(0, [(end, tier) for end, (_, tier) in zip(ends, runs, strict=True)], range(1, len(tiers) + 1), now)
 
 
 def test_everything_is_loaded_until_loads_were_slow(cost):
@@ -66,7 +71,7 @@ def test_the_loads_of_one_stall_do_not_make_a_tier_slow(cost):
 
 
 def test_small_loads_do_not_hide_the_speed_of_a_tier(cost):
-    """An engine notices the end of a load after a step, which is longer than a small load takes."""
+    """The duration of a small load is the latency of the store."""
     for blocks, seconds in [(500, 0.05), (2, 0.05), (0, 0.05), (1, 0.05)]:
         record(cost, "host", blocks, seconds, 0)
         assert chosen(cost, ["host"] * BLOCKS) == BLOCKS
@@ -91,8 +96,8 @@ def test_a_slow_tier_is_tried_again_with_few_blocks_and_ever_less_often(cost):
 
 def test_a_model_with_states_tries_a_slow_tier_up_to_the_next_state(cost):
     make_slow(cost, "host")
-    ends = [count in (BLOCKS // 2, BLOCKS) for count in range(1, BLOCKS + 1)]
-    assert [cost.worthwhile(0, ["host"] * BLOCKS, ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
+    ends = [BLOCKS // 2, BLOCKS]
+    assert [cost.worthwhile(0, [(BLOCKS, "host")], ends, NOW + 1) for _ in range(2)] == [BLOCKS // 2, 0]
 
 
 def test_after_slow_lookups_requests_wait_only_for_a_part_of_their_own_time(cost):
@@ -106,6 +111,30 @@ def test_after_slow_lookups_requests_wait_only_for_a_part_of_their_own_time(cost
 
 
 def test_a_load_ends_when_computing_would_be_faster():
-    assert not has_fallen_behind(100, 0, None)
-    assert [has_fallen_behind(elapsed, 0, 1) for elapsed in (0.2, 0.3)] == [False, True]
-    assert [has_fallen_behind(elapsed, 0.5, 1) for elapsed in (0.7, 0.8)] == [False, True]
+    deadline = LoadDeadline(1_000, 1, 2, NOW)
+    assert deadline.at == NOW + 0.25
+    deadline.record_progress(500, NOW + 0.2)
+    assert deadline.at == NOW + 0.75
+    assert LoadDeadline(1_000, 0.01, 2, NOW).at == NOW + SLACK_SECONDS_MIN
+
+
+def test_no_load_outlasts_a_stall_of_the_timeout():
+    for seconds in (None, 100):
+        deadline = LoadDeadline(8 << 30, seconds, 2, NOW)
+        assert deadline.at == NOW + 2
+        deadline.record_progress(4 << 30, NOW + 1)
+        assert deadline.at == NOW + 3
+
+
+def test_only_the_wait_behind_a_fast_load_is_excused():
+    fast, slow = LoadDeadline(1_000, 1, 2, NOW), LoadDeadline(1_000, 1, 2, NOW)
+    fast.record_wait(NOW - 1, 11, NOW + 5)
+    slow.record_wait(NOW - 1, 0.5, NOW + 5)
+    assert (fast.at, fast.waited_seconds, slow.at) == (NOW + 5.25, 5, NOW + 0.75)
+
+
+def test_urgent_and_short_loads_come_first_but_not_for_ever():
+    def rank(seconds: float, urgency: str, began: float = NOW) -> float:
+        return LoadDeadline(1_000, seconds, 2, began).rank(urgency)
+
+    assert rank(11, "urgent") < rank(0.1, "normal") < rank(11, "normal") < rank(11, "background") < rank(1, "urgent", NOW + 60)

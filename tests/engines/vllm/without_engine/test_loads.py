@@ -1,84 +1,151 @@
 """Tests of a worker's loads without an engine."""
 
 import os
-from types import SimpleNamespace
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import Any
 from unittest.mock import Mock
 
 import pytest
 import torch
 from nodes import Node, until
-from vllm.v1 import kv_cache_interface
-from vllm.v1.core import single_type_kv_cache_manager as managers
 
 import hearth
-from hearth.vllm import Settings
-from hearth.vllm.connector.metrics import HearthStats
-from hearth.vllm.connector.plan import BlockTransfer, TransferPlan
-from hearth.vllm.connector.staging import CachePages
-from hearth.vllm.connector.transfer import BlockLoader
-from hearth.vllm.connector.worker import Worker
+from hearth.vllm.connector.plan import PlannedLoad, SegmentTransfer
+from hearth.vllm.connector.transfers.loader import LoadResult, SegmentLoader
+from hearth.vllm.connector.transfers.pages import CachePages
+from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 
-BLOCKS, ROOM = 6, 2
-PAGE = 2, 8 << 10
-HEADS = {"block_size": 16, "num_kv_heads": 1, "head_size": 8, "dtype": torch.float32}
+BLOCKS, STAGED_BLOCKS = 6, 2
+CPU = torch.device("cpu")
 
 
-def test_staging_rows_are_reused_once_the_device_has_read_them(cluster: list[Node], monkeypatch: pytest.MonkeyPatch):
-    """Two groups of layers. One has two pages per block and needs only the last ones."""
-    groups = [[torch.zeros(2 * BLOCKS + 1, *PAGE, dtype=torch.bfloat16)] for _ in range(2)]
-    pages, moment = CachePages(groups, [1, 2]), Mock()
-    monkeypatch.setattr(pages, "record_event", lambda: moment)
-    moment.query.return_value = False
-    keys = [os.urandom(32) for _ in range(BLOCKS)]
-    blocks = torch.randn((BLOCKS, 3, *PAGE), dtype=torch.bfloat16)
-    numbers = [list(range(1, BLOCKS + 1)), [0] * BLOCKS + list(range(1, BLOCKS + 1))]
+@pytest.mark.parametrize("order", ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC", "apart"])
+def test_indexed_copies_equal_plain_indexing(order: str):
+    """Two groups of three layers, in each of vLLM's memory orders. One has two pages per block and needs only some."""
+    sizes = {"L": 6, "B": 9, "H": 2, "N": 4, "C": 3}
+
+    def allocate() -> list[torch.Tensor]:
+        if order == "apart":
+            return [torch.randn([sizes[axis] for axis in "BHNC"], dtype=torch.bfloat16) for _ in range(sizes["L"])]
+        memory = torch.randn([sizes[axis] for axis in order], dtype=torch.bfloat16)
+        return list(memory.permute([order.index(axis) for axis in "LBHNC"]))
+
+    source, target = allocate(), allocate()
+    expected = [layer.clone() for layer in target]
+    for number, layer in enumerate(expected):
+        written, read = ([8, 2], [3, 1]) if number < 3 else ([1, 7], [5, 6])
+        layer[written] = source[number][read]
+    reader, writer = (CachePages([layers[:3], layers[3:]], [1, 2]) for layers in (source, target))
+    assert reader.block_bytes == 9 * source[0][0].nbytes
+    buffer = torch.empty(2 * reader.block_bytes, dtype=torch.uint8)
+    reader.gather([[3, 1], [4, 5, 2, 6]], buffer)
+    writer.scatter(buffer, [[8, 2], [0, 1, 0, 7]])
+    assert all(map(torch.equal, target, expected))
+
+
+@dataclass
+class Loads:
+    """A loader with little staging memory, whose device's events pass when the test allows it, and stored blocks."""
+
+    loader: SegmentLoader
+    client: hearth.Client
+    stream: CopyStream
+    cache: torch.Tensor
+    keys: list[bytes]
+    blocks: torch.Tensor
+    results: list[LoadResult] = field(default_factory=list)
+
+    def submit(self, *planned: tuple[str, str], keys: list[bytes] | None = None, **options: Any) -> None:
+        """Starts loads of all blocks, each with its request and its urgency."""
+        transfer = SegmentTransfer("", keys or self.keys, [list(range(1, BLOCKS + 1))], **options)
+        client = self.client.with_trace(transfer.traceparent)
+        self.loader.submit([(PlannedLoad(request, [transfer], urgency=urgency), [client]) for request, urgency in planned])
+
+    def wait(self, count: int = 1) -> list[tuple[str, int]]:
+        """Returns the request and the loaded keys of all results, once there are `count`."""
+        until(lambda: self.results.extend(self.loader.take_results()) or len(self.results) >= count)
+        return [(result.planned.request, result.keys) for result in self.results]
+
+
+@pytest.fixture
+def loads(cluster: list[Node], request: pytest.FixtureRequest) -> Iterator[Loads]:
+    keys, blocks = [os.urandom(32) for _ in range(BLOCKS)], torch.randint(1, 255, (BLOCKS, UNIT_BYTES), dtype=torch.uint8)
+    cache, stream = torch.zeros((BLOCKS + 1, UNIT_BYTES), dtype=torch.uint8), CopyStream(CPU, UNIT_BYTES)
+    staging, timeout_ms = StagingBuffer(STAGED_BLOCKS * UNIT_BYTES, CPU), getattr(request, "param", 30_000)
+    loader = SegmentLoader({0: CachePages([[cache]], [1])}, staging, stream, timeout_ms)
     with hearth.Client([node.addr for node in cluster], layout=hearth.Layout("loads"), deadline_ms=10_000) as client:
-        client.put_from(keys, blocks.view(torch.uint8).reshape(BLOCKS, -1))
+        client.put_from(keys, blocks)
         until(lambda: client.lookup(keys).prefix == BLOCKS)
-        settings = Settings.read({"addr": cluster[0].addr, "load_timeout_ms": 30_000})
-        loads, move = BlockLoader(client, pages, settings, HearthStats(), ROOM), BlockTransfer("request", keys, numbers)
-        loads.begin(move)
-        until(lambda: loads.take_finished() or moment.query.called)
-        assert not groups[0][0][ROOM + 1 :].any(), "the staging buffer has no more rows"
-        moment.query.return_value = True
-        ended = []
-        until(lambda: ended.extend(loads.take_finished()) or ended)
-    assert ended == [(move, BLOCKS)]
-    assert torch.equal(groups[0][0][1 : BLOCKS + 1], blocks[:, 0])
-    assert torch.equal(groups[1][0][1 : BLOCKS + 1], blocks[BLOCKS // 2 :, 1:].flatten(0, 1))
-    assert not groups[1][0][0].any(), "page 0 is not written"
+        yield Loads(loader, client, stream, cache, keys, blocks)
+    loader.close()
 
 
-def test_a_failed_load_is_logged_with_its_trace(cluster: list[Node], caplog: pytest.LogCaptureFixture):
-    pages = CachePages([[torch.zeros(2, *PAGE, dtype=torch.bfloat16)]], [1])
-    with hearth.Client(cluster[0].addr) as client:
-        loads = BlockLoader(client, pages, Settings.read({"addr": cluster[0].addr}), HearthStats(), ROOM)
-        loads.begin(BlockTransfer("request", [os.urandom(32)], [[1]], traceparent=f"00-{'a' * 32}-{'b' * 16}-01"))
-        until(loads.take_finished)
+def pending_event() -> Mock:
+    return Mock(**{"query.return_value": False})
+
+
+def test_a_load_needs_no_further_call_of_the_engine(loads: Loads):
+    loads.submit(("request", "normal"))
+    until(lambda: torch.equal(loads.cache[1:], loads.blocks))
+    assert loads.wait() == [("request", BLOCKS)] and not loads.cache[0].any()
+
+
+def test_no_page_is_written_before_the_earlier_work_of_the_engine(loads: Loads):
+    event = pending_event()
+    loads.stream.record_engine_event = lambda: event
+    loads.submit(("request", "normal"))
+    until(lambda: event.query.call_count > 20)
+    assert not loads.cache.any()
+    event.query.return_value = True
+    assert loads.wait() == [("request", BLOCKS)]
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+def test_staging_memory_and_pages_are_released_only_after_the_copies(loads: Loads, is_aborted: bool):
+    event, copy = pending_event(), loads.stream.to_device
+    loads.stream.to_device = lambda *arguments: copy(*arguments) or event
+    loads.submit(("request", "normal"))
+    until(lambda: loads.cache[1 : STAGED_BLOCKS + 1].all())
+    loads.loader.cancel(["request"] * is_aborted)
+    calls = event.query.call_count
+    until(lambda: event.query.call_count > calls + 20)
+    assert not loads.cache[STAGED_BLOCKS + 1 :].any() and not loads.loader.take_results()
+    event.query.return_value = True
+    assert loads.wait() == [("request", STAGED_BLOCKS if is_aborted else BLOCKS)]
+
+
+def test_loads_end_in_the_order_of_their_priority(loads: Loads):
+    loads.submit(("background", "background"), ("first", "normal"), ("second", "normal"), ("urgent", "urgent"))
+    assert loads.wait(4) == [(request, BLOCKS) for request in ("urgent", "first", "second", "background")]
+
+
+@pytest.mark.parametrize("loads", [500], indirect=True)
+def test_all_loads_end_together_if_the_store_stalls(loads: Loads, cluster: list[Node]):
+    try:
+        for node in cluster:
+            node.pause()
+        began = time.monotonic()
+        loads.submit(*((str(number), "normal") for number in range(16)))
+        assert {keys for _, keys in loads.wait(16)} == {0}
+        assert time.monotonic() - began < 16 / 4 * 0.5, "the timeouts of waiting loads do not add up"
+    finally:
+        for node in cluster:
+            node.resume()
+
+
+def test_a_load_ends_before_a_missing_block_and_logs_its_trace(loads: Loads, caplog: pytest.LogCaptureFixture):
+    keys = [*loads.keys[:3], os.urandom(32), *loads.keys[4:]]
+    loads.submit(("request", "normal"), keys=keys, traceparent=f"00-{'a' * 32}-{'b' * 16}-01")
+    assert loads.wait() == [("request", 3)]
     assert f"request='request' trace_id={'a' * 32}" in caplog.text
 
 
-def layers(has_window: bool) -> SimpleNamespace:
-    """Returns a group of layers in the form of this release of vLLM, which 0.35 has changed."""
-    if not hasattr(kv_cache_interface, "FullAttentionSpec"):
-        manager = managers.SlidingWindowManager if has_window else managers.FullAttentionManager
-        return SimpleNamespace(manager_cls=manager)
-    if has_window:
-        return SimpleNamespace(kv_cache_spec=kv_cache_interface.SlidingWindowSpec(**HEADS, sliding_window=64))
-    return SimpleNamespace(kv_cache_spec=kv_cache_interface.FullAttentionSpec(**HEADS))
-
-
-@pytest.mark.parametrize(
-    ("has_window", "failed", "invalid"), [(False, set(), {7, 8}), (True, {"request"}, set())], ids=["all tokens", "window"]
-)
-def test_a_partial_load_within_a_window_fails(has_window: bool, failed: set[str], invalid: set[int]):
-    """Blocks before the window have no pages. Their placeholder, page 0, is shared by all requests."""
-    worker = object.__new__(Worker)
-    worker._cache = SimpleNamespace(kv_cache_groups=[layers(has_window)])
-    transfer = BlockTransfer("request", [b""] * 6, [[0, 0, 5, 6, 7, 8]])
-    worker._loaders, worker._loading, worker._failed, worker._invalid = [Mock()], {}, set(), set()
-    worker._needs_registration = False
-    worker.load(TransferPlan([transfer], []))
-    worker._loaders[0].take_finished.return_value = [(transfer, 4)]
-    assert worker.finished_loads() == ({"request"}, failed)
-    assert worker.take_invalid_pages() == invalid
+def test_an_error_of_the_device_is_a_miss_and_later_loads_work(loads: Loads):
+    loads.stream.to_device = Mock(side_effect=torch.OutOfMemoryError())
+    loads.submit(("failed", "normal"))
+    assert loads.wait() == [("failed", 0)]
+    del loads.stream.to_device
+    loads.submit(("later", "normal"))
+    assert loads.wait(2)[1] == ("later", BLOCKS)

@@ -11,68 +11,83 @@ import torch
 from nodes import Node, until
 
 import hearth
-from hearth.vllm import HearthConnector, Settings
+from hearth.vllm import HearthConnector
 from hearth.vllm.connector.metrics import HearthStats
-from hearth.vllm.connector.plan import BlockTransfer, TransferPlan, WorkerReport
+from hearth.vllm.connector.plan import SegmentTransfer, TransferPlan, WorkerReport
 from hearth.vllm.connector.scheduling.save_queue import SaveQueue
-from hearth.vllm.connector.staging import CachePages, StagingBuffer
-from hearth.vllm.connector.transfer import BlockSaver
+from hearth.vllm.connector.segment_format import SegmentFormat, WorkerPart
+from hearth.vllm.connector.transfers.pages import CachePages
+from hearth.vllm.connector.transfers.saver import SegmentSaver
+from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 from hearth.vllm.connector.worker import Worker
+from hearth.vllm.layout import WorkerRegistration
 
-BLOCKS, ROOM = 12, 5
-PART_BYTES = 32 << 10
-SETTINGS = Settings.read({"addr": "127.0.0.1:1"})
+BLOCKS, STAGED_BLOCKS = 12, 5
+CPU = torch.device("cpu")
+REGISTRATION = WorkerRegistration(hearth.Layout("saves"), {}, (0,), UNIT_BYTES)
+FORMAT = SegmentFormat.of_workers([REGISTRATION])
 
 
 def caches() -> list[torch.Tensor]:
     """Returns the caches of two layers, with a page for each block after the unused page 0."""
-    return [torch.randint(0, 255, (BLOCKS + 1, PART_BYTES), dtype=torch.uint8) for _ in range(2)]
+    return [torch.randint(0, 255, (BLOCKS + 1, UNIT_BYTES // 2), dtype=torch.uint8) for _ in range(2)]
 
 
-def move(keys: list[bytes], first: int, last: int) -> BlockTransfer:
-    return BlockTransfer("request", keys[first:last], [list(range(first + 1, last + 1))], first)
+def transfer_of(keys: list[bytes], first: int, last: int) -> SegmentTransfer:
+    return SegmentTransfer("request", keys[first:last], [list(range(first + 1, last + 1))], depth=first)
 
 
 def mock_client() -> Mock:
-    client = Mock(layout=hearth.Layout("saves"))
-    client.with_trace.return_value = client.with_layout.return_value = client
+    client = Mock()
+    client.with_trace.return_value = client.with_layout.return_value = client.with_parts.return_value = client
     return client
 
 
+def make_saver(client: hearth.Client, layers: list[torch.Tensor], blocks: int) -> SegmentSaver:
+    """Returns a saver with staging memory for some blocks."""
+    staging, stream = StagingBuffer(blocks * UNIT_BYTES, CPU), CopyStream(CPU, blocks * UNIT_BYTES)
+    return SegmentSaver(client, {0: CachePages([layers], [1])}, staging, stream, HearthStats(), 10_000)
+
+
+def make_connector(saver: SegmentSaver) -> HearthConnector:
+    """Returns the connector of a worker that has only a saver."""
+    connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(), Mock(enable_kv_events=False))
+    connector._part = worker
+    worker.registration, worker._saver, worker._caches, worker._format = REGISTRATION, saver, {0: Mock()}, FORMAT
+    return connector
+
+
 def test_blocks_wait_until_the_staging_buffer_has_space(cluster: list[Node]):
-    layers = caches()
-    pages, offers, room = CachePages([layers], [1]), SaveQueue(0), 0
-    keys = [os.urandom(32) for _ in range(BLOCKS)]
-    client = hearth.Client([node.addr for node in cluster], layout=hearth.Layout("saves"), deadline_ms=10_000)
-    saves = BlockSaver(client, pages, SETTINGS, HearthStats(), ROOM)
+    layers, queue, keys = caches(), SaveQueue(0), [os.urandom(32) for _ in range(BLOCKS)]
+    client = hearth.Client([node.addr for node in cluster], deadline_ms=10_000)
+    saver, reader = make_saver(client, layers, STAGED_BLOCKS), FORMAT.client_for(client, "", is_checkpoint=False)
 
-    def step() -> WorkerReport | None:
-        """Runs one step of the worker."""
-        nonlocal room
-        saves.save([move(keys, *run) for run in offers.take(BLOCKS, room)])
-        crowded = saves.take_staging_report()
-        if crowded:
-            room = crowded.free_blocks
-            for (_, end), first in crowded.skipped.items():
-                offers.put_back(first, end)
-        return crowded
+    def step() -> dict[tuple[str, int], int]:
+        """Runs one step of the worker. Returns the skipped runs."""
+        saver.process_completions()
+        runs = queue.take(BLOCKS, saver.free_bytes // UNIT_BYTES)
+        saver.save([(transfer_of(keys, *run), WorkerPart(0)) for run in runs], FORMAT)
+        skipped = saver.take_skipped()
+        for (_, end), first in skipped.items():
+            queue.put_back(first, end)
+        return skipped
 
-    assert step() == WorkerReport({("request", BLOCKS): ROOM}, 0)
-    until(lambda: not step() and client.lookup(keys).prefix == BLOCKS)
-    got = torch.zeros((BLOCKS, pages.block_bytes), dtype=torch.uint8)
-    assert client.get_into(keys, got).prefix == BLOCKS
+    assert step() == {("request", BLOCKS): STAGED_BLOCKS}
+    until(lambda: not step() and reader.lookup(keys).prefix == BLOCKS)
+    got = torch.zeros((BLOCKS, UNIT_BYTES), dtype=torch.uint8)
+    assert reader.get_into(keys, got).prefix == BLOCKS
     assert torch.equal(got, torch.cat([cache[1:] for cache in layers], dim=1))
-    saves.drain()
+    saver.close()
     client.close()
 
 
 def test_a_worker_reports_that_its_staging_buffer_is_full():
     """Otherwise the scheduler would use the free space of other workers, which would store blocks repeatedly."""
-    saves = BlockSaver(mock_client(), CachePages([caches()], [1]), SETTINGS, HearthStats(), ROOM)
-    assert saves.take_staging_report() is None
-    saves.save([move([os.urandom(32) for _ in range(ROOM)], 0, ROOM)])
-    assert [saves.take_staging_report() for _ in range(3)] == [WorkerReport({}, 0)] * 3
-    saves.drain()
+    worker = make_connector(make_saver(mock_client(), caches(), STAGED_BLOCKS))._worker
+    worker._save_bytes = STAGED_BLOCKS * UNIT_BYTES
+    assert [worker.take_report() for _ in range(2)] == [WorkerReport({}, STAGED_BLOCKS), None]
+    worker.save(TransferPlan([], [transfer_of([os.urandom(32) for _ in range(BLOCKS)], 0, STAGED_BLOCKS)]))
+    assert [worker.take_report() for _ in range(3)] == [WorkerReport({}, 0)] * 3
 
 
 def test_a_block_for_which_others_wait_is_stored_last():
@@ -83,9 +98,9 @@ def test_a_block_for_which_others_wait_is_stored_last():
 
     client = mock_client()
     client.submit_put.side_effect = put
-    saves = BlockSaver(client, CachePages([caches()], [1]), SETTINGS, HearthStats(), BLOCKS)
-    saves.save([replace(move(keys, 0, BLOCKS), is_awaited=True)])
-    saves._sender.shutdown()
+    saver = make_saver(client, caches(), BLOCKS)
+    saver.save([(replace(transfer_of(keys, 0, BLOCKS), is_awaited=True), WorkerPart(0))], FORMAT)
+    saver._sender.shutdown()
     assert client.submit_put.call_args.args[0] == keys[:1]
     assert stored == keys[1:]
 
@@ -107,24 +122,21 @@ def step_context(connector: HearthConnector) -> Iterator[None]:
 def test_pages_are_read_after_the_whole_step_is_computed():
     """In a step with microbatches, vLLM reports a layer as computed after the first microbatch."""
     layers, client = caches(), mock_client()
-    connector, worker = object.__new__(HearthConnector), object.__new__(Worker)
-    connector._part = worker
-    worker._savers = [BlockSaver(client, CachePages([layers], [1]), SETTINGS, HearthStats(), BLOCKS)]
-    connector.bind_connector_metadata(TransferPlan([], [move([os.urandom(32) for _ in range(BLOCKS)], 0, BLOCKS)]))
+    connector = make_connector(make_saver(client, layers, BLOCKS))
+    connector.bind_connector_metadata(TransferPlan([], [transfer_of([os.urandom(32) for _ in range(BLOCKS)], 0, BLOCKS)]))
     for number, cache in enumerate(layers):
         connector.save_kv_layer(str(number), cache, None)
         cache[BLOCKS // 2 :] = number
     connector.wait_for_save()
-    worker._savers[0].drain()
+    connector._worker._saver.close()
     _, rows = client.submit_put.call_args.args
     assert torch.equal(torch.from_numpy(rows), torch.cat([cache[1:] for cache in layers], dim=1))
 
 
 def test_nothing_is_saved_after_a_step_that_failed():
-    connector, saver = object.__new__(HearthConnector), Mock()
-    connector._part = object.__new__(Worker)
-    connector._part._savers = [saver]
-    connector.bind_connector_metadata(TransferPlan([], []))
+    saver = Mock()
+    connector = make_connector(saver)
+    connector.bind_connector_metadata(TransferPlan([], [transfer_of([os.urandom(32)], 0, 1)]))
     with pytest.raises(RuntimeError), step_context(connector):
         raise RuntimeError("the model failed")
     saver.save.assert_not_called()
@@ -134,10 +146,10 @@ def test_nothing_is_saved_after_a_step_that_failed():
 
 
 def test_scattered_free_rows_are_used():
-    room = StagingBuffer(8, PART_BYTES, torch.device("cpu"))
-    taken = [room.take(2) for _ in range(4)]
-    assert (room.free_blocks, len(room.take(1))) == (0, 0)
-    room.release(taken[0])
-    room.release(taken[2])
-    assert room.free_blocks == 4
-    assert [len(room.take(4)) for _ in range(3)] == [2, 2, 0]
+    staging = StagingBuffer(8 * UNIT_BYTES, CPU)
+    taken = [staging.take(2, UNIT_BYTES) for _ in range(4)]
+    assert (staging.free_bytes, staging.take(1, 1)) == (0, None)
+    staging.release(taken[0])
+    staging.release(taken[2])
+    assert staging.free_bytes == 4 * UNIT_BYTES
+    assert [len(staging.take(4, UNIT_BYTES)) for _ in range(2)] == [2, 2]

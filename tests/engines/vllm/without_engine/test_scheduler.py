@@ -1,4 +1,4 @@
-"""Tests of the connector in the scheduler without an engine."""
+"""Tests of the connector in the scheduler without an engine. A segment has one block here, unlike in `test_segments.py`."""
 
 import os
 import time
@@ -23,17 +23,20 @@ from hearth.client import KEYS_MAX
 from hearth.engine.weights import adapter_id
 from hearth.vllm import Settings
 from hearth.vllm.adapters import adapter_of, add_adapter, forget_unknown_adapters
-from hearth.vllm.connector.plan import BlockTransfer, LoadMeasurement, WorkerReport
-from hearth.vllm.connector.scheduler import Scheduler
-from hearth.vllm.layout import WorkerRegistration, with_weights
+from hearth.vllm.connector.plan import LoadMeasurement, SegmentTransfer, WorkerReport
+from hearth.vllm.connector.scheduler import RETRIED_BYTES_MIN, Scheduler
+from hearth.vllm.connector.segment_format import SegmentFormat
+from hearth.vllm.layout import WorkerRegistration
 from hearth.vllm.lookup import ATTEMPTS_MAX
 from hearth.vllm.weight_changes import EngineWeights
 
 BLOCK_TOKENS, BLOCKS, BATCH = 4, 12, 2
 STEP_TOKENS = 4 * BLOCK_TOKENS
 PROMPT = list(range(BLOCKS * BLOCK_TOKENS + 1))
-WORKERS = [hearth.Layout("scheduler", tensor_parallel=(rank, 2)) for rank in range(2)]
-REGISTRATIONS = [WorkerRegistration(layout, {}, BATCH, rank=(rank,)) for rank, layout in enumerate(WORKERS)]
+REGISTRATIONS = [
+    WorkerRegistration(hearth.Layout("scheduler", tensor_parallel=(rank, 2)), {}, (rank,), RETRIED_BYTES_MIN // BATCH)
+    for rank in range(2)
+]
 PAGES = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
 
 
@@ -66,10 +69,11 @@ def report(scheduler: Scheduler, **content: Any) -> None:
     scheduler.take_output(KVConnectorOutput(kv_connector_worker_meta=WorkerReport({}, BLOCKS, **content)))
 
 
-def layouts() -> list[hearth.Layout]:
-    """Returns the layouts of both workers with the weights of the tests."""
-    weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None)
-    return [with_weights(layout, weights.name) for layout in WORKERS]
+def client_of(node: Node, workers: list[WorkerRegistration] = REGISTRATIONS, **selected: Any) -> hearth.Client:
+    """Returns a client for the format of some workers with the weights of the tests."""
+    weights = EngineWeights(served(), Settings.read({"addr": "unused"}), lambda: None).name
+    client = hearth.Client(node.addr, deadline_ms=10_000)
+    return SegmentFormat.of_workers(workers).client_for(client, weights, **{"is_checkpoint": False} | selected)
 
 
 @pytest.fixture
@@ -91,7 +95,7 @@ def loadable(scheduler: Scheduler, request: Request, cached_tokens: int = 0) -> 
     return scheduler.loadable_tokens(request, cached_tokens) // BLOCK_TOKENS
 
 
-def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> list[BlockTransfer]:
+def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> list[SegmentTransfer]:
     """Returns the blocks to save in a step that computes `tokens` tokens of the request after the first `computed`."""
     output = SimpleNamespace(
         scheduled_new_reqs=[SimpleNamespace(req_id=request.request_id, num_computed_tokens=computed)],
@@ -105,8 +109,8 @@ def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> 
 
 def store(node: Node, request: Request) -> None:
     """Stores the blocks of a request for both workers."""
-    for layout in layouts():
-        with hearth.Client(node.addr, layout=layout, deadline_ms=10_000) as client:
+    for part in range(2):
+        with client_of(node, part=part) as client:
             client.put_from(request.block_hashes, [bytes(4_096)] * BLOCKS)
             until(lambda: client.lookup(request.block_hashes).prefix == BLOCKS)
 
@@ -126,7 +130,7 @@ def test_loads_belong_to_the_trace_of_their_request(cluster, scheduler, asked):
     store(cluster[0], asked)
     assert loadable(scheduler, asked) == BLOCKS
     scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
-    assert [load.traceparent for load in scheduler._loads] == [asked.trace_headers["traceparent"]]
+    assert [load.transfers[0].traceparent for load in scheduler._loads] == [asked.trace_headers["traceparent"]]
 
 
 @pytest.mark.parametrize(
@@ -169,11 +173,11 @@ def test_a_block_is_published_once_every_worker_has_stored_it(scheduler, asked):
     loadable(scheduler, asked)
     (move,) = step(scheduler, asked, 0, len(PROMPT))
 
-    def count_published_after(worker: hearth.Layout) -> int:
-        report(scheduler, stored=[(with_weights(worker, move.weights).id, key) for key in move.keys])
+    def count_published_after(part: int) -> int:
+        report(scheduler, stored=[(move.weights, part, key) for key in move.keys])
         return len(scheduler.take_events())
 
-    assert [count_published_after(worker) for worker in (WORKERS[0], WORKERS[0], WORKERS[1])] == [0, 0, BLOCKS]
+    assert [count_published_after(part) for part in (0, 0, 1)] == [0, 0, BLOCKS]
 
 
 def test_requests_wait_until_the_workers_have_registered(cluster, asked):
@@ -200,10 +204,9 @@ def test_a_consumer_loads_but_neither_claims_nor_saves(cluster, asked):
 def test_cached_blocks_that_the_store_lacks_are_saved_once(cluster, scheduler, asked):
     """The store has evicted the first blocks, which only the engine's own cache has served for a long time."""
     store(cluster[0], asked)
-    for layout in layouts():
-        with hearth.Client(cluster[0].addr, layout=layout, deadline_ms=10_000) as client:
-            client.remove(asked.block_hashes[:BATCH])
-            until(lambda: not any(client.exists(asked.block_hashes[:BATCH])))
+    with client_of(cluster[0], part=1) as client:
+        client.remove(asked.block_hashes[:BATCH])
+        until(lambda: not any(client.exists(asked.block_hashes[:BATCH])))
     other = Request("other", PROMPT, SamplingParams(), None, block_hasher=lambda _: asked.block_hashes)
     cached = BLOCKS * BLOCK_TOKENS
     for request in (asked, other):
@@ -269,13 +272,14 @@ class Busy:
     """A client that refuses its first lookups and then finds all blocks."""
 
     refuses: int = 0
+    parts: int = 2
     deadlines_ms: list[int] = field(default_factory=list)
 
     def with_trace(self, _traceparent: str) -> "Busy":
         return self
 
     def submit_lookup(self, keys: list[bytes], *, deadline_ms: int) -> SimpleNamespace:
-        assert len(keys) <= KEYS_MAX
+        assert len(keys) * self.parts <= KEYS_MAX
         self.deadlines_ms.append(deadline_ms)
         outcome = MagicMock(prefix=len(keys), statuses=["host"] * len(keys))
         if len(self.deadlines_ms) <= self.refuses:
@@ -285,7 +289,7 @@ class Busy:
 
 
 def test_a_prompt_longer_than_one_call_is_loaded_whole(scheduler):
-    scheduler._clients, blocks = [[Busy()], [Busy()]], 2 * KEYS_MAX + 5
+    scheduler._segments, blocks = Busy(), 2 * KEYS_MAX + 5
     keys = [os.urandom(32) for _ in range(blocks)]
     tokens = [7] * (blocks * BLOCK_TOKENS + 1)
     request = Request("request", tokens, SamplingParams(), None, block_hasher=lambda _: keys)
@@ -296,7 +300,7 @@ def test_a_prompt_longer_than_one_call_is_loaded_whole(scheduler):
 def test_a_refused_lookup_is_retried_until_its_deadline(scheduler, asked, refuses, found):
     timeout_ms = 400
     client = Busy(refuses)
-    scheduler._clients, scheduler._settings = [[client]], replace(scheduler._settings, lookup_timeout_ms=timeout_ms)
+    scheduler._segments, scheduler._settings = client, replace(scheduler._settings, lookup_timeout_ms=timeout_ms)
     began = time.monotonic()
     assert loadable(scheduler, asked) == found
     assert time.monotonic() - began < 2 * timeout_ms / 1_000

@@ -12,13 +12,14 @@ import pytest
 
 pytest.importorskip("vllm.v1.kv_offload.tiering.backpressure", reason="HearthTier needs vLLM 0.31")
 
-from configuration import served, write_model
+from configuration import attention, cache_of, served, write_model
 from follower import Follower
 from nodes import Node, until
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.lora.request import LoRARequest
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.kv_offload import base
@@ -46,7 +47,7 @@ from vllm.v1.request import Request
 from hearth import Client
 from hearth.engine.hints import Hints, Retention
 from hearth.vllm import HearthTier, OffloadingConnector
-from hearth.vllm.offloading import RequestOrigin, attach_origin
+from hearth.vllm.offloading import RequestOrigin, attach_origin, choose_chunk_length
 from hearth.vllm.tier import chunk_runs
 
 CHUNK_BYTES, BLOCK_TOKENS = 64 << 10, 16
@@ -221,8 +222,18 @@ def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):
         configurations.append(get_current_vllm_config_or_none())
 
     monkeypatch.setattr(offloading_connector.OffloadingConnector, "__init__", make)
+    engine.kv_transfer_config.kv_connector_extra_config["blocks_per_chunk"] = 1
     OffloadingConnector(engine, KVConnectorRole.SCHEDULER, None)
     assert configurations == [engine] and get_current_vllm_config_or_none() is None
+
+
+@pytest.mark.parametrize(("layers", "chosen", "expected"), [(2, {}, 16), (320, {}, 6), (2, {"block_size": 16}, 1)])
+def test_a_chunk_is_as_long_as_a_segment(layers: int, chosen: dict[str, int], expected: int):
+    engine = served(block_size=16, enable_prefix_caching=True)
+    engine.kv_transfer_config.kv_connector_extra_config = chosen
+    cache = cache_of(engine, {f"layer {number}": attention(heads=2, head_size=128) for number in range(layers)})
+    choose_chunk_length(engine, cache)
+    assert build_offloading_config(engine, cache).cache.blocks_per_chunk == expected
 
 
 def test_the_connector_passes_the_request_to_tiers(monkeypatch):

@@ -99,9 +99,13 @@ class Hint:
     """Name of the request that this one continues. Only its blocks that this one lacks are demoted."""
 
     def blocks(self, block_tokens: int) -> slice:
-        """Returns the blocks that begin in the range."""
-        end = self.token_end
-        return slice(-(-self.token_start // block_tokens), None if end is None else -(-end // block_tokens))
+        """Returns the blocks that begin in the range. A pin or a prefetch includes the block with its first token too.
+
+        Priorities and demotions do not, because that block also has the end of an earlier range, such as a system prompt.
+        """
+        start, end = self.token_start, self.token_end
+        first = -(-start // block_tokens) if self.action in ("retain", "demote") else start // block_tokens
+        return slice(first, None if end is None else -(-end // block_tokens))
 
 
 def envelope_of(value: Any) -> Envelope | None:
@@ -217,12 +221,18 @@ class FinishedHints:
         self._remembered_bytes = 0
 
     def execute(
-        self, hints: Hints, clients: Sequence[Client], keys: list[bytes], block_tokens: int, group: int = 0
+        self,
+        hints: Hints,
+        client: Client,
+        keys: list[bytes],
+        block_tokens: int,
+        group: int = 0,
+        after: tuple[Client, list[bytes]] | None = None,
     ) -> None:
-        """Starts to execute hints about the blocks of a request.
+        """Starts to execute hints about all parts of the blocks of a request, once its last block is stored.
 
-        Each client stores its part of a block under the same key. The first one has all blocks. `group` is the number of
-        the engine's cache group.
+        `group` is the number of the engine's cache group. If only some of the blocks are stored, as with checkpoints, `after`
+        has the client and the keys of other blocks to wait for.
         """
         for hint in hints:
             if len(self._tasks) >= TASKS_MAX:
@@ -232,7 +242,7 @@ class FinishedHints:
             if hint.request or hint.previous:
                 hinted = self._replaced(hint, group, keys, hinted)
             if hinted:
-                self._add(self._steps(hint, clients, keys, hinted), 0)
+                self._add(self._steps(hint, client, hinted, after or (client, keys)), 0)
 
     def close(self) -> None:
         """Ignores the hints that have not been executed yet."""
@@ -284,21 +294,18 @@ class FinishedHints:
                 if seconds is not None:
                     self._add(task, seconds)
 
-    def _steps(
-        self, hint: Hint, clients: Sequence[Client], keys: list[bytes], hinted: list[bytes]
-    ) -> Iterator[float]:
+    def _steps(self, hint: Hint, client: Client, hinted: list[bytes], after: tuple[Client, list[bytes]]) -> Iterator[float]:
         """Executes a hint about some of the blocks of a request. Yields the seconds to wait before the next step."""
-        until = time.monotonic() + self._timeout_ms / 1_000
+        (awaited_client, keys), until = after, time.monotonic() + self._timeout_ms / 1_000
         # A request that is shorter than a block can still demote an earlier one.
-        while keys and time.monotonic() < until and not clients[0].exists(keys[-1:])[0]:
+        while keys and time.monotonic() < until and not awaited_client.exists(keys[-1:])[0]:
             yield POLL_SECONDS
         if hint.delay_ms:
             yield hint.delay_ms / 1_000
-        parts = [hinted[part] for part in key_batches(len(hinted))]
-        jobs = [_submit(hint, client, part, self._timeout_ms) for client in clients for part in parts]
+        jobs = [_submit(hint, client, hinted[batch], self._timeout_ms) for batch in key_batches(len(hinted), client.parts)]
         while not all(job.done() for job in jobs):
             yield POLL_SECONDS
-        for job in jobs[: len(parts)]:
+        for job in jobs if client is awaited_client else ():
             results = job.result()
             reasons = [status for status, is_done in zip(results.statuses, results, strict=True) if not is_done]
             # Blocks of a previous request may have been evicted.

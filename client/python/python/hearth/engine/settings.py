@@ -19,7 +19,7 @@ class EngineSettings:
     lookup_timeout_ms: int = 100
     """How long a request may wait for the lookup of its blocks. Blocks with an unknown status are then computed."""
     load_timeout_ms: int = 2_000
-    """How long a request may wait for its blocks. Missing blocks are then computed."""
+    """How long a request may wait for its blocks while none arrives. Missing blocks are then computed."""
     save_timeout_ms: int = 10_000
     """How long the storage of a block may take. No request waits for it."""
     revision: str = ""

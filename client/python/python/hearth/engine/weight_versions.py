@@ -135,6 +135,6 @@ class UsedBlocks:
 def _demote(clients: list[Client], keys: list[bytes]) -> None:
     # The client may be closed meanwhile.
     with suppress(Error):
-        for part in key_batches(len(keys)):
-            for client in clients:
-                client.demote(keys[part], deadline_ms=DEMOTE_TIMEOUT_MS)
+        for client in clients:
+            for batch in key_batches(len(keys), client.parts):
+                client.demote(keys[batch], deadline_ms=DEMOTE_TIMEOUT_MS)

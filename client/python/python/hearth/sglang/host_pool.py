@@ -2,7 +2,6 @@
 
 import ctypes
 import re
-from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from typing import Any
 
@@ -21,10 +20,18 @@ PAGE_HASH = re.compile("[0-9a-f]{64}")
 
 
 class PagePool:
-    """The pages of one memory pool, and the client that stores them."""
+    """The pages of one memory pool, and the clients that store them.
+
+    A page is a segment, whose parts are its blocks on all ranks with distinct data. Nodes therefore evict them together.
+    """
 
     def __init__(
-        self, client: Client, host_pool: HostKVCache, part_bytes: tuple[int, ...], head_groups: range | None = None
+        self,
+        client: Client,
+        host_pool: HostKVCache,
+        part_bytes: tuple[int, ...],
+        shard: tuple[int, int],
+        head_groups: range | None = None,
     ) -> None:
         """Creates the mapping for a pool.
 
@@ -32,12 +39,13 @@ class PagePool:
             client: The client with the layout of the pages.
             host_pool: The pool.
             part_bytes: The sizes of the parts of each page, or of each group of heads in a page.
+            shard: The position of this rank among those with distinct pages, and their number.
             head_groups: The groups of heads of this rank, counted over all ranks, if each is stored apart.
 
         Raises:
             ConfigError: A page is too large.
         """
-        self.client = client
+        self.page_tokens = client.layout.block_tokens
         self._host_pool = host_pool
         self._head_groups = head_groups or range(1)
         self._parts = len(part_bytes) * len(self._head_groups)
@@ -45,18 +53,14 @@ class PagePool:
         is_gathered = len(part_bytes) > BLOCKS_MAX
         self.blocks = 1 if is_gathered else self._parts
         """Number of blocks per page."""
+        self.clients = [client.with_parts(shard[1] * self.blocks, shard[0] * self.blocks + block) for block in range(self.blocks)]
+        """The client for each block of a page."""
         block_bytes = self.page_bytes if is_gathered else max(part_bytes, default=0)
         if block_bytes > BLOCK_BYTES_MAX:
             raise ConfigError(
                 f"a part of SGLang's pages has {block_bytes} bytes and the limit of a block is {BLOCK_BYTES_MAX}; "
                 "reduce --page-size"
             )
-
-    def keys(self, hashes: Iterable[str]) -> list[bytes]:
-        """Returns the keys of the blocks of pages: SGLang's hash, and for all but the first block a number."""
-        first = self._head_groups.start * self.blocks // len(self._head_groups)
-        numbers = [number.to_bytes((number.bit_length() + 7) // 8) for number in range(first, first + self.blocks)]
-        return [key + number for key in map(key_of, hashes) for number in numbers]
 
     def memory(self, host_indices: torch.Tensor) -> list[Any]:
         """Returns the memory of the blocks of pages. `host_indices` are the indices of their tokens."""
@@ -74,12 +78,6 @@ class PagePool:
         if self.blocks == self._parts:
             return parts
         return [parts[first : first + self._parts] for first in range(0, len(parts), self._parts)]
-
-    def pages(self, blocks: Sequence[bool], count: int) -> list[bool]:
-        """Returns which pages are complete, from the results of their blocks. In a pool without memory of its own, all
-        are.
-        """
-        return [all(blocks[page * self.blocks : (page + 1) * self.blocks]) for page in range(count)]
 
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:

@@ -77,6 +77,14 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
     return range(config.tp_rank * groups, (config.tp_rank + 1) * groups)
 
 
+def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> tuple[int, int]:
+    """Returns the position of this rank among those with distinct pages in a pool, and their number. If all ranks have the
+    same bytes, one of them stores the pages for all.
+    """
+    is_replicated = has_equal_ranks(config) and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
+    return (0, 1) if is_replicated else (config.tp_rank, config.tp_size)
+
+
 def layout_of(
     config: HiCacheStorageConfig,
     traits: dict[str, str],
@@ -85,11 +93,9 @@ def layout_of(
     part_bytes: tuple[int, ...],
     has_groups: bool,
 ) -> Layout:
-    """Returns the layout of one pool's pages on this rank. `part_bytes` are the sizes of a page's parts, or of those of
-    a group of heads if the page `has_groups`.
+    """Returns the layout of one pool's pages on all tensor parallel ranks. `part_bytes` are the sizes of a page's parts, or
+    of those of a group of heads if the page `has_groups`.
     """
-    # If all ranks have the same bytes, one of them stores the pages for all.
-    is_replicated = has_equal_ranks(config) and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
     traits = traits | {
         "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {storage_format(pool)}",
         "context parallel rank": f"{config.attn_cp_rank}, in decoding {decode_context_rank(config)}",
@@ -100,7 +106,7 @@ def layout_of(
         traits["revision"],
         str(pool.dtype),
         pool.page_size,
-        (0, 1) if is_replicated or has_groups else (config.tp_rank, config.tp_size),
+        (0, 1 if has_groups else shard_of(config, name, pool)[1]),
         (config.pp_rank, config.pp_size),
         part_bytes,
         format_traits(traits),

@@ -8,7 +8,7 @@ from sglang.srt.mem_cache.hicache_storage import HiCacheStorageExtraInfo
 
 from .. import BlockNames
 from ..engine.hints import Hints
-from .host_pool import PagePool
+from .host_pool import PagePool, key_of
 
 EVENT_HASH_BYTES = 8
 
@@ -27,11 +27,11 @@ def hints_of(extra_info: HiCacheStorageExtraInfo | None) -> Hints:
 def name_pages(pool: PagePool, model: str, hashes: Sequence[str], extra_info: HiCacheStorageExtraInfo | None) -> None:
     """Sends nodes the tokens of consecutive stored pages. A node publishes a page while it has the page's first block."""
     events: Mapping[str, Any] = _field(extra_info, "kv_event_metadata") or {}
-    if not events or not pool.blocks or not pool.client.needs_block_names:
+    if not events or not pool.blocks or not pool.clients[0].needs_block_names:
         return
     keys, tokens = [], []
-    for page, key in zip(hashes, pool.keys(hashes)[:: pool.blocks], strict=True):
-        event = events.get(page)
+    for page in hashes:
+        event, key = events.get(page), key_of(page)
         # With a salt, an adapter or an image, SGLang's events have other hashes than its storage. With EAGLE, they have
         # pairs of tokens.
         is_plain = event and not (event.cache_salt or event.lora_name) and isinstance(event.token_ids[0], int)
@@ -42,7 +42,7 @@ def name_pages(pool: PagePool, model: str, hashes: Sequence[str], extra_info: Hi
     if keys:
         parent = events[hashes[0]].parent_block_hash
         parent_key = None if parent is None else _hash_bytes(parent)
-        pool.client.name_blocks(BlockNames(model, [pool.client.layout.id], keys, tokens, parent_key))
+        pool.clients[0].name_blocks(BlockNames(model, keys, tokens, parent_key))
 
 
 def _hash_bytes(event_hash: int) -> bytes:

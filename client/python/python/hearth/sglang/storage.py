@@ -3,7 +3,6 @@
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
-from itertools import chain
 from pathlib import PurePath
 from threading import Lock
 from typing import Any
@@ -27,8 +26,8 @@ from ..engine.compatibility import check_compatibility
 from ..engine.hints import FinishedHints
 from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
-from .host_pool import PagePool, part_bytes_of
-from .layout import head_groups_of, layout_of, traits_of
+from .host_pool import PagePool, key_of, part_bytes_of
+from .layout import head_groups_of, layout_of, shard_of, traits_of
 from .prefix_hits import loadable_prefixes, prefix_length
 from .releases import check_release
 from .request_metadata import hints_of, name_pages
@@ -209,11 +208,10 @@ class HearthHiCache(HiCacheStorage):
         pools, deadline_ms = self._current_pools(), self._settings.lookup_timeout_ms
         if pools and extra_info and (hints := hints_of(extra_info)) and self._config.is_storage_writer:
             pool = pools[PoolName.KV]
-            keys = pool.keys([*(extra_info.prefix_keys or ()), *pages[PoolName.KV]])
-            for block in range(pool.blocks):
-                page_tokens = pool.client.layout.block_tokens
-                self._hints.execute(hints, [pool.client], keys[block :: pool.blocks], page_tokens)
-        return _run(pools, pages, lambda client, name, keys, part: client.submit_lookup(keys, deadline_ms=deadline_ms))
+            keys = list(map(key_of, [*(extra_info.prefix_keys or ()), *pages[PoolName.KV]]))
+            for client in pool.clients:
+                self._hints.execute(hints, client, keys, pool.page_tokens)
+        return _run(pools, pages, lambda client, name, keys, blocks: client.submit_lookup(keys, deadline_ms=deadline_ms))
 
     def _load(
         self,
@@ -224,9 +222,9 @@ class HearthHiCache(HiCacheStorage):
         # SGLang does not pass the priority of the request.
         urgency, deadline_ms = hints_of(extra_info).urgency(0), self._settings.load_timeout_ms
 
-        def submit(client: Client, name: str, keys: list[bytes], part: slice) -> Job:
+        def submit(client: Client, name: str, keys: list[bytes], blocks: slice) -> Job:
             self._used.add(keys)
-            return client.submit_get(keys, memory[name][part], deadline_ms=deadline_ms, urgency=urgency)
+            return client.submit_get(keys, memory[name][blocks], deadline_ms=deadline_ms, urgency=urgency)
 
         pools, began = self._current_pools(), time.monotonic()
         results = _run(pools, pages, submit)
@@ -242,10 +240,10 @@ class HearthHiCache(HiCacheStorage):
     ) -> dict[str, list[bool]]:
         depth = len(extra_info.prefix_keys or ()) if extra_info else 0
 
-        def submit(client: Client, name: str, keys: list[bytes], part: slice) -> Job:
+        def submit(client: Client, name: str, keys: list[bytes], blocks: slice) -> Job:
             self._used.add(keys)
-            first = depth * self._pools[name].blocks + part.start
-            return client.submit_put(keys, memory[name][part], deadline_ms=self._settings.save_timeout_ms, depth=first)
+            first = depth + blocks.start // self._pools[name].blocks
+            return client.submit_put(keys, memory[name][blocks], deadline_ms=self._settings.save_timeout_ms, depth=first)
 
         pools, began = self._current_pools(is_save=True), time.monotonic()
         if pools is None:
@@ -276,7 +274,7 @@ class HearthHiCache(HiCacheStorage):
             if weights is None:
                 return None
             if weights != self._traits["weights"]:
-                self._used.demote([pool.client for pool in self._pools.values()])
+                self._used.demote([client for pool in self._pools.values() for client in pool.clients])
                 self._traits = self._traits | {"weights": weights}
                 # A new dictionary, because running calls keep the former layouts.
                 self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
@@ -289,7 +287,8 @@ class HearthHiCache(HiCacheStorage):
         elif head_groups := head_groups_of(self._config, host_pool):
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
         layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, bool(head_groups))
-        return PagePool(self._client.with_layout(layout), host_pool, part_bytes, head_groups)
+        shard = shard_of(self._config, name, host_pool)
+        return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 
     def _name_pages(
         self,
@@ -320,20 +319,27 @@ def _run(
     submit: Callable[[Client, str, list[bytes], slice], Job],
 ) -> dict[str, list[bool]]:
     """Submits jobs for the blocks of all pages, waits for them, and returns whether each page succeeded completely.
-    Without `pools`, every page is a miss.
+    `submit` receives the positions of a job's blocks among those of all pages. Without `pools`, every page is a miss.
     """
     if pools is None:
         return {name: [False] * len(hashes) for name, hashes in pages.items()}
-    jobs: dict[str, list[Job]] = {name: [] for name in pages}
+    # Each job with its pool and its first page.
+    jobs: list[tuple[str, int, Job]] = []
     try:
         for name, hashes in pages.items():
-            keys = pools[name].keys(hashes)
-            for part in key_batches(len(keys)):
-                jobs[name].append(submit(pools[name].client, name, keys[part], part))
+            keys, count = list(map(key_of, hashes)), pools[name].blocks
+            for batch in key_batches(len(keys)):
+                for block, client in enumerate(pools[name].clients):
+                    blocks = slice(batch.start * count + block, batch.stop * count, count)
+                    jobs.append((name, batch.start, submit(client, name, keys[batch], blocks)))
     except BaseException:
         # Running jobs must not write to pages that SGLang reuses after the exception.
-        for job in chain.from_iterable(jobs.values()):
+        for *_, job in jobs:
             job.cancel()
         raise
-    outcomes = {name: [is_done for job in jobs[name] for is_done in job.result()] for name in pages}
-    return {name: pools[name].pages(outcomes[name], len(hashes)) for name, hashes in pages.items()}
+    # In a pool without memory of its own, all pages are complete.
+    results = {name: [True] * len(hashes) for name, hashes in pages.items()}
+    for name, first, job in jobs:
+        for page, is_done in enumerate(job.result(), first):
+            results[name][page] &= is_done
+    return results

@@ -5,9 +5,10 @@ The engine publishes events itself, or nodes publish them, which receive the nam
 
 from collections import OrderedDict
 from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from itertools import pairwise
-from typing import TYPE_CHECKING
+from threading import BoundedSemaphore
+from typing import TYPE_CHECKING, Any
 
 import msgspec
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
@@ -21,84 +22,117 @@ from .releases import event_extra_keys
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
-PENDING_BLOCKS_MAX = 1 << 16
-"""Limit of blocks with an unknown storage status. The oldest are dropped, and no event is published for them."""
+PENDING_SEGMENTS_MAX = 1 << 13
+"""Limit of segments with an unknown storage status. The oldest are dropped, and no event is published for them."""
 
-BlockPart = tuple[bytes, bytes]
-"""The part of a block that one worker stores: the id of the worker's layout, and the block's key."""
+NAMINGS_MAX = 256
+"""Limit of the runs of segments whose names wait to be sent. Further ones are named when they are next loaded."""
+StoredPart = tuple[str, int, bytes]
+"""A stored part of a segment: the name of its weights, its index, and the segment's key."""
 PUBLISHED_CHUNKS_MAX = 1 << 20
 """Limit of chunks whose removal is published. For older ones, routers learn of the removal later."""
 
 
+@dataclass(frozen=True)
+class BlockGeometry:
+    """The lengths of an engine's hashes, blocks and segments. Events name blocks, and Hearth stores segments."""
+
+    hash_tokens: int
+    block_tokens: int
+    segment_blocks: int = 1
+
+    @property
+    def segment_tokens(self) -> int:
+        return self.segment_blocks * self.block_tokens
+
+    def hashes(self, request: "Request", first: int, end: int, blocks: int = 1) -> list[bytes]:
+        """Returns the hashes of a request's runs of `blocks` blocks, from run `first` to `end`, as far as they are known. A
+        hash covers all tokens up to its end, so the last one within a run identifies it.
+        """
+        step = blocks * self.block_tokens // self.hash_tokens
+        return request.block_hashes[(first + 1) * step - 1 : end * step : step]
+
+    def parent(self, request: "Request", first: int) -> bytes | None:
+        """Returns the hash of the block before block `first`."""
+        return self.hashes(request, first - 1, first)[0] if first else None
+
+    def extra_keys(self, request: "Request", first: int, end: int) -> list[tuple[Any, ...] | None] | None:
+        """Returns the further parts of the hashes of blocks as the engine publishes them; `None` if no block has any."""
+
+        def of_blocks(first: int, end: int) -> tuple[Any, ...] | None:
+            return generate_block_hash_extra_keys(request, first * self.block_tokens, end * self.block_tokens, 0)[0]
+
+        return event_extra_keys([of_blocks(block, block + 1) for block in range(first, end)]) if of_blocks(first, end) else None
+
+
 @dataclass
-class PendingBlock:
-    """A block that is not published yet."""
+class PendingSegment:
+    """A segment that is not published yet."""
 
     event: BlockStored
     parent: bytes | None
-    missing: set[bytes] = field(default_factory=set)
-    """The layout ids of the workers that have not stored their part."""
+    missing: set[int] = field(default_factory=set)
+    """The parts that are not stored."""
     children: set[bytes] = field(default_factory=set)
-    """The keys of the stored blocks that wait for this one."""
+    """The keys of the stored segments that wait for this one."""
 
 
 class StoredBlockEvents:
-    """Publishes each block once all workers have stored their parts of it, and never before its parent.
+    """Publishes the blocks of each segment once all of its parts are stored, and never before its parent.
 
     Puts finish in any order, and a router drops a block whose parent it does not know.
     """
 
-    def __init__(self, block_tokens: int, locality: str | None) -> None:
-        self.workers: frozenset[bytes] = frozenset()
-        """The layout ids of all workers."""
-        self._block_tokens = block_tokens
+    def __init__(self, geometry: BlockGeometry, part_count: int, locality: str | None) -> None:
+        self._geometry = geometry
+        self._part_count = part_count
         self._locality = locality
-        self._pending: OrderedDict[bytes, PendingBlock] = OrderedDict()
+        self._pending: OrderedDict[bytes, PendingSegment] = OrderedDict()
         self._events: list[KVCacheEvent] = []
 
-    def expect_blocks(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
-        """Registers blocks of a request, starting with block `first`, that are about to be stored."""
-        lora = request.lora_request
+    def expect_segments(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
+        """Registers segments of a request, starting with segment `first`, that are about to be stored."""
+        geometry, lora = self._geometry, request.lora_request
         for index, key in enumerate(keys, first):
-            start, end = index * self._block_tokens, (index + 1) * self._block_tokens
-            extra_keys, _ = generate_block_hash_extra_keys(request, start, end, 0)
+            start, end = index * geometry.segment_blocks, (index + 1) * geometry.segment_blocks
+            parent_hash = geometry.parent(request, start)
             event = BlockStored(
-                block_hashes=[maybe_convert_block_hash(key)],
-                parent_block_hash=None if parent is None else maybe_convert_block_hash(parent),
-                token_ids=list(request.all_token_ids[start:end]),
-                block_size=self._block_tokens,
+                block_hashes=list(map(maybe_convert_block_hash, geometry.hashes(request, start, end))),
+                parent_block_hash=parent_hash and maybe_convert_block_hash(parent_hash),
+                token_ids=list(request.all_token_ids[start * geometry.block_tokens : end * geometry.block_tokens]),
+                block_size=geometry.block_tokens,
                 lora_id=lora.adapter_id if lora else None,
                 medium=MEDIUM_STORAGE,
                 lora_name=lora.name if lora else None,
-                extra_keys=event_extra_keys([extra_keys]),
+                extra_keys=geometry.extra_keys(request, start, end),
                 locality=self._locality,
             )
-            self._pending.setdefault(key, PendingBlock(event, parent)).missing = set(self.workers)
+            self._pending.setdefault(key, PendingSegment(event, parent)).missing = set(range(self._part_count))
             parent = key
-        while len(self._pending) > PENDING_BLOCKS_MAX:
+        while len(self._pending) > PENDING_SEGMENTS_MAX:
             self._pending.popitem(last=False)
 
-    def record_stored(self, parts: list[BlockPart]) -> None:
-        """Records stored parts. A worker may store its part twice, if another one had to skip the block."""
-        for worker, key in parts:
-            if block := self._pending.get(key):
-                block.missing.discard(worker)
+    def record_stored(self, parts: list[StoredPart], current_weights: str) -> None:
+        """Records stored parts. A worker may store its part twice, if another one had to skip the segment."""
+        for weights, part, key in parts:
+            if weights == current_weights and (segment := self._pending.get(key)):
+                segment.missing.discard(part)
                 self._publish(key)
 
     def _publish(self, first: bytes) -> None:
-        """Publishes a block if it is ready, and then the blocks that have waited for it."""
+        """Publishes a segment if it is ready, and then the segments that have waited for it."""
         keys = [first]
         while keys:
             key = keys.pop()
-            block = self._pending.get(key)
-            if block is None or block.missing:
+            segment = self._pending.get(key)
+            if segment is None or segment.missing:
                 continue
-            if block.parent is not None and block.parent in self._pending:
-                self._pending[block.parent].children.add(key)
+            if segment.parent is not None and segment.parent in self._pending:
+                self._pending[segment.parent].children.add(key)
             else:
                 del self._pending[key]
-                self._events.append(block.event)
-                keys += block.children
+                self._events.append(segment.event)
+                keys += segment.children
 
     def clear(self) -> None:
         """Clears the state after the engine has published that all blocks are removed."""
@@ -151,39 +185,35 @@ class PublishedChunks:
 
 
 class BlockNamer:
-    """Sends block names to nodes while the blocks are being stored, because a node publishes a block as soon as it has
-    all parts of it.
+    """Sends block names to nodes while the segments are being stored, because a node publishes the blocks of a segment as
+    soon as it has all parts of it.
 
-    The calls do not wait, and cost almost nothing while no node needs the names.
+    A thread prepares the names, which takes milliseconds for a long prompt. It does not start while no node needs them.
     """
 
-    def __init__(self, client: Client, model: str, block_tokens: int) -> None:
-        self.layouts: list[bytes] = []
-        """The layout ids of all workers."""
-        self._client = client
+    def __init__(self, model: str, geometry: BlockGeometry) -> None:
         self._model = model
-        self._block_tokens = block_tokens
+        self._geometry = geometry
+        self._thread = ThreadPoolExecutor(1, "hearth-names")
+        self._permits = BoundedSemaphore(NAMINGS_MAX)
 
-    def name_blocks(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
-        """Sends the names of a request's blocks, starting with block `first`."""
-        if not keys or not self._client.needs_block_names:
-            return
-        for part in key_batches(len(keys)):
-            self._name_part(request, first + part.start, keys[part], keys[part.start - 1] if part.start else parent)
+    def name_segments(self, client: Client, request: "Request", first: int, keys: list[bytes]) -> None:
+        """Sends the names of a request's segments, starting with segment `first`. `client` addresses all of their parts."""
+        if keys and client.needs_block_names and self._permits.acquire(blocking=False):
+            self._thread.submit(self._send, client, request, first, keys).add_done_callback(lambda _: self._permits.release())
 
-    def _name_part(self, request: "Request", first: int, keys: list[bytes], parent: bytes | None) -> None:
-        starts = [index * self._block_tokens for index in range(first, first + len(keys) + 1)]
-        extra_keys = [generate_block_hash_extra_keys(request, start, end, 0)[0] for start, end in pairwise(starts)]
-        published = event_extra_keys(extra_keys)
-        lora = request.lora_request
-        self._client.name_blocks(
-            BlockNames(
-                self._model,
-                self.layouts,
-                keys,
-                list(request.all_token_ids[starts[0] : starts[-1]]),
-                parent,
-                lora.name if lora else None,
-                [msgspec.msgpack.encode(block) if block else b"" for block in published or ()],
-            )
-        )
+    def _send(self, client: Client, request: "Request", first: int, keys: list[bytes]) -> None:
+        geometry, blocks, lora = self._geometry, self._geometry.segment_blocks, request.lora_request
+        for batch in key_batches(len(keys), blocks):
+            start = (first + batch.start) * blocks
+            end = start + len(keys[batch]) * blocks
+            tokens = list(request.all_token_ids[start * geometry.block_tokens : end * geometry.block_tokens])
+            published = geometry.extra_keys(request, start, end) or ()
+            extra_keys = [msgspec.msgpack.encode(each) if each else b"" for each in published]
+            hashes = geometry.hashes(request, start, end)
+            # The tokens of a request whose prompt grows may have been truncated since.
+            if len(hashes) < end - start or not keys[batch][-1].endswith(hashes[-1]):
+                return
+            hashes[blocks - 1 :: blocks] = keys[batch]
+            parent = geometry.parent(request, start)
+            client.name_blocks(BlockNames(self._model, hashes, tokens, parent, lora.name if lora else None, extra_keys, blocks))

@@ -36,25 +36,30 @@ log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
 LAYOUTS_MAX = 256
-"""Limit of cached layouts with weights. An engine uses one for each worker and group of layers with a state."""
+"""Limit of cached layouts with weights. An engine uses two for each version of its weights."""
+
+
+WorkerRank = tuple[int, ...]
+"""The pipeline, prefill context and tensor parallel ranks of a worker."""
 
 
 @dataclass
 class WorkerRegistration:
-    """The layouts of what one worker stores, without the weights."""
+    """What one worker stores, without the weights."""
 
     layout: Layout
-    """The layout of its blocks."""
+    """The layout of the engine's blocks in this worker."""
     traits: dict[str, str]
     """The properties in the layout, for the comparison of engines."""
-    batch_blocks: int = 1
-    """Number of blocks in one copy batch of the worker."""
+    rank: WorkerRank = ()
     block_bytes: int = 0
-    """Size of a block of the worker."""
-    states: list[Layout] = field(default_factory=list)
-    """The layout of the states of each group of layers with one."""
-    rank: tuple[int, ...] = ()
-    """The pipeline, prefill context and tensor parallel ranks of the worker."""
+    """Size of a block in the layers with attention; 0 if the worker has none."""
+    segment_blocks: int = 1
+    """Number of blocks in the longest segment that suits this worker."""
+    replicas: int = 1
+    """Number of consecutive tensor parallel ranks with the same data in the layers with attention."""
+    state_caches: list[int] = field(default_factory=list)
+    """The numbers of its caches with a state."""
 
 
 @lru_cache(LAYOUTS_MAX)
@@ -64,36 +69,24 @@ def with_weights(layout: Layout, weights: str) -> Layout:
 
 
 def worker_registration(
-    config: VllmConfig,
-    settings: Settings,
-    block_tokens: int,
-    groups: list[list[torch.Tensor]],
-    states: list[list[torch.Tensor]],
+    config: VllmConfig, settings: Settings, block_tokens: int, shapes: list[list[Any]], device: torch.device, *, has_states: bool
 ) -> WorkerRegistration:
-    """Returns the registration of this worker. `groups` are the caches of the layers with attention, by group, and
-    `states` those of the layers with a state.
-    """
+    """Returns the registration of this worker with its layout and rank. `shapes` describe the page of each layer, by group."""
     tp, pp = get_tp_group(), get_pp_group()
     ranks = (tp.rank_in_group, tp.world_size), (pp.rank_in_group, pp.world_size)
     pcp_rank = get_pcp_group().rank_in_group if config.parallel_config.prefill_context_parallel_size > 1 else 0
     traits = engine_traits(config, settings) | {
         "tokens of a block": str(block_tokens),
-        "layers": "; ".join(map(_shapes, groups)),
-        "attention": _attention(config, groups[0][0].device),
+        "layers": "; ".join(", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each)) for each in shapes),
+        "attention": _attention(config, device),
     }
-
-    if not states:
+    if not has_states:
         # vLLM sets this variable for NIXL, also if no layer has a state.
         traits.pop("VLLM_SSM_CONV_STATE_LAYOUT", None)
-
-    def layout(traits: dict[str, str]) -> Layout:
-        # The other ranks determine the rank of decode context parallelism.
-        page_order = format_traits(traits | {"prefill context parallel rank": str(pcp_rank)})
-        return Layout("vLLM", settings.revision, _dtype(config), block_tokens, *ranks, page_order=page_order)
-
-    state_traits = [traits | {"state": f"{group}: {_shapes(caches)}"} for group, caches in enumerate(states)]
-    rank = pp.rank_in_group, pcp_rank, tp.rank_in_group
-    return WorkerRegistration(layout(traits), traits, states=list(map(layout, state_traits)), rank=rank)
+    # The other ranks determine the rank of decode context parallelism.
+    page_order = format_traits(traits | {"prefill context parallel rank": str(pcp_rank)})
+    layout = Layout("vLLM", settings.revision, _dtype(config), block_tokens, *ranks, page_order=page_order)
+    return WorkerRegistration(layout, traits, (pp.rank_in_group, pcp_rank, tp.rank_in_group))
 
 
 def tier_registration(
@@ -169,12 +162,6 @@ def _architecture(file: str, config: Mapping[str, Any]) -> dict[str, Any]:
 
 def _dtype(config: VllmConfig) -> str:
     return f"{config.model_config.dtype}, cache {config.cache_config.cache_dtype}"
-
-
-def _shapes(caches: list[torch.Tensor]) -> str:
-    """Describes the cache shapes of a group's layers."""
-    each = (f"{tuple(cache.shape[1:])} {cache.dtype}" for cache in caches)
-    return ", ".join(f"{len(list(alike))} of {shape}" for shape, alike in groupby(each))
 
 
 def _attention(config: VllmConfig, device: torch.device) -> str:

@@ -1,8 +1,10 @@
-"""Lookups that are retried while the client is overloaded."""
+"""Lookups of chains of any length, which are retried while the client is overloaded."""
 
 import time
+from itertools import chain
 
 from .. import BlockResults, Client, Job
+from ..client import key_batches
 
 ATTEMPTS_MAX = 8
 """Limit of attempts, spread over the timeout of the lookup."""
@@ -48,3 +50,18 @@ class RetryingLookup:
     def _submit(self, deadline_ms: int) -> Job:
         self._attempts += 1
         return self._client.submit_lookup(self._keys, deadline_ms=deadline_ms)
+
+
+class ChainLookup:
+    """A lookup of all parts of consecutive blocks, in as few calls as possible."""
+
+    def __init__(self, client: Client, keys: list[bytes], timeout_ms: int) -> None:
+        self.calls = [RetryingLookup(client, keys[batch], timeout_ms) for batch in key_batches(len(keys), client.parts)]
+
+    def is_finished(self) -> bool:
+        """Returns whether all calls have results, which `statuses` needs."""
+        return all(call.results() is not None for call in self.calls)
+
+    def statuses(self) -> list[str]:
+        """Returns the slowest tier with a part of each block, or the reason why a part was not found."""
+        return list(chain(*(call.finished_results().statuses for call in self.calls)))

@@ -9,11 +9,14 @@ from contextvars import ContextVar
 from vllm.config import VllmConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.kv_offload.base import ReqContext
 from vllm.v1.request import Request
 
+from ..engine.segments import count_segment_blocks
 from .adapters import adapter_of
+from .releases import has_all_pages
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -23,6 +26,7 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
+        choose_chunk_length(vllm_config, kv_cache_config)
         # The constructor creates the tiers, which can read the configuration only from this context.
         with set_current_vllm_config(vllm_config):
             super().__init__(vllm_config, role, kv_cache_config)
@@ -30,6 +34,21 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     def on_new_request(self, request: Request) -> None:
         with set_current_origin(request):
             super().on_new_request(request)
+
+
+def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
+    """Makes a chunk, which has the data of all workers, as long as a segment, unless the user has chosen its length.
+
+    Pipeline stages might choose different lengths. With a sliding window or a state, longer chunks lose hits. Such engines
+    keep one block in a chunk.
+    """
+    options, parallel = config.kv_transfer_config.kv_connector_extra_config, config.parallel_config
+    if options.keys() & {"block_size", "blocks_per_chunk"} or parallel.pipeline_parallel_size > 1:
+        return
+    if has_all_pages(cache):
+        offloading = build_offloading_config(config, cache)
+        block_bytes = offloading.worker_kv_bytes_per_block * (1 if offloading.replicated_layout else parallel.world_size)
+        options["blocks_per_chunk"] = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)
 
 
 class RequestOrigin:

@@ -1,7 +1,9 @@
 """All differences between the releases of vLLM that the integration supports."""
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from math import ceil
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import vllm
 from vllm.config import VllmConfig
@@ -17,6 +19,7 @@ from ..engine.compatibility import report_untested
 from ..engine.hints import Envelope, envelope_of
 
 if TYPE_CHECKING:
+    from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.kv_offload.base import ReqContext
 
 TESTED = "0.29", "0.30", "0.31", "0.32"
@@ -87,6 +90,31 @@ def _specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
     return [layers.kv_cache_spec] if hasattr(layers, "kv_cache_spec") else list(layers.kv_cache_specs.values())
 
 
+def layer_specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
+    """Returns the kinds of caches of a worker's layers in a group, also if the group combines different ones."""
+    combined = (getattr(spec, "kv_cache_specs", {"": spec}) for spec in _specs(cache, group))
+    return [spec for specs in combined for spec in specs.values()]
+
+
+def shard_limit(spec: KVCacheSpec) -> int | None:
+    """Returns the greatest number of distinct shards of a layer's cache, if vLLM knows it. Before 0.31, it does not state it."""
+    return getattr(spec, "max_tp_shards", 1 if type(spec) is MLAAttentionSpec else None)
+
+
+def keeps_pages_of(cache: KVCacheConfig, segment_tokens: int) -> bool:
+    """Returns whether a request has all pages of a segment when it completes it. Layers with a sliding window, and those that
+    attend within chunks of tokens, release earlier pages.
+    """
+    for group in cached_groups(cache):
+        # Since 0.35, these are parameters of the group.
+        manager = getattr(cache.kv_cache_groups[group], "manager_config", None)
+        for spec in [manager.params] if manager else layer_specs(cache, group):
+            window, chunk = getattr(spec, "sliding_window", None), getattr(spec, "attention_chunk_size", None)
+            if (window and window < segment_tokens) or (chunk and chunk % segment_tokens):
+                return False
+    return True
+
+
 def event_extra_keys(extra_keys: list[tuple[Any, ...] | None]) -> list[tuple[Any, ...] | None] | None:
     """Returns the further parts of block hashes as the engine publishes them. Before 0.31, it publishes them as they are.
     """
@@ -109,10 +137,28 @@ def hash_tokens(cache: KVCacheConfig) -> int | None:
     return getattr(cache, "hash_block_size", None)
 
 
+class PageNumbers(Protocol):
+    """The pages of a request in one group of layers."""
+
+    def __getitem__(self, positions: slice, /) -> list[int]: ...
+
+
+@dataclass(frozen=True)
+class LazyPageNumbers:
+    """Converts only some of vLLM's blocks to page numbers, because a long prompt has thousands."""
+
+    blocks: Sequence[Any]
+
+    def __getitem__(self, positions: slice, /) -> list[int]:
+        return [block.block_id for block in self.blocks[positions]]
+
+
 class PageTables:
     """The pages of the requests in a step, by group of layers. Release 0.29 passes only those that have changed."""
 
     def __init__(self) -> None:
+        self.manager: KVCacheManager | None = None
+        """The scheduler's owner of all pages, which vLLM passes since 0.30."""
         self._state: KVConnectorBlockState | None = None
         self._changed: dict[str, tuple[list[int], ...]] = {}
 
@@ -121,8 +167,10 @@ class PageTables:
         self._state = state
         self._changed.update(getattr(state, "block_ids", {}))
 
-    def of(self, request: str) -> tuple[list[int], ...]:
+    def of(self, request: str) -> Sequence[PageNumbers]:
         """Returns the pages of a request that runs in this step."""
+        if self.manager is not None:
+            return list(map(LazyPageNumbers, self.manager.get_blocks(request).blocks))
         if request in self._changed:
             return self._changed[request]
         assert self._state is not None, "`update` begins each step"

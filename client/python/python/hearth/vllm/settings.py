@@ -11,9 +11,9 @@ class Settings(EngineSettings):
     """The settings in `kv_connector_extra_config`, and of `HearthTier` in `secondary_tiers`."""
 
     staging_bytes: int = 2 << 30
-    """Limit of each worker's staging memory for blocks in flight, half of it for loads. It is allocated at the start of
-    the engine, for at most the blocks of two steps. While it is full, loads wait, and saves are retried as long as
-    their request runs."""
+    """Limit of each worker's staging memory for blocks in flight, at most half of it for loads and half for saves. It is
+    allocated at the start of the engine. While it is full, loads wait, and saves are retried as long as their request
+    runs."""
 
     enable_kv_events: bool = False
     """Whether the engine's KV events include the blocks stored in Hearth."""

@@ -24,7 +24,6 @@ from vllm.v1.kv_offload.base import (
 )
 from vllm.v1.kv_offload.tiering.backpressure import BackpressureDetector
 from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
-from vllm.v1.request import Request
 
 from .. import Client, CompletionQueue, Job
 from ..client import BLOCK_BYTES_MAX, key_batches
@@ -33,7 +32,7 @@ from ..engine.traces import FailedLoads, traceparent_of
 from ..engine.weight_versions import UsedBlocks
 from ..errors import ConfigError
 from .adapters import adapter_of, has_adapter
-from .kv_events import BlockNamer, PublishedChunks
+from .kv_events import BlockGeometry, BlockNamer, PublishedChunks
 from .layout import check_compatibility, tier_registration, with_weights
 from .lookup import RetryingLookup
 from .offloading import RequestOrigin, attach_origin
@@ -107,12 +106,10 @@ class HearthTier(SecondaryTierManager):
         # Number of tokens per chunk of each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
         self._namer: BlockNamer | None = None
-        # With several groups, or several blocks per chunk, chunks do not correspond to the blocks in KV events.
-        if len(groups) == cache.blocks_per_chunk == 1:
-            (tokens,) = self._chunk_tokens.values()
-            self._hashes_per_chunk = tokens // cache.tokens_per_hash
-            self._namer = BlockNamer(self._client, config.model_config.served_model_name, tokens)
-            self._namer.layouts = [self._client.layout.id]
+        # With several groups, chunks do not correspond to the blocks in KV events.
+        if len(groups) == 1:
+            geometry = BlockGeometry(cache.tokens_per_hash, groups[0].tokens_per_block, cache.blocks_per_chunk)
+            self._namer = BlockNamer(config.model_config.served_model_name, geometry)
         self._chunks = np.asarray(primary_kv_view)
         self._queue = CompletionQueue()
         self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
@@ -212,7 +209,7 @@ class HearthTier(SecondaryTierManager):
                 # The last token is never computed.
                 chunks = [make_offload_key(each, group) for each in hashes[: (origin.request.num_tokens - 1) // tokens]]
                 keys = self._salted_keys(chunks, req_context)
-                self._finished_hints.execute(hints, [self._client], keys, tokens, group)
+                self._finished_hints.execute(hints, self._client, keys, tokens, group)
         self._origins.pop(req_context.req_id, None)
         self._lookup_results.pop(req_context.req_id, None)
         self._requested_keys.pop(req_context.req_id, None)
@@ -238,8 +235,6 @@ class HearthTier(SecondaryTierManager):
         self._used_blocks.demote([self._client])
         layout = with_weights(self._layout, self._weights.name)
         self._client = self._client.with_layout(layout, block_bytes=self.block_size_bytes)
-        if self._namer:
-            self._namer.layouts = [layout.id]
         for origin in self._origins.values() if self._resets == self._weights.resets else ():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
@@ -287,15 +282,8 @@ class HearthTier(SecondaryTierManager):
             keys = self._salted_keys(run.keys, job.req_context)
             self._used_blocks.add(keys)
             if self._namer and (origin := job.req_context.get_state(RequestOrigin)):
-                self._name_chunks(self._namer, origin.request, run, keys)
+                self._namer.name_segments(self._client, origin.request, run.first, keys)
             yield run, keys, [self._chunks[row] for row in run.rows]
-
-    def _name_chunks(self, namer: BlockNamer, request: Request, run: "ChunkRun", keys: list[bytes]) -> None:
-        hashes, per_chunk = request.block_hashes, self._hashes_per_chunk
-        end = (run.first + len(keys)) * per_chunk
-        # The tokens of a request whose prompt grows may have been truncated since.
-        if hashes[end - 1 : end] == [get_offload_block_hash(run.keys[-1])]:
-            namer.name_blocks(request, run.first, keys, hashes[run.first * per_chunk - 1] if run.first else None)
 
     def _process_completions(self) -> None:
         """Processes completed lookups and transfers."""

@@ -40,17 +40,18 @@ if TYPE_CHECKING:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
     from vllm.forward_context import ForwardContext
     from vllm.v1.attention.backend import AttentionMetadata
-    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+    from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
     from vllm.v1.request import Request
 
 
 class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     """Loads blocks of prompts from the cluster, and saves the blocks that this engine computes.
 
-    Requests wait for their blocks while others run. If a block does not arrive in time, it and all later ones are
-    computed, which requires `"kv_load_failure_policy": "recompute"`. Blocks are copied before they are saved, so that
-    their pages can be reused at once. The copies are made after a step and not per layer, so that CUDA graphs of the
-    whole model work.
+    Blocks are stored in segments of about 256 tokens, and each distinct shard once. Requests wait for their blocks while
+    others run, and the loads do not depend on the engine's steps. If a block does not arrive in time, it and all later
+    ones are computed, which requires `"kv_load_failure_policy": "recompute"`. Blocks are copied before they are saved, so
+    that their pages can be reused at once. The copies are made after a step and not per layer, so that CUDA graphs of
+    the whole model work.
 
     With the `kv_role` `kv_consumer`, the engine only loads blocks. The connector can be one of several in a
     `MultiConnector`, in any position.
@@ -87,6 +88,10 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._part.close()
 
     # Methods in the scheduler.
+
+    def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
+        super().bind_kv_cache_manager(kv_cache_manager)
+        self._scheduler.page_tables.manager = kv_cache_manager
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
         # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
@@ -126,8 +131,13 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
         self._worker.register(kv_caches)
 
+    def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
+        # vLLM has queued the zeroing of new pages by now, but not the work of the step.
+        super().bind_connector_metadata(connector_metadata)
+        self._worker.begin_step(self._plan)
+
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
-        self._worker.load(self._plan)
+        """Does nothing, because the loads have started before the step."""
 
     def wait_for_layer_load(self, layer_name: str) -> None:
         """Does nothing, because a request runs only after its blocks are loaded."""
@@ -141,11 +151,11 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         self._worker.save(self._plan)
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> "KVConnectorTransferResults":
-        return transfer_results(*self._worker.finished_loads())
+        return transfer_results(*self._worker.finished_loads(finished_req_ids))
 
     def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
         """The form of `get_transfer_results` in vLLM 0.29."""
-        return None, self._worker.finished_loads()[0]
+        return None, self._worker.finished_loads(finished_req_ids)[0]
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         return self._worker.take_invalid_pages()

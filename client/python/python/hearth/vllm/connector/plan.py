@@ -1,15 +1,16 @@
 """Messages between the scheduler part and the worker parts of the connector."""
 
 from dataclasses import dataclass, field, replace
-from typing import Literal
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from ...engine.hints import Retention
-from ..kv_events import BlockPart
+from ... import Client
+from ...engine.hints import Retention, Urgency
+from ..kv_events import StoredPart
 from ..layout import WorkerRegistration
 from ..releases import cached_groups, has_state
+from .segment_format import ATTENTION, SegmentFormat, WorkerPart
 
 
 def split_groups(cache: KVCacheConfig) -> tuple[list[int], list[int]]:
@@ -21,50 +22,65 @@ def split_groups(cache: KVCacheConfig) -> tuple[list[int], list[int]]:
 
 
 @dataclass(frozen=True)
-class BlockTransfer:
-    """Consecutive blocks of a request to transfer between the engine's cache and Hearth.
-
-    A block in Hearth has the data of all layers with attention for the same tokens, so it is stored for all of them or
-    for none. A group of layers with smaller pages has several of them in a block.
-
-    Layers with a state, such as Mamba's, have one page for all tokens up to the end of a block. The state of each such
-    group is stored apart, under the key of that block, because engines keep it for few blocks.
-    """
+class SegmentTransfer:
+    """Consecutive segments of a request, or a piece of one of its checkpoints, to transfer between a cache and Hearth."""
 
     request: str
     keys: list[bytes]
     pages: list[list[int]]
-    """The page numbers of each group, with the same number of pages per key. Page 0 stands for one that the group does
-    not need."""
+    """The page numbers of each group of layers, with the same number of pages per block. Page 0 stands for one that is
+    not needed."""
+    key_blocks: int = 1
+    """Number of the engine's blocks under each key."""
     depth: int = 0
-    """Position of the first block in its prompt."""
+    """Position of the first segment in its prompt."""
     retention: Retention = field(default_factory=Retention)
-    layout: int = 0
-    """The layout of the worker: 0 for blocks, and one for each group of layers with a state."""
+    cache: int = ATTENTION
+    """Number of the cache in the workers."""
+    is_checkpoint: bool = False
     weights: str = ""
     """Name of the weights with which the blocks are computed."""
     is_awaited: bool = False
-    """Whether other engines wait for the first block. It is stored last, so that they find all others."""
-    compute_seconds: float | None = None
-    """Time to compute the blocks of a load instead, if it is known."""
-    urgency: Literal["normal", "urgent", "background"] = "normal"
-    """The order in which nodes read the blocks of a load."""
+    """Whether other engines wait for the first segment. It is stored last, so that they find all others."""
     traceparent: str | None = None
     """The trace of the request."""
 
-    def part(self, first: int, last: int) -> "BlockTransfer":
-        """Returns the blocks from `first` to `last`, counted from the first block of this transfer."""
+    def cut(self, first: int, end: int) -> "SegmentTransfer":
+        """Returns the segments from `first` to `end`, counted from the first one of this transfer."""
+        if first == 0 and end >= len(self.keys):
+            return self
         per_key = [len(numbers) // len(self.keys) for numbers in self.pages]
-        pages = [numbers[first * per : last * per] for numbers, per in zip(self.pages, per_key, strict=True)]
-        return replace(self, keys=self.keys[first:last], pages=pages, depth=self.depth + first)
+        pages = [numbers[first * per : end * per] for numbers, per in zip(self.pages, per_key, strict=True)]
+        return replace(self, keys=self.keys[first:end], pages=pages, depth=self.depth + first)
+
+    def client_for(self, client: Client, segment_format: SegmentFormat, part: WorkerPart) -> Client:
+        """Returns the client with which a worker transfers its part."""
+        is_tail = self.is_checkpoint and self.cache == ATTENTION
+        index = part.index + segment_format.state_count * is_tail
+        client = segment_format.client_for(client, self.weights, is_checkpoint=self.is_checkpoint, part=index)
+        return client.with_trace(self.traceparent)
+
+
+@dataclass(frozen=True)
+class PlannedLoad:
+    """Everything that one request loads: its segments, and then its checkpoint if it needs one."""
+
+    request: str
+    transfers: list[SegmentTransfer]
+    compute_seconds: float | None = None
+    """Time to compute the blocks instead, if it is known."""
+    urgency: Urgency = "normal"
+    """Its priority among the loads of a worker, and in the queues of nodes."""
 
 
 @dataclass
 class TransferPlan(KVConnectorMetadata):
     """The transfers that start in one step of the engine."""
 
-    loads: list[BlockTransfer]
-    saves: list[BlockTransfer]
+    loads: list[PlannedLoad]
+    saves: list[SegmentTransfer]
+    segment_format: SegmentFormat | None = None
+    """The format of the engine, in the first step in which it is known."""
     needs_registrations: bool = False
     """Whether the workers are to report their layouts. vLLM's handshake cannot carry them, because only one connector of
     an engine can use it, and NIXL does."""
@@ -79,6 +95,7 @@ class LoadMeasurement:
     request: str
     blocks: int
     seconds: float
+    """The time without its waits behind other loads."""
 
 
 @dataclass
@@ -86,13 +103,13 @@ class WorkerReport(KVConnectorWorkerMetadata):
     """The message of the workers after a step. A worker without a report has all of its staging memory free."""
 
     skipped: dict[tuple[str, int], int]
-    """The start of each run of blocks that did not fit into the staging memory, by its request and its end."""
+    """The start of each run of segments that did not fit into the staging memory, by its request and its end."""
     free_blocks: int
-    """Number of blocks that fit into the free staging memory."""
+    """Number of the engine's blocks that can be saved with the free staging memory."""
     loads: list[LoadMeasurement] = field(default_factory=list)
     """The loads that have ended."""
-    stored: list[BlockPart] = field(default_factory=list)
-    """The parts of blocks that were stored, if the engine publishes events."""
+    stored: list[StoredPart] = field(default_factory=list)
+    """The parts of segments that were stored, if the engine publishes events."""
     registrations: list[WorkerRegistration] = field(default_factory=list)
     """The layouts of the workers, if the plan has requested them."""
     is_empty_step: bool = False

@@ -1,9 +1,12 @@
 """Scheduler part of the connector: determines which blocks can be loaded, and plans all transfers."""
 
 import time
+from collections.abc import Sequence
 from dataclasses import replace
-from itertools import chain
-from math import inf, lcm
+from functools import partial
+from itertools import compress, repeat
+from math import ceil, inf, lcm
+from operator import add, ge, mul
 from typing import TYPE_CHECKING
 
 from vllm.config import VllmConfig
@@ -13,26 +16,27 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
 from ... import Client, Job
-from ...client import KEYS_MAX, key_batches
+from ...client import KEYS_MAX
 from ...engine.hints import FinishedHints, Hints
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
-from ..kv_events import BlockNamer, StoredBlockEvents
-from ..layout import WorkerRegistration, check_compatibility, with_weights
-from ..lookup import RetryingLookup
-from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
+from ..kv_events import BlockGeometry, BlockNamer, StoredBlockEvents
+from ..layout import WorkerRank, WorkerRegistration, check_compatibility
+from ..lookup import ChainLookup
+from ..releases import PageNumbers, PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .metrics import HearthStats
-from .plan import BlockTransfer, TransferPlan, WorkerReport, split_groups
+from .plan import PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport, split_groups
 from .scheduling.admission import LoadAdmission
-from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost, count_pairs
+from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
 from .scheduling.save_queue import SaveQueue
 from .scheduling.shared_prefill import SharedPrefill
 from .scheduling.steps import STEPS_MAX, EngineSteps, Step
+from .segment_format import SegmentFormat
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks
@@ -42,10 +46,17 @@ REPAIR_SECONDS = 1
 """Time for which a save from the engine's own cache is not repeated by other requests with the same prefix."""
 REPAIRS_MAX = 1_024
 """Limit of such saves that are remembered."""
+RETRIED_BYTES_MIN = 128 << 20
+"""Size of the skipped segments that even a short step may save."""
+CHECKPOINTS_MAX = 8
+"""Number of a prompt's last checkpoints of which all parts are looked up."""
 
 
 class Scheduler:
-    """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step."""
+    """Plans the transfers of all workers. It waits only for lookups and claims, for a small part of a step.
+
+    Positions count the engine's blocks, except where their names say segments or tokens.
+    """
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
         self._config = config
@@ -62,29 +73,26 @@ class Scheduler:
         self._worker_count = (
             parallel.pipeline_parallel_size * parallel.prefill_context_parallel_size * parallel.tensor_parallel_size
         )
-        self._workers: dict[tuple[int, ...], WorkerRegistration] = {}
-        # The clients of each worker: for blocks, and for the states of each group. Empty until all have registered.
-        self._clients: list[list[Client]] = []
+        self._workers: dict[WorkerRank, WorkerRegistration] = {}
+        # `_use_format` sets the attributes that depend on the format, once all workers have registered.
+        self._format: SegmentFormat | None = None
+        self._is_format_sent = False
         self._planned_steps = 0
         self._requests: dict[str, TrackedRequest] = {}
-        self._pages = PageTables()
-        self._loads: list[BlockTransfer] = []
+        # The steps of a request that end before this token need nothing from the connector, as most steps of decoding do.
+        self._idle_tokens: dict[str, float] = {}
+        self.page_tables = PageTables()
+        self._loads: list[PlannedLoad] = []
         self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
         self._finished_hints = FinishedHints(settings.save_timeout_ms)
         self._cost = LoadCost(self._block_tokens)
-        step_tokens = config.scheduler_config.max_num_batched_tokens
-        self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms)
         self._steps = EngineSteps()
-        # Free staging memory of the workers at their last report, and the size of their copy batches, both in blocks.
-        self._free_blocks, self._batch_blocks = 0, 1
+        # Free staging memory of the workers at their last report.
+        self._free_blocks = 0
         # When a save from the engine's own cache began, by its first key.
         self._repairs: dict[bytes, float] = {}
-        self._namer = BlockNamer(self._client, config.model_config.served_model_name, self._block_tokens)
         self._stored_events: StoredBlockEvents | None = None
-        published = config.kv_events_config
-        if settings.enable_kv_events and published is not None and published.enable_kv_cache_events:
-            self._stored_events = StoredBlockEvents(self._block_tokens, settings.locality)
         self._used_blocks = UsedBlocks()
         self._weights = EngineWeights(config, settings, self._use_new_weights)
 
@@ -108,12 +116,12 @@ class Scheduler:
         tracked.is_stale = self._weights.is_stale(request, is_cached=is_cached)
         if not may_load or tracked.is_stale or tracked.has_failed or reads_no_store(request):
             return 0
-        if not self._clients:
+        if self._format is None:
             # The workers register after the first step, which is empty if all requests wait here.
             return None if self._planned_steps < STEPS_MAX else 0
         first = computed // self._block_tokens
-        if first and self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
-            self._look_up_cached_blocks(tracked, first)
+        if self._is_producer and tracked.cached_lookup is None and tracked.save_queue is None:
+            self._look_up_cached_segments(tracked, first // self._segment_blocks)
         # The last token is always computed, because the next token is predicted from it.
         last = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
         if first >= last or computed % self._block_tokens:
@@ -128,27 +136,23 @@ class Scheduler:
             return None if now < tracked.deferred_at + self._settings.load_timeout_ms / 1_000 else 0
         return (min(end, last) - first) * self._block_tokens
 
-    def _look_up_cached_blocks(self, tracked: TrackedRequest, end: int) -> None:
-        """Starts the lookup of the first `end` blocks, which the engine has in its own cache. The store may have lost them,
-        and no later block can be loaded without them. The workers take turns, because each has the same keys.
+    def _look_up_cached_segments(self, tracked: TrackedRequest, count: int) -> None:
+        """Starts the lookup of the first `count` segments, which the engine has in its own cache. The store may have lost
+        them, and no later segment can be loaded without them.
         """
-        client, *_ = self._clients[hash(tracked.request.request_id) % len(self._clients)]
-        tracked.cached_lookup = RequestLookup(0, [self._lookups(client, self._keys(tracked.request, 0, end), tracked)])
+        if count:
+            segments = self._look_up(self._segments, self._segment_keys(tracked, 0, count), tracked)
+            tracked.cached_lookup = RequestLookup(0, count * self._segment_blocks, self._segment_blocks, segments)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
         """Returns the end of the blocks to load, of those from `first` to `last`; `None` until it is known."""
         lookup, is_new = tracked.lookup, False
         if lookup is None or first < lookup.first:
-            now, keys = time.monotonic(), self._keys(tracked.request, first, last)
-            blocks = [self._lookups(client, keys, tracked) for client, *_ in self._clients]
-            states = [self._lookups(client, keys, tracked) for _, *clients in self._clients for client in clients]
-            lookup = tracked.lookup = RequestLookup(first, blocks, states, now, self._steps.count)
+            lookup = tracked.lookup = self._begin_lookup(tracked, first, last)
             is_new = True
-        if lookup.chosen is None:
-            for each in lookup.calls():
-                self._wait_for(each.job, is_new)
-            now = time.monotonic()
-            if not lookup.is_finished():
+        if lookup.chosen_end is None:
+            is_finished, now = self._finish_lookup(tracked, lookup, is_new), time.monotonic()
+            if not is_finished:
                 seconds = now - lookup.began + self._steps.shortest_seconds
                 return first if self._cost.is_lookup_late(seconds, first, last, now) else None
             if lookup.planned_steps == self._steps.count:
@@ -156,28 +160,51 @@ class Scheduler:
                 self._cost.record_lookup(now - lookup.began, first, last, now)
             lookup.planned_steps = -1
             ends = lookup.ends(self._dropped_blocks)
-            if self._is_producer and not self._has_turn(tracked, lookup.first + len(ends), last):
+            end = ends[-1] if ends else lookup.first
+            if self._is_producer and not self._has_turn(tracked, end, last):
                 return None
             # Load only as much as saves time.
-            lookup.chosen = self._cost.worthwhile(lookup.first, lookup.statuses()[: len(ends)], ends, time.monotonic())
-        return lookup.first + lookup.chosen
+            lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(end), ends, time.monotonic())
+        return lookup.chosen_end
+
+    def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
+        """Starts the lookup of all parts of the segments that overlap the blocks from `first` to `last`."""
+        blocks, now = self._segment_blocks, time.monotonic()
+        segments = self._look_up(self._segments, self._segment_keys(tracked, first // blocks, ceil(last / blocks)), tracked)
+        lookup = RequestLookup(first, last, blocks, segments, began=now, planned_steps=self._steps.count)
+        if self._state_groups:
+            # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates.
+            lookup.checkpoints = self._look_up(self._first_checkpoint_parts, self._block_keys(tracked, first, last), tracked)
+        return lookup
+
+    def _finish_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, is_new: bool) -> bool:
+        """Returns whether a lookup has all results. Starts its second round for checkpoints after the first."""
+        for call in lookup.calls():
+            self._wait_for(call.job, is_new)
+        if not lookup.is_finished():
+            return False
+        if lookup.checkpoints and lookup.checkpoint_ends is None and self._checkpoints.parts > 1:
+            lookup.checkpoint_ends = list(lookup.ends(self._dropped_blocks)[-CHECKPOINTS_MAX:])
+            keys = [key for end in lookup.checkpoint_ends for key in self._block_keys(tracked, end - 1, end)]
+            lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked)
+            return self._finish_lookup(tracked, lookup, is_new=True)
+        return True
 
     def _has_turn(self, tracked: TrackedRequest, end: int, last: int) -> bool:
         """Returns whether a request may start, of which the blocks from `end` to `last` are missing: either they are
         its own to compute, or other engines do not store them fast enough.
         """
-        is_new = tracked.turn is None
+        is_new, missing_segment = tracked.turn is None, (end + self._dropped_blocks) // self._segment_blocks
         if tracked.turn is None:
-            request = tracked.request
-            keys = self._keys(request, end, last)
-            tracked.turn = self._shared.begin(self._clients[0][0], request.request_id, keys, end, time.monotonic())
+            keys, name = self._segment_keys(tracked, missing_segment, last // self._segment_blocks), tracked.request.request_id
+            tracked.turn = self._shared.begin(self._first_segment_parts, name, keys, missing_segment, time.monotonic())
         turn = tracked.turn
         if turn.job:
             self._wait_for(turn.job, is_new)
         now = time.monotonic()
         if not self._shared.may_start(turn, now):
             return False
-        if end + self._dropped_blocks < turn.first + turn.stored and now < turn.load_by:
+        if missing_segment < turn.first + turn.stored and now < turn.load_by:
             # Look up what others have stored meanwhile.
             tracked.lookup = None
             return False
@@ -190,64 +217,100 @@ class Scheduler:
 
     def plan_load(self, request: "Request", blocks: "KVCacheBlocks", tokens: int) -> None:
         """Records that a request has pages, and plans to load `tokens` tokens after the computed ones into them."""
-        tracked, pages = self._tracked(request), blocks.get_block_ids()
-        self._admission.add(request.request_id, request.num_tokens, pages)
+        tracked = self._tracked(request)
+        self._idle_tokens.pop(request.request_id, None)
+        # vLLM calls this method again when a loaded request starts. Listing the pages of a long prompt takes some time.
+        if not (request.num_computed_tokens and self._admission.is_waiting(request.request_id)):
+            pages = blocks.get_block_ids()
+            self._admission.add(request.request_id, request.num_tokens, pages)
         self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        # After a preemption, the request looks up what it has stored meanwhile.
+        lookup, tracked.lookup = tracked.lookup, None
         if not tokens:
             return
-        lookup, tracked.lookup = tracked.lookup, None
         assert lookup is not None, "vLLM loads only tokens that `loadable_tokens` has found"
         first, tracked.loaded = tracked.computed // self._block_tokens, tracked.computed + tokens
-        end = tracked.loaded // self._block_tokens
-        transfers = [self._block_transfer(tracked, pages, first, end)]
-        for group in self._state_groups:
-            page = pages[group][end * self._pages_per_block[group] - 1]
-            transfers.append(self._state_transfer(tracked, group, page, end))
-        tier = slowest_tier(lookup.statuses()[first - lookup.first : end - lookup.first])
+        end, blocks = tracked.loaded // self._block_tokens, self._segment_blocks
+        # Only the blocks from `first` to `end` are written. Other requests may be reading the earlier ones.
+        wanted, segments = range(first, end), range(first // blocks, ceil(end / blocks))
+        checkpoint = []
+        if self._state_groups:
+            states = {group: pages[group][end * self._pages_per_block[group] - 1] for group in self._state_groups}
+            checkpoint = self._checkpoint_transfers(tracked, pages, states, wanted)
+            segments = segments[:-1] if blocks > 1 else segments
+        transfers = [self._segment_transfer(tracked, pages, segments, wanted)] if segments else []
+        tier = slowest_tier(tier for run_end, tier in lookup.tiers(end) if run_end > first)
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
-        tracked.load = RequestLoad(frozenset(chain(*transfers[0].pages)), tier, seconds and seconds / (end - first))
+        tracked.load = RequestLoad((transfers or checkpoint)[0].pages[0], tier, seconds and seconds / (end - first))
         urgency = tracked.hints.urgency(request.priority)
-        self._loads += [replace(transfer, compute_seconds=seconds, urgency=urgency) for transfer in transfers]
-        self._used_blocks.add(transfers[0].keys)
-        # A restarted node has blocks without their names.
-        self._namer.name_blocks(request, first, transfers[0].keys, self._parent(request, first))
+        self._loads.append(PlannedLoad(request.request_id, transfers + checkpoint, seconds, urgency))
+        for transfer in transfers:
+            self._used_blocks.add(transfer.keys)
+            # A restarted node has blocks without their names.
+            self._namer.name_segments(self._segments, request, transfer.depth, transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the transfers that start in this step."""
         loads, self._loads = self._loads, []
         self._planned_steps += 1
-        self._pages.update(output.kv_connector_block_state)
+        self.page_tables.update(output.kv_connector_block_state)
         new, cached = output.scheduled_new_reqs, output.scheduled_cached_reqs
-        computed = {request.req_id: request.num_computed_tokens for request in new}
-        computed.update(zip(cached.req_ids, cached.num_computed_tokens, strict=True))
-        saves = []
-        spans = ((computed[name], computed[name] + tokens) for name, tokens in output.num_scheduled_tokens.items())
-        pairs = sum(count_pairs(first, last) for first, last in spans)
-        # Skipped blocks are limited by the size of the step, so that they do not prolong a short one.
-        step_blocks = output.total_num_scheduled_tokens // self._block_tokens
-        free_blocks = min(self._free_blocks, max(self._batch_blocks, step_blocks))
-        for name, tokens in output.num_scheduled_tokens.items():
-            has_started = self._admission.remove(name)
-            if (tracked := self._requests.get(name)) is None:
-                continue
-            if has_started:
-                check_adapter_files(tracked.request)
-            if has_started and self._weights.is_trained:
-                # Further tokens come from another connector. `tracked.computed` omits the hashes within a block.
-                omitted = self._block_tokens - self._hash_tokens
-                tracked.is_stale |= computed[name] > max(tracked.computed + omitted, tracked.loaded)
-            self._weights.record_prompt(tracked.request, is_stale=tracked.is_stale)
-            if self._may_save(tracked):
-                end = (computed[name] + tokens) // self._block_tokens
-                is_awaited = tracked.turn is not None and self._shared.compute(tracked.turn, end)
-                transfers = self._plan_saves(tracked, computed[name], tokens, free_blocks)
-                transfers = [replace(transfer, is_awaited=is_awaited) for transfer in transfers]
-                free_blocks = max(0, free_blocks - sum(len(transfer.keys) for transfer in transfers))
+        # Built-in functions iterate over the hundreds of requests, because a loop would take a millisecond.
+        names = [*cached.req_ids, *(request.req_id for request in new)]
+        firsts = [*cached.num_computed_tokens, *(request.num_computed_tokens for request in new)]
+        counts = list(map(output.num_scheduled_tokens.__getitem__, names))
+        ends = list(map(add, firsts, counts))
+        # The sum of `count_pairs`.
+        pairs = (sum(map(mul, counts, map(add, firsts, ends))) + output.total_num_scheduled_tokens) // 2
+        saves: list[SegmentTransfer] = []
+        free_segments = self._count_free_segments(output.total_num_scheduled_tokens)
+        for index in compress(range(len(names)), map(ge, ends, map(self._idle_tokens.get, names, repeat(0)))):
+            if tracked := self._requests.get(names[index]):
+                transfers = self._plan_request(tracked, firsts[index], ends[index], free_segments)
+                free_segments = max(0, free_segments - sum(len(transfer.keys) for transfer in transfers))
                 saves += transfers
         if self._state_groups:
-            saves += self._plan_state_saves(output)
+            saves += self._plan_checkpoints(output)
         self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs))
-        return TransferPlan(loads, saves, needs_registrations=not self._clients, is_empty=not output.total_num_scheduled_tokens)
+        new_format, self._is_format_sent = None if self._is_format_sent else self._format, self._format is not None
+        return TransferPlan(loads, saves, new_format, self._format is None, is_empty=not output.total_num_scheduled_tokens)
+
+    def _count_free_segments(self, step_tokens: int) -> int:
+        """Returns how many skipped segments a step may save. They are limited by its size, so that they do not prolong it."""
+        if self._format is None:
+            return 0
+        return min(self._free_blocks, max(self._batch_blocks, step_tokens // self._block_tokens)) // self._segment_blocks
+
+    def _plan_request(
+        self, tracked: TrackedRequest, first_token: int, end_token: int, free_segments: int
+    ) -> list[SegmentTransfer]:
+        """Records that a step computes some tokens of a request. Returns the segments to save."""
+        request = tracked.request
+        if self._admission.remove(request.request_id):
+            check_adapter_files(request)
+            if self._weights.is_trained:
+                # Further tokens come from another connector. `tracked.computed` omits the hashes within a block.
+                omitted = self._block_tokens - self._hash_tokens
+                tracked.is_stale |= first_token > max(tracked.computed + omitted, tracked.loaded)
+        self._weights.record_prompt(request, is_stale=tracked.is_stale)
+        if not self._may_save(tracked):
+            self._idle_tokens[request.request_id] = inf if request.block_hashes and not self._is_producer else 0
+            return []
+        segment_tokens, turn = self._geometry.segment_tokens, tracked.turn
+        is_awaited = turn is not None and self._shared.compute(turn, end_token // segment_tokens)
+        is_new = tracked.save_queue is None
+        save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(first_token // segment_tokens)
+        if lookup := tracked.cached_lookup:
+            # A request of a prefill engine may have only this step.
+            for call in lookup.calls():
+                self._wait_for(call.job, is_new)
+            if lookup.is_finished():
+                tracked.cached_lookup = None
+                self._repair(tracked, save_queue, lookup.missing_segments())
+        transfers = self._plan_saves(tracked, save_queue, end_token // self._block_tokens, free_segments)
+        is_busy = save_queue.skipped or tracked.cached_lookup or is_awaited or not request.block_hashes
+        self._idle_tokens[request.request_id] = 0 if is_busy else (save_queue.end + 1) * segment_tokens
+        return [replace(transfer, is_awaited=True) for transfer in transfers] if is_awaited else transfers
 
     def take_output(self, output: KVConnectorOutput) -> None:
         """Processes the reports of workers: finished and failed loads, stored blocks, and skipped ones."""
@@ -262,7 +325,7 @@ class Scheduler:
         if invalid := output.invalid_block_ids:
             # The load ends with the report of the last worker, possibly several steps later.
             for each in self._requests.values():
-                each.has_failed |= each.load is not None and not each.load.pages.isdisjoint(invalid)
+                each.has_failed |= each.load is not None and not invalid.isdisjoint(each.load.pages)
         failed = failed_loads(output)
         for name in output.finished_recving or ():
             # The load may be that of another connector.
@@ -277,16 +340,10 @@ class Scheduler:
     def _take_report(self, report: WorkerReport) -> None:
         self._free_blocks = report.free_blocks
         self._workers.update((worker.rank, worker) for worker in report.registrations)
-        if not self._clients and len(self._workers) == self._worker_count:
-            self._create_clients()
-            # Workers with the same layout store their blocks once.
-            block_bytes = {worker.layout.id: worker.block_bytes for worker in self._workers.values()}
-            self._stats.count(token_bytes=sum(block_bytes.values()) // self._block_tokens)
-            self._batch_blocks = min(worker.batch_blocks for worker in self._workers.values())
-            traits = self._workers[min(self._workers)].traits | self._weights.traits()
-            check_compatibility(self._client, "hearth.vllm", self._config, traits)
+        if self._format is None and len(self._workers) == self._worker_count:
+            self._use_format([self._workers[rank] for rank in sorted(self._workers)])
         if self._stored_events:
-            self._stored_events.record_stored(report.stored)
+            self._stored_events.record_stored(report.stored, self._weights.name)
         for measured in report.loads:
             if (tracked := self._requests.get(measured.request)) and tracked.load:
                 tracked.load.measured.append(measured)
@@ -294,26 +351,41 @@ class Scheduler:
             tracked = self._requests.get(name)
             if tracked and tracked.save_queue:
                 tracked.save_queue.put_back(first, end)
+                self._idle_tokens.pop(name, None)
             else:
                 self._count_skipped(end - first)
 
-    def _create_clients(self) -> None:
-        """Creates the clients for the layouts of the workers with the current weights."""
-        workers = [self._workers[rank] for rank in sorted(self._workers)]
-        self._clients = [
-            [self._client.with_layout(with_weights(layout, self._weights.name)) for layout in (worker.layout, *worker.states)]
-            for worker in workers
-        ]
-        self._namer.layouts = [client.layout.id for client, *_ in self._clients]
-        if self._stored_events:
-            self._stored_events.workers = frozenset(self._namer.layouts)
+    def _use_format(self, workers: list[WorkerRegistration]) -> None:
+        """Derives the format of the engine's segments from the registrations of all workers."""
+        config, settings = self._config, self._settings
+        self._format = SegmentFormat.of_workers(workers)
+        blocks = self._segment_blocks = self._format.segment_blocks
+        self._geometry = BlockGeometry(self._hash_tokens, self._block_tokens, blocks)
+        self._batch_blocks = max(blocks, RETRIED_BYTES_MIN // max(worker.block_bytes for worker in workers))
+        step_tokens = config.scheduler_config.max_num_batched_tokens
+        self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms, blocks)
+        self._namer = BlockNamer(config.model_config.served_model_name, self._geometry)
+        if settings.enable_kv_events and config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events:
+            self._stored_events = StoredBlockEvents(self._geometry, self._format.shard_count, settings.locality)
+        self._create_clients(self._format)
+        self._stats.count(token_bytes=round(sum(worker.block_bytes / worker.replicas for worker in workers) / self._block_tokens))
+        traits = workers[0].traits | self._weights.traits() | {"tokens of a segment": str(self._geometry.segment_tokens)}
+        check_compatibility(self._client, "hearth.vllm", config, traits)
+
+    def _create_clients(self, segment_format: SegmentFormat) -> None:
+        """Creates the clients for the current weights: for all parts, and for the first one."""
+        client_for = partial(segment_format.client_for, self._client, self._weights.name)
+        self._segments, self._first_segment_parts = (client_for(is_checkpoint=False, part=part) for part in (None, 0))
+        if self._state_groups:
+            self._checkpoints, self._first_checkpoint_parts = (client_for(is_checkpoint=True, part=part) for part in (None, 0))
 
     def _use_new_weights(self) -> None:
         """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
-        if self._clients:
-            self._used_blocks.demote(list(chain(*self._clients)))
-            self._create_clients()
+        if self._format:
+            self._used_blocks.demote([self._segments, self._checkpoints] if self._state_groups else [self._segments])
+            self._create_clients(self._format)
         self._repairs.clear()
+        self._idle_tokens.clear()
         for tracked in self._requests.values():
             self._end_waits(tracked)
             tracked.is_stale, tracked.save_queue = True, None
@@ -330,19 +402,23 @@ class Scheduler:
 
     def forget(self, request: "Request") -> None:
         """Removes the state of a finished request, and executes its hints."""
-        self._pages.forget(request.request_id)
+        self.page_tables.forget(request.request_id)
         self._admission.remove(request.request_id)
+        self._idle_tokens.pop(request.request_id, None)
         tracked = self._requests.get(request.request_id)
         if tracked is None:
             return
         self._end_waits(tracked)
         if request.num_computed_tokens:
             self._weights.record_prompt(request, is_stale=tracked.is_stale)
-        if tracked.hints and self._clients and not tracked.is_stale:
+        if tracked.hints and self._format and not tracked.is_stale:
             # The last token is never computed.
             blocks = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
-            keys = self._keys(request, 0, blocks)
-            self._finished_hints.execute(tracked.hints, list(chain(*self._clients)), keys, self._block_tokens)
+            keys = self._segment_keys(tracked, 0, blocks // self._segment_blocks)
+            self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
+            if self._state_groups:
+                block_keys, after = self._block_keys(tracked, 0, blocks), (self._segments, keys)
+                self._finished_hints.execute(tracked.hints, self._checkpoints, block_keys, self._block_tokens, 1, after)
         for end, first in tracked.save_queue.skipped.items() if tracked.save_queue else ():
             self._count_skipped(end - first)
         del self._requests[request.request_id]
@@ -368,85 +444,71 @@ class Scheduler:
 
     def _may_save(self, tracked: TrackedRequest) -> bool:
         is_current = not tracked.is_stale and has_adapter(tracked.request, tracked.adapter)
-        return self._is_producer and bool(self._clients) and is_current
+        return self._is_producer and self._format is not None and is_current
 
-    def _plan_saves(
-        self, tracked: TrackedRequest, computed: int, tokens: int, free_blocks: int
-    ) -> list[BlockTransfer]:
-        """Returns the blocks of a request to save in a step that computes `tokens` tokens after the `computed` ones.
-        `free_blocks` limits the skipped blocks that are passed to the workers again.
+    def _plan_saves(self, tracked: TrackedRequest, save_queue: SaveQueue, end: int, free_segments: int) -> list[SegmentTransfer]:
+        """Returns the segments of a request to save in a step after which the blocks up to `end` are computed.
+        `free_segments` limits the skipped segments that are passed to the workers again.
         """
-        is_new = tracked.save_queue is None
-        save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(computed // self._block_tokens)
-        if lookup := tracked.cached_lookup:
-            # A request of a prefill engine may have only this step.
-            for each in lookup.calls():
-                self._wait_for(each.job, is_new)
-            if lookup.is_finished():
-                tracked.cached_lookup = None
-                self._repair(tracked, save_queue, lookup.missing_runs())
-        last = min((computed + tokens) // self._block_tokens, self._hashed(tracked.request), save_queue.end + KEYS_MAX)
-        if last <= save_queue.end and not save_queue.skipped:
-            return []
-        transfers = []
-        for first, end in save_queue.take(last, min(free_blocks, KEYS_MAX)):
-            transfer = self._block_transfer(tracked, self._pages.of(tracked.request.request_id), first, end)
-            if all(chain(*transfer.pages)):
-                for start, stop, retention in tracked.hints.retentions(first, end, self._block_tokens):
-                    transfers.append(replace(transfer.part(start - first, stop - first), retention=retention))
-                self._name_blocks(tracked.request, transfer)
-                self._used_blocks.add(transfer.keys)
-            else:
+        request, transfers = tracked.request, []
+        computed = min(min(end, self._hashed(request)) // self._segment_blocks, save_queue.end + KEYS_MAX)
+        for first, last in save_queue.take(computed, min(free_segments, KEYS_MAX)):
+            transfer = self._segment_transfer(tracked, self.page_tables.of(request.request_id), range(first, last))
+            if not all(map(all, transfer.pages)):
                 # Groups with a sliding window have released the pages behind it.
-                self._count_skipped(end - first)
+                self._count_skipped(last - first)
+                continue
+            for start, stop, retention in tracked.hints.retentions(first, last, self._geometry.segment_tokens):
+                transfers.append(replace(transfer.cut(start - first, stop - first), retention=retention))
+            self._used_blocks.add(transfer.keys)
+            self._namer.name_segments(self._segments, request, first, transfer.keys)
+            if self._stored_events:
+                parent = self._segment_keys(tracked, first - 1, first)[0] if first else None
+                self._stored_events.expect_segments(request, first, transfer.keys, parent)
         return transfers
 
     def _repair(self, tracked: TrackedRequest, save_queue: SaveQueue, missing: list[tuple[int, int]]) -> None:
-        """Queues the runs of blocks that the engine has in its own cache and the store lacks."""
+        """Queues the runs of segments that the engine has in its own cache and the store lacks."""
         if not missing:
             return
         first, now = missing[0][0], time.monotonic()
-        block = self._block_transfer(tracked, self._pages.of(tracked.request.request_id), first, first + 1)
-        is_running = now < self._repairs.get(block.keys[0], -inf) + REPAIR_SECONDS
+        segment = self._segment_transfer(tracked, self.page_tables.of(tracked.request.request_id), range(first, first + 1))
+        is_running = now < self._repairs.get(segment.keys[0], -inf) + REPAIR_SECONDS
         # A group with a sliding window has no pages behind it.
-        if is_running or not all(chain(*block.pages)):
+        if is_running or not all(map(all, segment.pages)):
             return
         if len(self._repairs) >= REPAIRS_MAX:
             self._repairs.clear()
-        self._repairs[block.keys[0]] = now
+        self._repairs[segment.keys[0]] = now
         for run in missing:
             save_queue.put_back(*run)
 
-    def _plan_state_saves(self, output: SchedulerOutput) -> list[BlockTransfer]:
-        """Returns the states to save in a step: those after blocks whose last token it computes. The engine overwrites
+    def _plan_checkpoints(self, output: SchedulerOutput) -> list[SegmentTransfer]:
+        """Returns the checkpoints to save in a step: those after blocks whose last token it computes. The engine overwrites
         the other states.
         """
         transfers = []
-        for name, states in output.kv_connector_block_state.boundary_state_offloads.items():
+        for name, offered in output.kv_connector_block_state.boundary_state_offloads.items():
             tracked = self._requests.get(name)
             # With drafts, the page has the state after a rejected token until the step has ended.
             if tracked is None or not self._may_save(tracked) or output.scheduled_spec_decode_tokens.get(name):
                 continue
-            for group, page, tokens in states:
+            states: dict[int, dict[int, int]] = {}
+            for group, page, tokens in offered:
                 end, is_within_block = divmod(tokens, self._block_tokens)
                 if page and not is_within_block and tokens > tracked.loaded and end <= self._hashed(tracked.request):
-                    transfers.append(self._state_transfer(tracked, group, page, end))
+                    states.setdefault(end, {})[group] = page
+            for end, state_pages in states.items():
+                checkpoint = self._checkpoint_transfers(tracked, self.page_tables.of(name), state_pages, range(end))
+                transfers += [transfer for transfer in checkpoint if all(map(all, transfer.pages))]
         return transfers
 
-    def _count_skipped(self, blocks: int) -> None:
-        """Counts blocks that will not be saved."""
-        self._stats.count(save_skipped_blocks=blocks * len(self._clients))
+    def _count_skipped(self, segments: int) -> None:
+        """Counts segments that will not be saved."""
+        self._stats.count(save_skipped_blocks=segments * self._segment_blocks * self._segments.parts)
 
-    def _name_blocks(self, request: "Request", transfer: BlockTransfer) -> None:
-        """Publishes the names of blocks that are about to be stored."""
-        parent = self._parent(request, transfer.depth)
-        self._namer.name_blocks(request, transfer.depth, transfer.keys, parent)
-        if self._stored_events:
-            self._stored_events.expect_blocks(request, transfer.depth, transfer.keys, parent)
-
-    def _lookups(self, client: Client, keys: list[bytes], tracked: TrackedRequest) -> list[RetryingLookup]:
-        client, timeout_ms = client.with_trace(tracked.traceparent), self._settings.lookup_timeout_ms
-        return [RetryingLookup(client, keys[part], timeout_ms) for part in key_batches(len(keys))]
+    def _look_up(self, client: Client, keys: list[bytes], tracked: TrackedRequest) -> ChainLookup:
+        return ChainLookup(client.with_trace(tracked.traceparent), keys, self._settings.lookup_timeout_ms)
 
     def _tracked(self, request: "Request") -> TrackedRequest:
         name = request.request_id
@@ -459,32 +521,58 @@ class Scheduler:
         """Returns the number of blocks whose keys are known."""
         return len(request.block_hashes) * self._hash_tokens // self._block_tokens
 
-    def _keys(self, request: "Request", first: int, last: int) -> list[bytes]:
-        """Returns the keys of blocks. A hash covers all tokens up to its end, so the last one within a block is the
-        block's key.
-        """
-        per_block = self._block_tokens // self._hash_tokens
-        adapter = self._tracked(request).adapter
-        return [adapter + request.block_hashes[(block + 1) * per_block - 1] for block in range(first, last)]
+    def _block_keys(self, tracked: TrackedRequest, first: int, end: int, blocks: int = 1) -> list[bytes]:
+        """Returns the keys of the runs of `blocks` blocks from run `first` to `end`, as far as they are known."""
+        hashes = self._geometry.hashes(tracked.request, first, end, blocks)
+        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
 
-    def _parent(self, request: "Request", first: int) -> bytes | None:
-        """Returns the key of the previous block."""
-        return self._keys(request, first - 1, first)[0] if first else None
+    def _segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
+        return self._block_keys(tracked, first_segment, end_segment, self._segment_blocks)
 
-    def _block_transfer(
-        self, tracked: TrackedRequest, pages: tuple[list[int], ...], first: int, last: int
-    ) -> BlockTransfer:
-        """Returns a transfer of the blocks from `first` to `last`, with their pages."""
-        per_block = self._pages_per_block
-        own_pages = [pages[group][first * per_block[group] : last * per_block[group]] for group in self._groups]
-        request, weights = tracked.request, self._weights.name
-        keys = self._keys(request, first, last)
-        return BlockTransfer(request.request_id, keys, own_pages, first, weights=weights, traceparent=tracked.traceparent)
+    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[list[int]]:
+        """Returns the pages of some blocks in each group with attention. Blocks that are not `wanted` have page 0."""
+        first, end, numbers = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop), []
+        for group in self._groups:
+            per_block = self._pages_per_block[group]
+            before, after = ([0] * (count * per_block) for count in (first - blocks.start, blocks.stop - end))
+            numbers.append(before + pages[group][first * per_block : end * per_block] + after)
+        return numbers
 
-    def _state_transfer(self, tracked: TrackedRequest, group: int, page: int, end: int) -> BlockTransfer:
-        """Returns a transfer of the state of a group after the first `end` blocks."""
-        request, layout = tracked.request, 1 + self._state_groups.index(group)
-        key = self._keys(request, end - 1, end)
+    def _segment_transfer(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
+    ) -> SegmentTransfer:
+        """Returns a transfer of some segments, with the pages of the `wanted` blocks; by default of all."""
+        blocks = range(segments.start * self._segment_blocks, segments.stop * self._segment_blocks)
+        return SegmentTransfer(
+            tracked.request.request_id,
+            self._segment_keys(tracked, segments.start, segments.stop),
+            self._page_numbers(pages, blocks, wanted or blocks),
+            self._segment_blocks,
+            segments.start,
+            weights=self._weights.name,
+            traceparent=tracked.traceparent,
+        )
+
+    def _checkpoint_transfers(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
+    ) -> list[SegmentTransfer]:
+        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with one."""
+        end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
         ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._block_tokens)
-        weights, trace = self._weights.name, tracked.traceparent
-        return BlockTransfer(request.request_id, key, [[page]], end - 1, retention, layout, weights, traceparent=trace)
+        key = self._block_keys(tracked, end - 1, end)
+        self._used_blocks.add(key)
+        transfer = partial(
+            SegmentTransfer,
+            tracked.request.request_id,
+            key,
+            depth=depth,
+            retention=retention,
+            is_checkpoint=True,
+            weights=self._weights.name,
+            traceparent=tracked.traceparent,
+        )
+        transfers = [transfer([[page]], cache=1 + self._state_groups.index(group)) for group, page in states.items()]
+        if self._segment_blocks > 1:
+            tail = range(depth * self._segment_blocks, end)
+            transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
+        return transfers

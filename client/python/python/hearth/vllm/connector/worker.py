@@ -1,6 +1,7 @@
 """Worker part of the connector."""
 
 import sys
+from dataclasses import replace
 from itertools import chain
 from math import ceil, lcm
 
@@ -10,19 +11,26 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ... import Client
 from ...client import BLOCK_BYTES_MAX
+from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
-from ...layout import Layout
 from ..layout import WorkerRegistration, worker_registration
-from ..releases import has_all_pages, page_tokens
+from ..releases import has_all_pages, keeps_pages_of, page_tokens
 from ..settings import Settings
 from .metrics import HearthStats
-from .plan import TransferPlan, WorkerReport, split_groups
-from .staging import CachePages
-from .transfer import BlockLoader, BlockSaver
+from .plan import LoadMeasurement, PlannedLoad, TransferPlan, WorkerReport, split_groups
+from .replicas import count_replicas
+from .segment_format import ATTENTION, SegmentFormat
+from .transfers import loader, saver
+from .transfers.pages import CachePages, memory_order
+from .transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer, count_units
 
-STEPS_IN_FLIGHT = 2
-"""The staging memory has space for the blocks of this many steps: the blocks of one are stored while the next is
-computed."""
+STEPS_IN_FLIGHT = 3
+"""The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""
+DEVICE_BUFFER_DIVISOR = 64
+"""The buffer in which the device gathers the blocks of a step is at most 1/N of the cache, where N is this value, because the
+engine uses nearly all of the device. A larger step takes several copies, between which the engine's stream waits for the bus."""
+
+LayerCaches = dict[str, torch.Tensor | list[torch.Tensor]]
 
 
 class Worker:
@@ -33,102 +41,139 @@ class Worker:
         self._cache = cache
         self._settings = settings
         self._stats = HearthStats()
-        self._invalid: set[int] = set()
+        self._caches: dict[int, CachePages] = {}
+        self._format: SegmentFormat | None = None
         self._needs_registration = self._is_empty_step = False
-        # One per layout: for blocks, and for the states of each group.
-        self._loaders: list[BlockLoader] = []
-        self._savers: list[BlockSaver] = []
-        # The number of transfers by which each request is being loaded, and the requests with a failed one.
-        self._loading: dict[str, int] = {}
-        self._failed: set[str] = set()
+        self._loading: set[str] = set()
+        self._invalid: set[int] = set()
+        self._measured: list[LoadMeasurement] = []
+        self._reported_free_bytes = 0
 
-    def register(self, caches: dict[str, torch.Tensor | list[torch.Tensor]]) -> None:
-        """Registers the cache after the engine has allocated it."""
+    def register(self, layers: LayerCaches) -> None:
+        """Registers the cache after the engine has allocated it.
+
+        Raises:
+            ConfigError: The model has no attention, a block is too large, or the staging memory is too small.
+        """
         groups, states = split_groups(self._cache)
         if not groups:
             raise ConfigError("HearthConnector does not support models without attention")
         tokens = {group: page_tokens(self._config, self._cache, group) for group in groups + states}
         block_tokens = lcm(*tokens.values())
-        layers, state_layers = ([self._pages_of(group, caches) for group in part] for part in (groups, states))
-        pages = CachePages(layers, [block_tokens // tokens[group] for group in groups])
-        state_pages = [CachePages([layers], [1]) for layers in state_layers]
-        self.registration: WorkerRegistration = worker_registration(
-            self._config, self._settings, block_tokens, layers, state_layers
-        )
-        self.registration.batch_blocks, self.registration.block_bytes = pages.batch, pages.block_bytes
-        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
-        if instance := self._settings.instance:
-            rank = self._config.parallel_config.data_parallel_index
-            self._client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
-        computed = STEPS_IN_FLIGHT * ceil(self._config.scheduler_config.max_num_batched_tokens / block_tokens)
-        requests = self._config.scheduler_config.max_num_seqs
-        # Half of the staging memory is for loads and half for saves. The sizes are powers of two, because PyTorch
-        # rounds pinned memory up to one.
-        part_bytes = (1 << self._settings.staging_bytes.bit_length()) // 4
-        if states:
-            part_bytes //= 2
-        self._add_transfers(self.registration.layout, pages, min(computed, part_bytes // pages.block_bytes))
-        for layout, each in zip(self.registration.states, state_pages, strict=True):
-            self._add_transfers(layout, each, min(requests, part_bytes // len(states) // each.block_bytes))
+        tensors = {group: self._pages_of(group, layers) for group in tokens}
+        # A pipeline stage may have no layers of some groups.
+        caches = {cache: CachePages([tensors[group]], [1]) for cache, group in enumerate(states, 1) if tensors[group]}
+        if any(tensors[group] for group in groups):
+            pages_per_block = [block_tokens // tokens[group] for group in groups]
+            caches[ATTENTION] = CachePages([tensors[group] for group in groups], pages_per_block)
+        device = next(iter(caches.values())).device
+        shapes = [[(tuple(each.shape[1:]), each.dtype, memory_order(each)) for each in tensors[group]] for group in tokens]
+        registration = worker_registration(self._config, self._settings, block_tokens, shapes, device, has_states=bool(states))
+        self.registration: WorkerRegistration = registration
+        registration.state_caches = [cache for cache in caches if cache != ATTENTION]
+        if attention := caches.get(ATTENTION):
+            most = count_segment_blocks(block_tokens, attention.block_bytes, has_checkpoints=bool(states))
+            lengths = (blocks for blocks in range(most, 1, -1) if keeps_pages_of(self._cache, blocks * block_tokens))
+            registration.segment_blocks, registration.block_bytes = next(lengths, 1), attention.block_bytes
+            registration.replicas = count_replicas(self._config, self._cache, groups)
+        cache_bytes = self._cache.num_blocks * max(sum(each[0].nbytes for each in group) for group in tensors.values())
+        self._start_transfers(caches, block_tokens, cache_bytes)
 
-    def _pages_of(self, group: int, caches: dict[str, torch.Tensor | list[torch.Tensor]]) -> list[torch.Tensor]:
+    def _pages_of(self, group: int, layers: LayerCaches) -> list[torch.Tensor]:
         """Returns the caches of a group's layers. *Shape* of each: pages, and the content of a page.
 
         The kernels of a device may divide a page into several. A layer with a state has several tensors.
         """
-        layers = (caches[name] for name in self._cache.kv_cache_groups[group].layer_names)
-        tensors = chain(*(layer if isinstance(layer, list | tuple) else [layer] for layer in layers))
+        own = (layers[name] for name in self._cache.kv_cache_groups[group].layer_names)
+        tensors = chain(*(layer if isinstance(layer, list | tuple) else [layer] for layer in own))
         return [tensor.unflatten(0, (self._cache.num_blocks, -1)) for tensor in tensors]
 
-    def _add_transfers(self, layout: Layout, pages: CachePages, blocks: int) -> None:
-        """Adds the loader and the saver of a layout, each with a staging buffer for `blocks` blocks."""
-        if pages.block_bytes > BLOCK_BYTES_MAX:
+    def _start_transfers(self, caches: dict[int, CachePages], block_tokens: int, cache_bytes: int) -> None:
+        """Allocates the staging memory, and starts the loader and the saver."""
+        device = next(iter(caches.values())).device
+        blocks, limits = self.registration.segment_blocks, self._config.scheduler_config
+        sizes = [pages.block_bytes * (blocks if cache == ATTENTION else 1) for cache, pages in caches.items()]
+        if max(sizes) > BLOCK_BYTES_MAX:
             raise ConfigError(
-                f"{layout.block_tokens} tokens have {pages.block_bytes} bytes in the cache of a worker, but the limit "
-                f"of a block is {BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
+                f"{block_tokens} tokens have {max(sizes)} bytes in the cache of a worker, but the limit of a block is "
+                f"{BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
             )
-        client = self._client.with_layout(layout)
-        arguments = client, pages, self._settings, self._stats, max(1, blocks)
-        self._loaders.append(BlockLoader(*arguments))
-        self._savers.append(BlockSaver(*arguments))
+        # Half of the staging memory is for saves, and at most half for loads.
+        half_bytes = (1 << self._settings.staging_bytes.bit_length()) // 4
+        least_bytes = _pinned_size(sum(count_units(size) * UNIT_BYTES for size in sizes))
+        if half_bytes < least_bytes:
+            raise ConfigError(
+                f"staging_bytes is {self._settings.staging_bytes}, but a worker needs {2 * least_bytes} to load and to save one "
+                "segment of this model; increase it"
+            )
+        step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
+        save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
+        load_bytes = min(half_bytes, 2 * loader.REQUESTED_BYTES_MAX)
+        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
+        if instance := self._settings.instance:
+            rank = self._config.parallel_config.data_parallel_index
+            self._client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
+        stream = CopyStream(device, max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2)))
+        self._loader = loader.SegmentLoader(caches, StagingBuffer(load_bytes, device), stream, self._settings.load_timeout_ms)
+        # The worker saves only its share of a step.
+        batch_bytes = step_bytes // self.registration.replicas + least_bytes
+        stream = CopyStream(device, max(*sizes, min(batch_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)))
+        staging, timeout_ms = StagingBuffer(save_bytes, device), self._settings.save_timeout_ms
+        self._saver = saver.SegmentSaver(self._client, caches, staging, stream, self._stats, timeout_ms)
+        self._caches, self._save_bytes = caches, staging.size_bytes
 
-    def load(self, plan: TransferPlan) -> None:
-        """Starts the planned loads."""
+    def begin_step(self, plan: TransferPlan) -> None:
+        """Starts the planned loads before the engine queues the work of a step, so that they do not wait for it."""
+        self._format = plan.segment_format or self._format
         self._needs_registration |= plan.needs_registrations
         self._is_empty_step = plan.is_empty
-        for transfer in plan.loads:
-            self._loading[transfer.request] = self._loading.get(transfer.request, 0) + 1
-            self._loaders[transfer.layout].begin(transfer)
+        if plan.loads:
+            self._loading.update(load.request for load in plan.loads)
+            self._loader.submit(map(self._own_share, plan.loads))
+
+    def _own_share(self, load: PlannedLoad) -> tuple[PlannedLoad, list[Client]]:
+        """Returns the transfers of a load for which this worker has a cache, with their clients."""
+        assert self._format is not None, "the scheduler plans transfers only after the format"
+        transfers = [transfer for transfer in load.transfers if transfer.cache in self._caches]
+        parts, rank = self._format.parts, self.registration.rank
+        clients = [transfer.client_for(self._client, self._format, parts[rank, transfer.cache]) for transfer in transfers]
+        return replace(load, transfers=transfers), clients
 
     def save(self, plan: TransferPlan) -> None:
         """Saves the blocks that this step has computed."""
         if sys.exc_info()[0] is not None:
             # vLLM ends a step that has failed in the same way as others, but its pages are incomplete.
             return
-        for layout, saver in enumerate(self._savers):
-            saver.save([transfer for transfer in plan.saves if transfer.layout == layout])
+        self._saver.process_completions()
+        if plan.saves:
+            assert self._format is not None, "the scheduler plans transfers only after the format"
+            parts, rank = self._format.parts, self.registration.rank
+            self._saver.save([(each, parts[rank, each.cache]) for each in plan.saves if each.cache in self._caches], self._format)
 
-    def finished_loads(self) -> tuple[set[str], set[str]]:
-        """Returns the requests whose loads have finished, and those among them that must be computed from the start.
+    def finished_loads(self, ended_requests: set[str]) -> tuple[set[str], set[str]]:
+        """Returns the requests whose loads have finished, and those among them that must be computed from the start. Cancels
+        the loads of `ended_requests`, whose pages the engine keeps until they are returned here.
 
         If all layers attend to all tokens, the engine receives the missing pages and computes only those. Layers with a
         sliding window or a state have no pages for earlier tokens, so their requests cannot continue in the middle.
         """
-        finished = set()
-        for transfer, loaded in chain(*(loader.take_finished() for loader in self._loaders)):
-            self._loading[transfer.request] -= 1
-            if not self._loading[transfer.request]:
-                del self._loading[transfer.request]
-                finished.add(transfer.request)
-            if loaded == len(transfer.keys):
-                continue
-            if has_all_pages(self._cache):
-                per_key = len(transfer.pages[0]) // len(transfer.keys)
-                self._invalid.update(transfer.pages[0][loaded * per_key :])
-            else:
-                self._failed.add(transfer.request)
-        failed = self._failed & finished
-        self._failed -= failed
+        if aborted := self._loading & ended_requests:
+            self._loader.cancel(aborted)
+        finished, failed = set(), set()
+        for result in self._loader.take_results():
+            request, transfers = result.planned.request, result.planned.transfers
+            key_blocks = list(chain(*([transfer.key_blocks] * len(transfer.keys) for transfer in transfers)))
+            loaded, missing = sum(key_blocks[: result.keys]), sum(key_blocks[result.keys :])
+            self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
+            if ATTENTION in self._caches:
+                self._measured.append(LoadMeasurement(request, loaded, result.seconds))
+            finished.add(request)
+            if missing and has_all_pages(self._cache):
+                (transfer,) = transfers
+                self._invalid.update(filter(None, transfer.cut(result.keys, len(transfer.keys)).pages[0]))
+            elif missing:
+                failed.add(request)
+        self._loading -= finished
         return finished, failed
 
     def take_invalid_pages(self) -> set[int]:
@@ -137,26 +182,31 @@ class Worker:
         return invalid
 
     def take_report(self) -> WorkerReport | None:
-        """Returns what the scheduler has to know since the last call. Skipped states are lost, because the engine
-        overwrites them.
-        """
-        report, *states = (saver.take_staging_report() for saver in self._savers)
-        self._stats.count(save_skipped_blocks=sum(len(state.skipped) for state in states if state))
-        loads, *_ = (loader.take_measured() for loader in self._loaders)
-        stored, *_ = (saver.take_stored() for saver in self._savers)
+        """Returns what the scheduler has to know since the last call."""
+        skipped, stored = self._saver.take_skipped(), self._saver.take_stored() * self._settings.enable_kv_events
+        loads, self._measured = self._measured, []
         registrations, self._needs_registration = [self.registration] * self._needs_registration, False
-        if loads or stored or registrations or self._is_empty_step:
-            skipped = report.skipped if report else {}
-            report = WorkerReport(skipped, self._savers[0].free_blocks, loads, stored, registrations, self._is_empty_step)
-        return report
+        free_bytes = self._saver.free_bytes
+        is_free, self._reported_free_bytes = self._reported_free_bytes == free_bytes == self._save_bytes, free_bytes
+        if is_free and not (skipped or stored or loads or registrations or self._is_empty_step):
+            return None
+        block_bytes = self.registration.block_bytes
+        free_blocks = free_bytes // block_bytes * self.registration.replicas if block_bytes else sys.maxsize
+        return WorkerReport(skipped, free_blocks, loads, stored, registrations, self._is_empty_step)
 
     def take_stats(self) -> HearthStats | None:
         """Returns the counters since the last call."""
         return self._stats.take()
 
     def close(self) -> None:
-        """Waits for running saves until their deadlines, and closes the connections."""
-        if self._savers:
-            for saver in self._savers:
-                saver.drain()
+        """Ends the loads, waits for running saves until their deadlines, and closes the connections."""
+        if self._caches:
+            self._caches = {}
+            self._loader.close()
+            self._saver.close()
             self._client.close()
+
+
+def _pinned_size(size_bytes: int) -> int:
+    """Returns the next power of two, to which PyTorch rounds pinned memory."""
+    return 1 << (size_bytes - 1).bit_length()

@@ -69,6 +69,10 @@ class LoadAdmission:
         held = sum(len(numbers) - numbers.count(0) for numbers in pages)
         self._waiting[request] = PageDemand(held, max(0, self._pages_to_compute(tokens) - held))
 
+    def is_waiting(self, request: str) -> bool:
+        """Returns whether a request has pages and has not begun to run."""
+        return request in self._waiting
+
     def remove(self, request: str) -> bool:
         """Records that a request runs or has ended. Returns whether it has waited until now."""
         self._held_back.discard(request)

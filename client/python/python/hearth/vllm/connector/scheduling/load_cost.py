@@ -4,6 +4,7 @@ The time to compute tokens grows with their position in the prompt, because each
 load a block depends on the slowest tier that has a part of the load.
 """
 
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import inf
@@ -12,8 +13,6 @@ STEP_TOKENS_MIN = 64
 """Steps with fewer tokens only generate, and say little about prompts."""
 MEMORY = 0.9
 """Weight of the earlier measurements after a new one."""
-SLACK = 0.25
-"""Part of the time to compute a prompt that a load without result may cost."""
 LOOKUP_SHARE = 0.03
 """Part of the time to compute a prompt that its lookup may take. After two longer ones in a row, requests wait no longer
 than this for some time."""
@@ -24,7 +23,7 @@ RETRY_SHARE = 0.1
 LOAD_MEMORY = 0.45
 """Weight of the earlier loads after a new one."""
 LOAD_BLOCKS_MIN = 64
-"""The end of a load is noticed after a step of the engine. Smaller loads measure that step, and count as this many blocks."""
+"""Smaller loads measure the latency of the store and not its bandwidth, and count as this many blocks."""
 BACKOFF_SECONDS_MIN, BACKOFF_SECONDS_MAX = 0.25, 30
 """The first and the longest time for which an engine avoids an operation that was too slow."""
 
@@ -149,25 +148,29 @@ class LoadCost:
         computed = self.compute.seconds(first * self.block_tokens, last * self.block_tokens)
         return inf if computed is None else LOOKUP_SHARE * computed
 
-    def worthwhile(self, first: int, tiers: Sequence[str], ends: Sequence[bool], now: float) -> int:
-        """Returns how many blocks to load, of those from `first` on that are stored in these tiers. `ends` has for each
-        block whether a request can continue after it, which is true for the last one.
+    def worthwhile(self, first: int, runs: Sequence[tuple[int, str]], ends: Sequence[int], now: float) -> int:
+        """Returns the end of the blocks to load, from `first` on.
+
+        `runs` has the end of each run of stored blocks, with its tier. `ends` are the positions at which a request can continue,
+        in ascending order, up to the end of the last run. Later tokens take longer to compute, so only the last end within a
+        run can be the best.
         """
-        best, most_saved, load_seconds = 0, 0.0, 0.0
-        for count, (tier, is_end) in enumerate(zip(tiers, ends, strict=True), 1):
-            known = self._tiers.get(tier)
-            load_seconds += known.block_seconds if known else 0
-            computed = self.compute.seconds(first * self.block_tokens, (first + count) * self.block_tokens)
-            if computed is None:
-                return len(tiers)
-            if is_end and computed - load_seconds >= most_saved:
-                best, most_saved = count, computed - load_seconds
-        speeds = (self._tiers[tier] for tier in set(tiers[best:]) if tier in self._tiers)
+        best, most_saved, start, load_seconds = first, 0.0, first, 0.0
+        for run_end, tier in runs:
+            block_seconds = self._tiers[tier].block_seconds if tier in self._tiers else 0
+            count = bisect_right(ends, run_end)
+            if count and (end := ends[count - 1]) > start:
+                computed = self.compute.seconds(first * self.block_tokens, end * self.block_tokens)
+                if computed is None:
+                    return ends[-1]
+                if (saved := computed - load_seconds - block_seconds * (end - start)) >= most_saved:
+                    best, most_saved = end, saved
+            start, load_seconds = run_end, load_seconds + block_seconds * (run_end - start)
+        speeds = (self._tiers[tier] for run_end, tier in runs if run_end > best and tier in self._tiers)
         slow = max(speeds, key=lambda speed: speed.block_seconds, default=None)
         if slow and now >= slow.retries.until:
             slow.retries.record_failure(now)
-            least = best + max(1, int(RETRY_SHARE * (len(tiers) - best)))
-            return next(count for count in range(least, len(tiers) + 1) if ends[count - 1])
+            return ends[bisect_left(ends, best + max(1, int(RETRY_SHARE * (ends[-1] - best))))]
         return best
 
     def is_store_faster(self, first: int, blocks: int) -> bool:
@@ -177,11 +180,3 @@ class LoadCost:
         known = self._tiers.get("host")
         computed = self.compute.seconds(first * self.block_tokens, (first + blocks) * self.block_tokens)
         return known is None or computed is None or known.block_seconds * blocks < computed
-
-
-def has_fallen_behind(elapsed: float, loaded_share: float, compute_seconds: float | None) -> bool:
-    """Returns whether the engine would have computed more of a prompt by now than was loaded.
-
-    `loaded_share` is the loaded part, from 0 to 1. The time to compute the whole may be unknown.
-    """
-    return compute_seconds is not None and elapsed > compute_seconds * (loaded_share + SLACK)

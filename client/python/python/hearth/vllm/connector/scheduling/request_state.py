@@ -1,11 +1,13 @@
 """What the scheduler part of the connector knows about one request."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from itertools import chain, groupby
+from itertools import groupby
 from typing import TYPE_CHECKING
 
 from ....engine.hints import Hints
-from ...lookup import RetryingLookup
+from ....engine.tiers import TIERS_FASTEST_FIRST
+from ...lookup import ChainLookup, RetryingLookup
 from ..plan import LoadMeasurement
 from .save_queue import SaveQueue
 from .shared_prefill import PrefillTurn
@@ -16,61 +18,82 @@ if TYPE_CHECKING:
 
 @dataclass
 class RequestLookup:
-    """The lookup of a request's blocks, starting with block `first`. Each layout has as many lookups as calls are
-    needed.
-    """
+    """The lookup of a request's blocks from `first` to `last`, and its results."""
 
     first: int
-    blocks: list[list[RetryingLookup]]
-    """The lookups of each worker."""
-    states: list[list[RetryingLookup]] = field(default_factory=list)
-    """The lookups of the states after each block, for each worker and group of layers with a state."""
+    last: int
+    segment_blocks: int
+    segments: ChainLookup
+    """The lookup of the segments, starting with the one that has block `first`."""
+    checkpoints: ChainLookup | None = None
+    """For a model with states: at first, the lookup of one part of the checkpoint after each block. Then that of all parts
+    at `checkpoint_ends`."""
+    checkpoint_ends: list[int] | None = None
     began: float = 0
     planned_steps: int = -1
     """Number of steps of the engine before it; -1 once its duration is recorded."""
-    chosen: int | None = None
-    """The number of blocks to load, once it is known."""
+    chosen_end: int | None = None
+    """The end of the blocks to load, once it is known."""
 
     def calls(self) -> list[RetryingLookup]:
-        """Returns the lookups of all layouts."""
-        return list(chain(*self.blocks, *self.states))
+        """Returns the calls of all lookups."""
+        return self.segments.calls + (self.checkpoints.calls if self.checkpoints else [])
 
     def is_finished(self) -> bool:
         """Returns whether all lookups have results. The following methods need them."""
-        return all(lookup.results() is not None for lookup in self.calls())
+        return all(call.results() is not None for call in self.calls())
 
-    def ends(self, dropped_blocks: int) -> list[bool]:
-        """Returns for each block that all workers can load whether the request can continue after it, which needs all
-        states. The last block has them. `dropped_blocks` at the end of the stored ones cannot be used.
-        """
-        ends = [True] * (min(map(_prefix, self.blocks)) - dropped_blocks)
-        for lookups in self.states:
-            stored = chain(*(lookup.finished_results() for lookup in lookups))
-            ends = [is_end and is_stored for is_end, is_stored in zip(ends, stored, strict=False)]
-        while ends and not ends[-1]:
-            ends.pop()
-        return ends
-
-    def statuses(self) -> list[str]:
-        """Returns the tier of each block of the first worker, or the reason why it was not found."""
-        return list(chain(*(lookup.finished_results().statuses for lookup in self.blocks[0])))
-
-    def missing_runs(self) -> list[tuple[int, int]]:
-        """Returns the start and the end of each run of blocks that the store is known to lack."""
-        runs, first = [], self.first
-        for status, alike in groupby(self.statuses()):
-            end = first + len(list(alike))
-            if status == "not_stored":
-                runs.append((first, end))
-            first = end
+    def runs(self) -> list[tuple[int, str]]:
+        """Returns the end of each run of blocks whose segments have the same status, with that status."""
+        runs, end = [], self.first // self.segment_blocks
+        for status, alike in groupby(self.segments.statuses()):
+            end += len(list(alike))
+            runs.append((end * self.segment_blocks, status))
         return runs
+
+    def stored_runs(self) -> list[tuple[int, str]]:
+        """Returns the runs before the first missing segment. Their statuses are tiers."""
+        runs = self.runs()
+        return runs[: next((index for index, (_, status) in enumerate(runs) if status not in TIERS_FASTEST_FIRST), len(runs))]
+
+    def ends(self, dropped_blocks: int) -> Sequence[int]:
+        """Returns the positions at which the request could continue after a load, in ascending order. `dropped_blocks` at the
+        end of the stored segments cannot be used.
+        """
+        blocks, runs = self.segment_blocks, self.stored_runs()
+        start = self.first // blocks * blocks
+        stored_end = runs[-1][0] if runs else start
+        if self.checkpoints is None:
+            end = min(stored_end - dropped_blocks, self.last)
+            return [*range(start + blocks, end, blocks), end] if end > self.first else []
+        # A checkpoint has the blocks of its own segment.
+        reach = stored_end + blocks if blocks > 1 else stored_end - dropped_blocks
+        positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
+        found = zip(positions, self.checkpoints.statuses(), strict=True)
+        return [end for end, status in found if status in TIERS_FASTEST_FIRST and end <= reach]
+
+    def tiers(self, end: int) -> list[tuple[int, str]]:
+        """Returns the runs of a load up to block `end`. A checkpoint behind the stored segments counts as in memory."""
+        runs, start = [], self.first
+        for run_end, tier in [*self.stored_runs(), (end, "host")]:
+            if start < end:
+                runs.append((start := min(run_end, end), tier))
+        return runs
+
+    def missing_segments(self) -> list[tuple[int, int]]:
+        """Returns the start and the end of each run of segments that the store is known to lack."""
+        runs = self.runs()
+        starts = [self.first, *(end for end, _ in runs)]
+        missing = ((start, end) for start, (end, status) in zip(starts, runs, strict=False) if status == "not_stored")
+        return [(start // self.segment_blocks, end // self.segment_blocks) for start, end in missing]
 
 
 @dataclass
 class RequestLoad:
     """A load that has not ended in all workers."""
 
-    pages: frozenset[int]
+    pages: list[int]
+    """The pages of its first group of layers."""
     tier: str
     """The slowest tier that has one of its blocks."""
     compute_block_seconds: float | None
@@ -105,15 +128,4 @@ class TrackedRequest:
     turn: PrefillTurn | None = None
     """Its part in the computation of missing blocks."""
     save_queue: SaveQueue | None = None
-    """The blocks to save, once the request runs."""
-
-
-def _prefix(lookups: list[RetryingLookup]) -> int:
-    """Returns the number of consecutive stored blocks, starting with the first one."""
-    prefix = 0
-    for lookup in lookups:
-        results = lookup.finished_results()
-        prefix += results.prefix
-        if results.prefix < len(results):
-            break
-    return prefix
+    """The segments to save, once the request runs."""

@@ -1,32 +1,32 @@
-"""Order in which the blocks of a request are saved. Pure."""
+"""Order in which the segments of a request are saved. Pure."""
 
 from dataclasses import dataclass, field
 
 
 @dataclass
 class SaveQueue:
-    """The blocks of one request to save. Each is passed to the workers once it is computed, and again if a worker had
+    """The segments of one request to save. Each is passed to the workers once it is computed, and again if a worker had
     no staging memory for it.
     """
 
     end: int
-    """End of the blocks that were passed to the workers or that the engine had before."""
+    """End of the segments that were passed to the workers or that the engine had before."""
     skipped: dict[int, int] = field(default_factory=dict)
-    """The start of each run of skipped blocks, by its end."""
+    """The start of each run of skipped segments, by its end."""
 
-    def take(self, computed: int, free_blocks: int) -> list[tuple[int, int]]:
-        """Returns the runs of blocks to save in a step after which `computed` blocks are computed.
+    def take(self, computed: int, free_segments: int) -> list[tuple[int, int]]:
+        """Returns the runs of segments to save in a step after which `computed` segments are computed.
 
-        Skipped blocks come first, as far as `free_blocks` allows, and new blocks only after them, because a block is
+        Skipped segments come first, as far as `free_segments` allows, and new segments only after them, because a segment is
         useless without those before it.
         """
         runs = []
         for end, first in sorted(self.skipped.items()):
-            last = min(end, first + free_blocks)
+            last = min(end, first + free_segments)
             # A preempted request is computed again, and has fewer pages until then.
             if end <= computed and first < last:
                 runs.append((first, last))
-                free_blocks -= last - first
+                free_segments -= last - first
                 del self.skipped[end]
                 if last < end:
                     self.skipped[end] = last

@@ -2,7 +2,7 @@
 
 An engine claims the first missing block of a prompt before it computes it. In each step, it claims the first block of the
 next step, and it stores the claimed block of the step last: others that wait for it then find all blocks of the step. They
-wait as long as blocks arrive fast enough, and then compute the rest.
+wait as long as blocks arrive fast enough, and then compute the rest. A block is the first part of a segment here.
 """
 
 import hashlib
@@ -64,9 +64,13 @@ class PrefillTurn:
 class SharedPrefill:
     """Claims the missing blocks of prompts. No method waits."""
 
-    def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int) -> None:
-        """`step_tokens` is the limit of a step, and `timeout_ms` that of a claim."""
+    def __init__(self, cost: LoadCost, step_tokens: int, timeout_ms: int, segment_blocks: int = 1) -> None:
+        """`step_tokens` is the limit of a step, and `timeout_ms` that of a claim. `cost` counts the engine's own blocks, of
+        which a segment has `segment_blocks`.
+        """
         self._cost = cost
+        self._segment_blocks = segment_blocks
+        self._segment_tokens = segment_blocks * cost.block_tokens
         self._step_tokens = step_tokens
         self._timeout_ms = timeout_ms
         self._engine = os.urandom(16)
@@ -82,7 +86,8 @@ class SharedPrefill:
         claimant = abandoned or hashlib.sha256(self._engine + request.encode()).digest()
         turn = PrefillTurn(client, claimant, keys[:KEYS_MAX], first, now)
         seconds = self._seconds(first, len(keys))
-        if seconds >= SECONDS_MIN and now >= self._backoff.until and self._cost.is_store_faster(first, len(keys)):
+        is_faster = self._cost.is_store_faster(first * self._segment_blocks, len(keys) * self._segment_blocks)
+        if seconds >= SECONDS_MIN and now >= self._backoff.until and is_faster:
             turn.job = self._claim(turn, turn.keys, max(self._timeout_ms, int(1_000 * CLAIM_SHARE * seconds)))
         return turn
 
@@ -142,12 +147,12 @@ class SharedPrefill:
 
     def _step_seconds(self, turn: PrefillTurn) -> float:
         """Returns the time to compute the next step of the prompt."""
-        blocks = min(len(turn.keys) - turn.stored, self._step_tokens // self._cost.block_tokens)
+        blocks = min(len(turn.keys) - turn.stored, max(1, self._step_tokens // self._segment_tokens))
         return self._seconds(turn.first + turn.stored, blocks)
 
     def _seconds(self, first: int, blocks: int) -> float:
         """Returns the time to compute blocks."""
-        tokens = self._cost.block_tokens
+        tokens = self._segment_tokens
         seconds = self._cost.compute.seconds(first * tokens, (first + blocks) * tokens)
         if seconds is None:
             return blocks * tokens * min(FIRST_TOKEN_SECONDS, FIRST_STEP_SECONDS_MAX / self._step_tokens)

@@ -1,0 +1,18 @@
+"""The length of segments: the consecutive blocks of an engine that are stored together (ADR 40). Pure."""
+
+from math import ceil
+
+SEGMENT_TOKENS = 256
+"""Usual length of a segment. A prompt is loaded up to its last complete one, so half of this is computed on average."""
+SEGMENT_BYTES_MAX = 32 << 20
+"""Limit of one part of a segment, unless a single block exceeds it. Larger parts would save little more metadata."""
+CHECKPOINTED_BYTES, CHECKPOINTED_TOKENS_MAX = 10 << 20, 1_024
+"""Size and longest length of a segment if checkpoints have the last, incomplete one. Its length then costs no hits."""
+
+
+def count_segment_blocks(block_tokens: int, block_bytes: int, *, has_checkpoints: bool = False) -> int:
+    """Returns the number of an engine's blocks in a segment, at least 1. `block_bytes` is the size of a block in one part."""
+    blocks = round(SEGMENT_TOKENS / block_tokens)
+    if has_checkpoints:
+        blocks = max(blocks, min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens))
+    return max(1, min(blocks, SEGMENT_BYTES_MAX // block_bytes))

@@ -1,0 +1,68 @@
+"""Tensor parallel ranks whose caches have the same data, so that one of them can store a block for all (INV-SAME)."""
+
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from math import gcd
+from typing import Any
+
+from vllm.config import VllmConfig
+from vllm.v1.kv_cache_interface import KVCacheConfig
+
+from ..releases import has_draft_model, layer_specs, shard_limit
+
+SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
+"""The kinds of caches that are known to have the KV heads of the model."""
+KV_HEADS_KEY = re.compile(r"(kv|key_value)_heads?|head_kv|attention_groups|query_group")
+"""The keys of a model's configuration with a number of KV heads. Some models have several kinds of layers."""
+OTHER_CACHES_KEY = re.compile(r"linear_|vision|audio")
+"""The keys about layers whose caches are not those of attention to the prompt."""
+GROUP_SIZE_KEY = "n_heads_in_group"
+"""A key with which each layer has its own number of KV heads."""
+
+
+def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[int]) -> int:
+    """Returns the number of consecutive ranks with equal caches in all layers of these groups; 1 if that is not certain.
+
+    Latent attention has the same cache on all ranks. With fewer KV heads than ranks, each rank has one head, and consecutive
+    ranks have the same one (*Source*: `QKVParallelLinear` of vLLM).
+    """
+    parallel = config.parallel_config
+    if parallel.decode_context_parallel_size > 1:
+        # Such ranks divide the tokens among them.
+        return 1
+    ranks = replicas = parallel.tensor_parallel_size
+    head_counts = _kv_head_counts(config) if ranks > 1 else []
+    for spec in (spec for group in groups for spec in layer_specs(cache, group)):
+        if limit := shard_limit(spec):
+            shard_counts = [limit]
+        elif type(spec).__name__ in SPECS_WITH_HEADS and spec.num_kv_heads == 1:
+            shard_counts = head_counts
+        else:
+            return 1
+        replicas = gcd(replicas, *(1 if ranks % shards else ranks // shards for shards in shard_counts))
+    return replicas
+
+
+def _kv_head_counts(config: VllmConfig) -> list[int]:
+    """Returns every number of KV heads that a layer may have. The number of ranks stands for an unknown one."""
+    ranks, counts = config.parallel_config.tensor_parallel_size, []
+    for model in [config.model_config] + ([config.speculative_config.draft_model_config] if has_draft_model(config) else []):
+        counts.append(ranks if model.using_transformers_backend() else model.get_total_num_kv_heads())
+        for key, value in _numbers(model.hf_text_config.to_dict(), ""):
+            if key.endswith(GROUP_SIZE_KEY):
+                counts.append(ranks)
+            elif KV_HEADS_KEY.search(key) and not OTHER_CACHES_KEY.search(key):
+                counts.append(value)
+    return counts
+
+
+def _numbers(value: Any, key: str) -> Iterator[tuple[str, int]]:
+    """Returns the positive whole numbers in a configuration, each with the keys that lead to it."""
+    if isinstance(value, Mapping):
+        for name, each in value.items():
+            yield from _numbers(each, f"{key}.{name}")
+    elif isinstance(value, list | tuple):
+        for each in value:
+            yield from _numbers(each, key)
+    elif type(value) is int and value > 0:
+        yield key, value

@@ -1,0 +1,56 @@
+"""The deadline of a load, which moves with its progress (INV-HARMLESS). Pure.
+
+A load ends when the engine could have computed more of the prompt than has arrived. Waiting behind other loads does not
+count while these arrive faster than they could be computed, because the engine would have had to compute them too.
+"""
+
+from dataclasses import dataclass, field
+
+SLACK = 0.25
+"""Part of the time to compute a prompt that a load without result may cost."""
+SLACK_SECONDS_MIN = 0.1
+"""Time that a load of any size may take. Shorter delays are normal on a busy host."""
+COMPUTE_BYTES_PER_SECOND = 256 << 20
+"""The speed at which a worker is assumed to compute its cache until the engine has measured it. Most GPUs are faster."""
+WAIT_FACTORS = {"urgent": 0, "normal": 1, "background": 4}
+"""Later loads overtake a load for this multiple of its time to compute, so that none waits for ever."""
+
+
+@dataclass
+class LoadDeadline:
+    """The progress of one load. Times are those of `time.monotonic`."""
+
+    size_bytes: int
+    compute_seconds: float | None
+    """Time to compute the blocks instead, if it is known."""
+    stall_seconds: float
+    """Longest time without progress."""
+    began: float
+    at: float = field(init=False)
+    """The load ends at this time unless more blocks arrive."""
+    waited_seconds: float = 0
+    """Time behind other loads."""
+
+    def __post_init__(self) -> None:
+        slack = self.stall_seconds if self.compute_seconds is None else max(SLACK_SECONDS_MIN, SLACK * self.compute_seconds)
+        self.at = self.began + min(slack, self.stall_seconds)
+
+    def saved_seconds(self, size_bytes: int) -> float:
+        """Returns the time to compute some bytes of the load."""
+        if self.compute_seconds is None:
+            return size_bytes / COMPUTE_BYTES_PER_SECOND
+        return self.compute_seconds * size_bytes / max(1, self.size_bytes)
+
+    def rank(self, urgency: str) -> float:
+        """Returns the place among the loads of a worker. The lowest is served first: urgent, then short, then old ones."""
+        return self.began + WAIT_FACTORS[urgency] * (self.saved_seconds(self.size_bytes) + self.stall_seconds)
+
+    def record_progress(self, size_bytes: int, now: float) -> None:
+        """Records that bytes of this load have arrived."""
+        self.at = min(self.at + self.saved_seconds(size_bytes), now + self.stall_seconds)
+
+    def record_wait(self, since: float, saved_seconds: float, now: float) -> None:
+        """Records that the store was busy from `since` on with bytes of another load, which take `saved_seconds` to compute."""
+        seconds = min(saved_seconds, now - max(since, self.began))
+        self.at += seconds
+        self.waited_seconds += seconds

@@ -1,0 +1,129 @@
+"""Indexed copies between the pages of a worker's cache and consecutive blocks in a buffer on the same device."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from math import gcd
+
+import numpy as np
+import torch
+
+ELEMENT_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
+"""The types as which bytes are copied, by their size. Wider ones are faster."""
+
+
+@dataclass(frozen=True)
+class PageRun:
+    """Contiguous bytes of one layer's page. *Units*: bytes."""
+
+    column: int
+    """Position of the page's number among those of a block."""
+    offset: int
+    """Start in the allocation for page 0."""
+    stride: int
+    """Distance between two pages."""
+    size: int
+
+
+class CacheAllocation:
+    """The memory of some layers as an array of equal units, and the units that belong to a block."""
+
+    def __init__(self, memory: torch.Tensor, runs: list[PageRun], unit_bytes: int, first_byte: int) -> None:
+        """`memory` has all bytes of the allocation. `first_byte` is the start of its layers in a block."""
+        element_type = ELEMENT_TYPES[gcd(unit_bytes, max(ELEMENT_TYPES))]
+        self.units = memory[: len(memory) - len(memory) % unit_bytes].view(element_type).view(len(memory) // unit_bytes, -1)
+        self.bytes_in_block = slice(first_byte, first_byte + sum(run.size for run in runs))
+        counts = [run.size // unit_bytes for run in runs]
+        self.columns = np.repeat([run.column for run in runs], counts)
+        offsets = np.concatenate([np.arange(run.offset, run.offset + run.size, unit_bytes) for run in runs])
+        strides = np.repeat([run.stride for run in runs], counts)
+        arrays = self.columns, offsets // unit_bytes, strides // unit_bytes
+        self._columns, self._offsets, self._strides = (_to_device(array, memory.device) for array in arrays)
+
+    def index(self, pages: torch.Tensor) -> torch.Tensor:
+        """Returns the positions of all units of some blocks. *Shape* of `pages`: blocks, and the page numbers of one."""
+        numbers = pages if pages.shape[1] == 1 else pages.index_select(1, self._columns)
+        return torch.addcmul(self._offsets, numbers, self._strides).view(-1)
+
+    def as_units(self, rows: torch.Tensor) -> torch.Tensor:
+        """Returns contiguous bytes in the shape of `units`."""
+        return rows.view(self.units.dtype).view(-1, self.units.shape[1])
+
+
+class CachePages:
+    """The layers of a worker that are stored together. A block has each of their pages in the order of its memory.
+
+    vLLM allocates all layers as one buffer, so one indexed copy serves all layers, groups and requests. Layers in separate
+    allocations take one for each. All operations are queued in the current stream, and none waits for the device.
+    """
+
+    def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
+        """`groups` are the caches of the layers. *Shape* of each: pages, and the content of a page."""
+        self._pages_per_block = pages_per_block
+        # A dictionary without values is a set with an order. Layers that share their cache are stored once.
+        allocations: dict[int, tuple[torch.UntypedStorage, dict[PageRun, None]]] = {}
+        for group, caches in enumerate(groups):
+            first = sum(pages_per_block[:group])
+            for column in range(first, first + pages_per_block[group]):
+                for cache in caches:
+                    storage, self.device = cache.untyped_storage(), cache.device
+                    allocations.setdefault(storage.data_ptr(), (storage, {}))[1].update(dict.fromkeys(_runs(cache, column)))
+        unit_bytes = gcd(*(gcd(run.offset, run.stride, run.size) for _, runs in allocations.values() for run in runs))
+        self._allocations: list[CacheAllocation] = []
+        self.block_bytes = 0
+        for storage, runs in allocations.values():
+            memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
+            self._allocations.append(CacheAllocation(memory, list(runs), unit_bytes, self.block_bytes))
+            self.block_bytes = self._allocations[-1].bytes_in_block.stop
+
+    def gather(self, pages: Sequence[list[int]], buffer: torch.Tensor) -> None:
+        """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
+        numbers = _to_device(self._by_block(pages), self.device)
+        if len(self._allocations) == 1:
+            (allocation,) = self._allocations
+            torch.index_select(allocation.units, 0, allocation.index(numbers), out=allocation.as_units(buffer))
+            return
+        rows = buffer.view(-1, self.block_bytes)
+        for allocation in self._allocations:
+            units = allocation.units.index_select(0, allocation.index(numbers))
+            rows[:, allocation.bytes_in_block] = units.view(torch.uint8).view(len(rows), -1)
+
+    def scatter(self, buffer: torch.Tensor, pages: Sequence[list[int]]) -> None:
+        """Copies the blocks in a buffer to their pages. It never writes page 0, which all requests share."""
+        by_block = self._by_block(pages)
+        numbers, rows = _to_device(by_block, self.device), buffer.view(-1, self.block_bytes)
+        for allocation in self._allocations:
+            index, units = allocation.index(numbers), allocation.as_units(rows[:, allocation.bytes_in_block].contiguous())
+            if not by_block.all():
+                # Selected on the host, because a mask on the device would make this thread wait for it.
+                wanted = _to_device(np.flatnonzero(by_block[:, allocation.columns]), self.device)
+                index, units = index.index_select(0, wanted), units.index_select(0, wanted)
+            allocation.units.index_copy_(0, index, units)
+
+    def _by_block(self, pages: Sequence[list[int]]) -> np.ndarray:
+        """*Shape* of the result: blocks, and the page numbers of all groups for one."""
+        groups = zip(pages, self._pages_per_block, strict=True)
+        arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]
+        return arrays[0] if len(arrays) == 1 else np.hstack(arrays)
+
+
+def memory_order(cache: torch.Tensor) -> list[int]:
+    """Returns the dimensions within a page that have several elements, from the innermost in memory to the outermost."""
+    return sorted((dimension for dimension in range(1, cache.dim()) if cache.shape[dimension] > 1), key=cache.stride)
+
+
+def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
+    """Returns the contiguous pieces of a layer's page, in the order of their memory."""
+    size, offsets = 1, [cache.storage_offset()]
+    for dimension in memory_order(cache):
+        count, stride = cache.shape[dimension], cache.stride(dimension)
+        if stride == size and len(offsets) == 1:
+            size *= count
+        else:
+            offsets = [index * stride + offset for index in range(count) for offset in offsets]
+    scale = cache.element_size()
+    return [PageRun(column, offset * scale, cache.stride(0) * scale, size * scale) for offset in offsets]
+
+
+def _to_device(numbers: np.ndarray, device: torch.device) -> torch.Tensor:
+    tensor = torch.from_numpy(numbers)
+    return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)

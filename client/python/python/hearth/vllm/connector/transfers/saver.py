@@ -1,0 +1,206 @@
+"""The saves of a worker.
+
+The device copies blocks directly after the step that has computed them. The engine can therefore reuse the pages at once,
+and never waits for the store. A thread waits for the copies and stores the blocks.
+"""
+
+import time
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import chain, compress
+
+import torch
+
+from .... import Client, CompletionQueue, Job
+from ...kv_events import StoredPart
+from ..metrics import HearthStats
+from ..plan import SegmentTransfer
+from ..scheduling.shared_prefill import SETTLE_SECONDS
+from ..segment_format import SegmentFormat, WorkerPart
+from .pages import CachePages
+from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
+
+PUT_BYTES = 64 << 20
+"""Size of one put. The client checksums all blocks of a put before it sends the first."""
+JOBS_MAX = 512
+"""Limit of puts in flight. It is half of a client's limit of jobs, so that loads always find a free one."""
+AWAITED_SECONDS_MAX = 1
+"""Other saves wait no longer than this for the segments of a step for which other engines wait."""
+
+
+@dataclass
+class StagedSave:
+    """Keys of one transfer that have adjacent staging memory."""
+
+    transfer: SegmentTransfer
+    part: WorkerPart
+    positions: range
+    """The positions of the keys in the transfer."""
+    blocks: StagedBlocks
+    puts: list[slice]
+    """The keys of each put, counted within `positions`."""
+    finished_puts: int = 0
+
+    def is_awaited(self, put: slice) -> bool:
+        """Returns whether other engines wait for a put."""
+        return self.transfer.is_awaited and self.positions[put.start] == 0
+
+
+class SegmentSaver:
+    """Saves blocks from the caches of a worker. The public methods are for the engine's thread, and only `close` waits.
+
+    If the staging memory has no space for all segments of a request, the first ones are saved, because later ones are useless
+    without them. The scheduler receives a report of the skipped segments and passes them again later.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        caches: Mapping[int, CachePages],
+        staging: StagingBuffer,
+        stream: CopyStream,
+        stats: HearthStats,
+        timeout_ms: int,
+    ) -> None:
+        self._client = client
+        self._caches = caches
+        self._staging = staging
+        self._stream = stream
+        self._stats = stats
+        self._timeout_ms = timeout_ms
+        self._free_jobs = JOBS_MAX
+        self._queue = CompletionQueue()
+        self._sent: dict[Job, tuple[StagedSave, slice]] = {}
+        self._skipped: dict[tuple[str, int], int] = {}
+        self._stored: list[StoredPart] = []
+        self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
+
+    def save(self, transfers: list[tuple[SegmentTransfer, WorkerPart]], segment_format: SegmentFormat) -> None:
+        """Copies the worker's share of the blocks that a step has computed, as far as the staging memory has space, and
+        stores them once the copies are complete.
+        """
+        # Checkpoints come first, because the engine overwrites a state that is skipped.
+        ordered = sorted(transfers, key=lambda each: not each[0].is_checkpoint)
+        staged = [save for transfer, part in ordered for save in self._stage(transfer, part)]
+        batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
+        if batches:
+            self._sender.submit(self._send, batches, segment_format)
+
+    def process_completions(self) -> None:
+        """Releases the memory of completed puts, and records their results."""
+        for job in self._queue.drain():
+            (save, put), results = self._sent.pop(job), job.result()
+            save.finished_puts += 1
+            if save.finished_puts == len(save.puts):
+                self._staging.release(save.blocks.rows)
+            self._free_jobs += 1
+            transfer, saved = save.transfer, sum(results)
+            if not transfer.is_checkpoint:
+                positions = compress(save.positions[put], results)
+                self._stored += [(transfer.weights, save.part.index, transfer.keys[position]) for position in positions]
+            self._stats.count(
+                saved_blocks=saved * transfer.key_blocks,
+                saved_bytes=saved * save.blocks.rows.shape[1],
+                save_failed_blocks=(len(results) - saved) * transfer.key_blocks,
+            )
+
+    @property
+    def free_bytes(self) -> int:
+        """Size of the further blocks that can be saved now."""
+        return self._staging.free_bytes if self._free_jobs else 0
+
+    def take_skipped(self) -> dict[tuple[str, int], int]:
+        """Returns the start of each run of segments that was skipped since the last call, by its request and its end."""
+        skipped, self._skipped = self._skipped, {}
+        return skipped
+
+    def take_stored(self) -> list[StoredPart]:
+        """Returns the parts of segments that were stored since the last call."""
+        stored, self._stored = self._stored, []
+        return stored
+
+    def close(self) -> None:
+        """Waits until all blocks are stored or their deadlines have passed."""
+        self._sender.shutdown()
+        for job in list(self._sent):
+            job.wait()
+        self.process_completions()
+
+    def _stage(self, transfer: SegmentTransfer, part: WorkerPart) -> Iterator[StagedSave]:
+        """Reserves staging memory for the keys that this worker writes."""
+        cache, count = self._caches[transfer.cache], len(transfer.keys)
+        key_bytes = transfer.key_blocks * cache.block_bytes
+        left = range((part.turn - transfer.depth) % part.writers, count, part.writers)
+        # The keys of a put are consecutive.
+        put_keys = 1 if part.writers > 1 else max(1, PUT_BYTES // key_bytes)
+        while left:
+            rows = self._staging.take(min(len(left), self._stream.batch_bytes // key_bytes, self._free_jobs), key_bytes)
+            if rows is None:
+                if transfer.is_checkpoint:
+                    self._stats.count(save_skipped_blocks=transfer.key_blocks)
+                else:
+                    self._skipped[transfer.request, transfer.depth + count] = transfer.depth + left[0]
+                return
+            positions, left = left[: rows.shape[0]], left[rows.shape[0] :]
+            alone = int(transfer.is_awaited and positions[0] == 0)
+            puts = [slice(0, 1)] * alone + [slice(first, first + put_keys) for first in range(alone, len(positions), put_keys)]
+            self._free_jobs -= len(puts)
+            yield StagedSave(transfer, part, positions, StagedBlocks(cache, _pages_at(transfer, positions), rows), puts)
+
+    def _batches(self, staged: list[StagedSave]) -> Iterator[list[StagedSave]]:
+        """Combines the saves of all requests into as few copies as the buffer on the device allows, which usually is one."""
+        batch: list[StagedSave] = []
+        size_bytes = 0
+        for save in sorted(staged, key=lambda save: save.transfer.cache):
+            save_bytes = count_units(save.blocks.rows.numel()) * UNIT_BYTES
+            if batch and size_bytes + save_bytes > self._stream.batch_bytes:
+                yield batch
+                batch, size_bytes = [], 0
+            batch.append(save)
+            size_bytes += save_bytes
+        if batch:
+            yield batch
+
+    def _send(self, batches: list[tuple[torch.Event | None, list[StagedSave]]], segment_format: SegmentFormat) -> None:
+        """Stores the batches of a step. Runs on the saver's thread."""
+        awaited = []
+        for event, batch in batches:
+            if event is not None:
+                event.synchronize()
+            for save, put in [(each, put) for each in batch for put in each.puts]:
+                if save.is_awaited(put):
+                    awaited.append((save, put))
+                else:
+                    self._put(save, put, segment_format)
+        if awaited:
+            requests, end = {save.transfer.request for save, _ in awaited}, time.monotonic() + AWAITED_SECONDS_MAX
+            for job, (save, _) in self._sent.copy().items():
+                if save.transfer.request in requests:
+                    job.wait(max(0, end - time.monotonic()))
+            if awaited[0][0].part.writers > 1:
+                # Other workers store the segments in between.
+                time.sleep(SETTLE_SECONDS)
+            for save, put in awaited:
+                self._put(save, put, segment_format)
+
+    def _put(self, save: StagedSave, put: slice, segment_format: SegmentFormat) -> None:
+        transfer = save.transfer
+        job = transfer.client_for(self._client, segment_format, save.part).submit_put(
+            [transfer.keys[position] for position in save.positions[put]],
+            save.blocks.rows[put].numpy(),
+            deadline_ms=self._timeout_ms,
+            depth=transfer.depth + save.positions[put.start],
+            priority=transfer.retention.priority,
+            retention_ms=transfer.retention.duration_ms,
+        )
+        self._sent[job] = save, put
+        job.notify(self._queue)
+
+
+def _pages_at(transfer: SegmentTransfer, positions: range) -> list[list[int]]:
+    """Returns the page numbers of some keys in each group of layers."""
+    if len(positions) == len(transfer.keys):
+        return transfer.pages
+    groups = ((numbers, len(numbers) // len(transfer.keys)) for numbers in transfer.pages)
+    return [list(chain(*(numbers[at * per_key : (at + 1) * per_key] for at in positions))) for numbers, per_key in groups]

@@ -1,0 +1,302 @@
+"""vLLM's scheduler and the connectors of several ranks with real nodes. In place of a model, each step writes numbers that
+identify the token, the layer and the shard, and verifies all pages that a model would read (INV-SAME).
+"""
+
+import os
+import random
+from collections.abc import Callable, Iterator
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+import vllm
+from nodes import Node, until
+
+if vllm.__version_tuple__[:2] != (0, 32):
+    pytest.skip("the stand-in for a model uses the internal interfaces of vLLM 0.32", allow_module_level=True)
+
+from configuration import attention, cache_of, served
+from follower import Follower
+from vllm import SamplingParams
+from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
+from vllm.utils.hashing import sha256
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.scheduler import Scheduler
+from vllm.v1.kv_cache_interface import KVCacheSpec, MambaSpec
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.request import Request, RequestStatus
+from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker.utils import allocate_kv_cache
+
+import hearth
+from hearth.engine import segments
+from hearth.vllm import HearthConnector, layout
+from hearth.vllm.connector.replicas import count_replicas
+
+PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
+STATE = MambaSpec(block_size=PAGE_TOKENS, shapes=((2_048,),), dtypes=(torch.bfloat16,), mamba_cache_mode="align")
+MODELS: dict[str, tuple[dict[str, KVCacheSpec], int]] = {
+    "a head for each rank": ({"a": attention(heads=2), "b": attention(heads=2)}, RANKS),
+    "two KV heads": ({"a": attention(), "b": attention()}, 2),
+    "latent attention": ({"a": attention("MLAAttentionSpec", max_tp_shards=1)}, 1),
+    "sliding window": ({"a": attention(), "b": attention("SlidingWindowSpec", sliding_window=100)}, 2),
+    "states": ({"a": attention(), "b": STATE, "c": STATE}, 2),
+}
+"""The layers of each kind of model, and the number of its distinct shards. The configuration has two KV heads."""
+
+
+def prompt(tokens: int) -> list[int]:
+    return random.choices(range(3, 4_096), k=tokens)
+
+
+class Engine:
+    """The scheduler and the workers of an engine. A rank in `dead_ranks` saves nothing."""
+
+    def __init__(self, node: Node, model: str, patch: pytest.MonkeyPatch, **settings: Any) -> None:
+        self._layers, self._shards = MODELS[model]
+        config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=600, max_num_seqs=8)
+        config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = RANKS, False
+        config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
+        timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
+        config.kv_transfer_config.kv_connector_extra_config = {"addr": node.addr, **timeouts, **settings}
+        self._cache = cache_of(config, self._layers)
+        self._cache.hash_block_size, config.cache_config.num_gpu_blocks = PAGE_TOKENS, self._cache.num_blocks
+        self.workers, self._tensors, self.dead_ranks = [], [], set()
+        patch.setattr(layout, "get_pp_group", lambda: SimpleNamespace(rank_in_group=0, world_size=1))
+        for rank in range(RANKS):
+            patch.setattr(layout, "get_tp_group", lambda rank=rank: SimpleNamespace(rank_in_group=rank, world_size=RANKS))
+            order = config.cache_config.get_resolved_kv_cache_layout()
+            self._tensors.append(allocate_kv_cache(self._cache, torch.device("cpu"), order))
+            self.workers.append(HearthConnector(config, KVConnectorRole.WORKER, self._cache))
+            self.workers[-1].register_kv_caches(self._tensors[-1])
+        init_none_hash(sha256)
+        self.scheduler = Scheduler(config, self._cache, StructuredOutputManager(config), PAGE_TOKENS, PAGE_TOKENS)
+        # These steps take no time, so that no load would be worthwhile.
+        patch.setattr(self.scheduler.connector._scheduler._cost.compute, "record", lambda *_: None)
+        self._aggregator, self.computed_tokens, self.counters = KVOutputAggregator(RANKS), 0, {}
+
+    def add(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> Request:
+        sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True, **options)
+        request = Request(os.urandom(8).hex(), tokens, sampling, None, block_hasher=get_request_block_hasher(PAGE_TOKENS, sha256))
+        self.scheduler.add_request(request)
+        return request
+
+    def serve(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> int:
+        """Serves a prompt, and waits for its saves. Returns the number of tokens that were not computed."""
+        request, self.computed_tokens = self.add(tokens, new_tokens, **options), 0
+        while not request.is_finished():
+            self.step()
+        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
+        return len(tokens) + new_tokens - 1 - self.computed_tokens
+
+    def step(self) -> None:
+        output = self.scheduler.schedule()
+        names, outputs = list(output.num_scheduled_tokens), []
+        requests = [self.scheduler.requests[name] for name in names]
+        sampled = [[5] * (request.num_computed_tokens >= request.num_tokens) for request in requests]
+        self.computed_tokens += output.total_num_scheduled_tokens
+        for rank, worker in enumerate(self.workers):
+            worker.bind_connector_metadata(output.kv_connector_metadata)
+            for request in requests:
+                self._compute(rank, request, request.num_computed_tokens - output.num_scheduled_tokens[request.request_id])
+            if rank not in self.dead_ranks:
+                worker.wait_for_save()
+            results = worker.get_transfer_results(output.finished_req_ids)
+            report = KVConnectorOutput(
+                finished_recving=results.finished_recving,
+                failed_recving=results.failed_recving,
+                invalid_block_ids=worker.get_block_ids_with_load_errors(),
+                kv_connector_worker_meta=worker.build_connector_worker_meta(),
+            )
+            for name, count in getattr(worker.get_kv_connector_stats(), "data", {}).items():
+                self.counters[name] = self.counters.get(name, 0) + count
+            indices = {name: index for index, name in enumerate(names)}
+            outputs.append(ModelRunnerOutput(names, indices, sampled, kv_connector_output=report))
+        self.scheduler.update_from_output(output, self._aggregator.aggregate(outputs))
+
+    def _compute(self, rank: int, request: Request, first: int) -> None:
+        """Verifies the pages of the tokens before `first`, and writes those of the scheduled ones."""
+        end, tables = request.num_computed_tokens, self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
+        for group, table in zip(self._cache.kv_cache_groups, tables, strict=True):
+            spec, positions = group.kv_cache_spec, torch.arange(end)
+            for name in group.layer_names:
+                shard = rank if spec is STATE else rank * self._shards // RANKS
+                numbers = (torch.tensor(request.all_token_ids[:end]).cumsum(0) * 31 + ord(name) * 7 + shard).to(torch.int16)
+                cache, pages = self._tensors[rank][name].view(torch.int16), torch.tensor(table)[positions // PAGE_TOKENS]
+                if isinstance(spec, MambaSpec):
+                    assert not first or (cache[pages[first - 1]] == numbers[first - 1]).all(), f"state {name} at {first}"
+                    cache[pages[-1]] = numbers[-1]
+                    continue
+                read = slice(max(0, first + 1 - (spec.sliding_window or end)), first)
+                found = cache[pages[read], :, positions[read] % PAGE_TOKENS]
+                assert (found == numbers[read, None, None]).all(), f"layer {name} of rank {rank} before {first}"
+                cache[pages[first:], :, positions[first:] % PAGE_TOKENS] = numbers[first:, None, None]
+                assert not cache[0].any(), "page 0 is not written"
+
+    @property
+    def used_pages(self) -> int:
+        pool = self.scheduler.kv_cache_manager.block_pool
+        return pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
+
+    def stored_segments(self, tokens: list[int], part: int | None = None) -> tuple[hearth.Client, list[bytes]]:
+        """Returns a client for the segments of a prompt, and their keys."""
+        request, ours = self.add(tokens), self.scheduler.connector._scheduler
+        self.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
+        client = ours._format.client_for(ours._client, ours._weights.name, is_checkpoint=False, part=part)
+        return client, ours._geometry.hashes(request, 0, len(tokens), ours._segment_blocks)
+
+
+@pytest.fixture
+def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Engine]]:
+    engines: list[Engine] = []
+    # Threads only slow down operations of this size.
+    torch.set_num_threads(1)
+
+    def make(model: str = "two KV heads", **settings: Any) -> Engine:
+        engines.append(Engine(cluster[0], model, monkeypatch, **settings))
+        return engines[-1]
+
+    yield make
+    for each in engines:
+        for connector in (each.scheduler.connector, *each.workers):
+            connector.shutdown()
+
+
+@pytest.mark.parametrize(("model", "loaded"), zip(MODELS, [1_280, 1_280, 1_280, 1_440, 1_488], strict=True))
+def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str, loaded: int):
+    """A segment is no longer than a sliding window. A checkpoint has the blocks behind the last segment."""
+    first, tokens, (layers, shards) = engine(model), prompt(1_500), MODELS[model]
+    assert first.serve(tokens) == 0
+    assert engine(model).serve(tokens) == loaded
+    attention_bytes = sum(spec.page_size_bytes for spec in layers.values() if spec is not STATE) * loaded // PAGE_TOKENS
+    state_bytes = sum(spec.page_size_bytes for spec in layers.values() if spec is STATE)
+    assert first.counters["saved_bytes"] == shards * attention_bytes + RANKS * state_bytes
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_a_conversation_moves_between_two_engines(engine: Callable[..., Engine], model: str):
+    """Each engine has the start of a segment in its own cache, and answers complete segments."""
+    engines, tokens = [engine(model), engine(model)], prompt(300)
+    for turn in range(4):
+        known = len(tokens)
+        tokens = tokens + prompt(185)
+        cached = engines[turn % 2].serve(tokens, new_tokens=60)
+        assert cached > known - SEGMENT_TOKENS or not turn
+        tokens += [5] * 60
+
+
+def test_a_load_writes_only_the_pages_between_the_cached_blocks_and_the_last_token(engine: Callable[..., Engine]):
+    """Other requests may be reading the cached pages of the first segment."""
+    ours, tokens = engine(), prompt(1_024)
+    engine().serve(tokens)
+    assert ours.serve(tokens[:100]) == 0, "the prompt is shorter than a segment"
+    begin_step = ours.workers[0]._worker.begin_step = Mock(wraps=ours.workers[0]._worker.begin_step)
+    assert ours.serve(tokens) == 1_024 - PAGE_TOKENS
+    (pages,) = next(call.args[0].loads for call in begin_step.call_args_list if call.args[0].loads)[0].transfers[0].pages
+    assert list(map(bool, pages)) == [False] * 6 + [True] * 57 + [False]
+
+
+def test_a_segment_without_one_part_is_a_miss_and_is_stored_again(engine: Callable[..., Engine]):
+    dying, tokens = engine("a head for each rank"), prompt(1_100)
+    dying.serve(tokens[:600])
+    dying.dead_ranks.add(2)
+    dying.serve(tokens)
+    assert [engine("a head for each rank").serve(tokens) for _ in range(2)] == [512, 1_024]
+
+
+def test_a_checkpoint_without_one_state_falls_back_to_an_earlier_one(engine: Callable[..., Engine]):
+    dying, tokens = engine("states"), prompt(900)
+    dying.serve(tokens[:600])
+    dying.dead_ranks.add(3)
+    dying.serve(tokens)
+    assert engine("states").serve(tokens) == 592
+
+
+@pytest.mark.parametrize(("model", "loaded"), [("two KV heads", 512), ("sliding window", 0)])
+def test_a_part_that_vanishes_before_its_load_is_computed(engine: Callable[..., Engine], model: str, loaded: int):
+    """Blocks before a window have no pages, so that model cannot compute only the missing blocks."""
+    first, ours, tokens = engine(model), engine(model), prompt(1_100)
+    first.serve(tokens)
+    client, keys = first.stored_segments(tokens, part=1)
+    ours.serve([3])
+    plan_load = ours.scheduler.connector._scheduler.plan_load
+
+    def remove_and_plan(*arguments: Any) -> None:
+        client.remove(keys[2:3])
+        plan_load(*arguments)
+
+    ours.scheduler.connector._scheduler.plan_load = remove_and_plan
+    assert (ours.serve(tokens), ours.used_pages) == (loaded, 0)
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_requests_that_are_aborted_during_their_loads_release_all_pages(engine: Callable[..., Engine], model: str):
+    ours, tokens = engine(model, staging_bytes=1 << 20), prompt(1_500)
+    engine(model).serve(tokens)
+    request = ours.add(tokens)
+    until(lambda: ours.step() or request.status == RequestStatus.WAITING_FOR_REMOTE_KVS)
+    ours.scheduler.finish_requests(request.request_id, RequestStatus.FINISHED_ABORTED)
+    until(lambda: ours.step() or not ours.used_pages)
+    assert ours.serve(tokens) >= 1_280
+
+
+def test_a_preempted_request_loads_what_it_had_computed(engine: Callable[..., Engine]):
+    ours = engine()
+    request = ours.add(prompt(760), new_tokens=200)
+    until(lambda: ours.step() or ours.counters.get("saved_blocks") == 2 * 768 // PAGE_TOKENS, 120)
+    assert ours.scheduler.reset_prefix_cache(reset_running_requests=True)
+    until(lambda: ours.step() or request.is_finished(), 120)
+    assert (ours.counters["loaded_blocks"], ours.used_pages) == (RANKS * 768 // PAGE_TOKENS, 0)
+
+
+def test_engines_with_different_segments_share_nothing(engine: Callable[..., Engine], monkeypatch, caplog):
+    tokens = prompt(1_100)
+    engine().serve(tokens)
+    monkeypatch.setattr(segments, "SEGMENT_TOKENS", 512)
+    assert engine().serve(tokens) == 0
+    until(lambda: "tokens of a segment: '512' here, '256' there" in caplog.text)
+
+
+def test_too_little_staging_memory_is_refused_at_the_start(engine: Callable[..., Engine]):
+    with pytest.raises(hearth.ConfigError, match="staging_bytes is 200000, but a worker needs 262144"):
+        engine(staging_bytes=200_000)
+
+
+def test_a_hint_concerns_all_parts_of_the_segments_in_its_range(engine: Callable[..., Engine], monkeypatch):
+    ours, tokens, pinned = engine(), prompt(1_100), []
+    pin = hearth.Client.submit_pin
+    monkeypatch.setattr(hearth.Client, "submit_pin", lambda *all, **named: pinned.append(all) or pin(*all, **named))
+    action = {"action_type": "kv.pin", "action_version": "1.0", "payload": {"token_end": 300, "duration_ms": 1_000}}
+    ours.serve(tokens, extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
+    until(lambda: pinned)
+    assert [(client.parts, keys) for client, keys in pinned] == [(2, ours.stored_segments(tokens)[1][:2])]
+
+
+def test_nodes_publish_the_blocks_of_segments_with_the_engines_block_size(engine: Callable[..., Engine], cluster: list[Node]):
+    tokens = prompt(600)
+    follower = Follower(cluster[0], tokens)
+    engine().serve(tokens)
+    until(lambda: follower.prompts()["CPU"] == tokens[:512])
+    assert {event.block_size for event in follower.stored["CPU"].values()} == {PAGE_TOKENS}
+
+
+@pytest.mark.parametrize(
+    ("overrides", "context_ranks", "replicas"),
+    [
+        ({}, 1, 4),
+        ({}, 2, 1),
+        ({"num_key_value_heads": 1, "linear_num_key_value_heads": 8}, 1, 8),
+        ({"swa_num_key_value_heads": 4}, 1, 2),
+        ({"per_layer": [{"num_kv_heads": 8}]}, 1, 1),
+        ({"block_configs": [{"attention": {"n_heads_in_group": 2}}]}, 1, 1),
+    ],
+    ids=str,
+)
+def test_ranks_are_replicas_only_if_they_are_in_every_layer(overrides: dict[str, Any], context_ranks: int, replicas: int):
+    config = served(block_size=PAGE_TOKENS, hf_overrides=overrides)
+    cache = cache_of(config, {"a": attention()})
+    config.parallel_config.tensor_parallel_size, config.parallel_config.decode_context_parallel_size = 8, context_ranks
+    assert count_replicas(config, cache, [0]) == replicas
