@@ -12,11 +12,21 @@ pub(super) trait SimulatedCache {
 /// Returns the hit rate in percent. A block is a hit if it is cached together with all blocks before it in
 /// its chain.
 pub(super) fn hit_percent(trace: &BlockTrace, cache: &mut dyn SimulatedCache) -> f64 {
+    segment_hit_percent(trace, cache, 1)
+}
+
+/// Returns the hit rate in percent if only complete segments of `segment_blocks` blocks are stored and loaded.
+pub(super) fn segment_hit_percent(
+    trace: &BlockTrace,
+    cache: &mut dyn SimulatedCache,
+    segment_blocks: usize,
+) -> f64 {
     let (mut hits, mut total, mut chain) = (0, 0, Vec::new());
     for request in &trace.requests {
         trace.chain_into(request, &mut chain);
-        hits += chain.iter().take_while(|block| cache.holds(**block)).count();
-        cache.serve(request, &chain);
+        hits +=
+            chain.iter().take_while(|block| cache.holds(**block)).count() / segment_blocks * segment_blocks;
+        cache.serve(request, &chain[..chain.len() / segment_blocks * segment_blocks]);
         total += chain.len();
     }
     100.0 * hits as f64 / total.max(1) as f64

@@ -17,7 +17,7 @@ use hearth_workload::{Figure, Goal};
 
 use crate::ReportArgs;
 use crate::workloads::WorkloadArgs;
-use cache::{bound_percent, hit_percent};
+use cache::{bound_percent, hit_percent, segment_hit_percent};
 use hearth::{AgentHints, HearthPolicy};
 use lru::Lru;
 use trace::BlockTrace;
@@ -27,6 +27,10 @@ const SIZES_PERCENT: [usize; 5] = [2, 5, 10, 20, 40];
 const LRU: &str = "LRU";
 /// Goal for the hit rate on traces: maximum points below LRU.
 const LOSS_MAX: f64 = 0.2;
+/// Length of the segments in which engine adapters store blocks.
+const SEGMENT_TOKENS: u32 = 256;
+/// Goal for the hit rate with segments: maximum points below that with single blocks.
+const SEGMENT_LOSS_MAX: f64 = 0.3;
 /// Number of generated sessions if there is no trace: normally, and with `--quick`.
 const SESSIONS: (usize, usize) = (200, 40);
 /// Maximum number of sessions of a trace with `--quick`.
@@ -102,6 +106,14 @@ fn hit_rates(name: &str, trace: &BlockTrace) -> Vec<Figure> {
         let figure = Figure::new(format!("{name}: hit rate, cache {percent}%"), "%", ours);
         figures.push(figure.clone().with_peer(LRU, lru).with_goal(Goal::WithinOfPeer(LOSS_MAX)));
         figures.push(figure.with_peer("infinite cache", bound));
+        if trace.block_tokens < SEGMENT_TOKENS {
+            let mut cache = HearthPolicy::new(trace, size, AgentHints::default());
+            let rate = segment_hit_percent(trace, &mut cache, (SEGMENT_TOKENS / trace.block_tokens) as usize);
+            let figure = Figure::new(format!("{name}: hit rate with segments, cache {percent}%"), "%", rate);
+            figures.push(
+                figure.with_peer("single blocks", ours).with_goal(Goal::WithinOfPeer(SEGMENT_LOSS_MAX)),
+            );
+        }
     }
     figures
 }

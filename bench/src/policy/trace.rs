@@ -23,6 +23,7 @@ pub(super) struct CacheRequest {
 /// All requests, and the tree of their blocks. Block 0 is the root and not a real block.
 #[derive(Clone, Debug, Default)]
 pub(super) struct BlockTrace {
+    pub(super) block_tokens: u32,
     pub(super) parents: Vec<u32>,
     pub(super) depths: Vec<u32>,
     pub(super) requests: Vec<CacheRequest>,
@@ -39,7 +40,7 @@ impl BlockTrace {
     /// begins when the one before it has ended.
     pub(super) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
         let parents = vec![0; workload.tree.block_count() + 1];
-        let mut trace = Self { parents, ..Self::default() };
+        let mut trace = Self { block_tokens: workload.block_tokens, parents, ..Self::default() };
         let mut next_start = Duration::ZERO;
         for (number, session) in workload.sessions.iter().enumerate() {
             let start = session.start.unwrap_or(next_start);

@@ -38,9 +38,9 @@ pub(crate) struct SizeArgs {
     /// Copies of each block.
     #[arg(long, default_value_t = 1, value_parser = positive().range(1..=i64::from(REPLICAS_MAX)), value_name = "N")]
     pub(crate) replicas: u32,
-    /// Tokens in a block: --block-size of vLLM, --page-size of SGLang.
-    #[arg(long, default_value_t = 16, value_parser = positive(), value_name = "TOKENS")]
-    pub(crate) block_tokens: u32,
+    /// Tokens in a block, such as --page-size of SGLang. The default is a segment of vLLM.
+    #[arg(long, value_parser = positive(), value_name = "TOKENS")]
+    pub(crate) block_tokens: Option<u32>,
     #[command(flatten)]
     pub(crate) model: ModelArgs,
 }
@@ -67,7 +67,7 @@ pub(crate) struct ModelArgs {
     /// Size of a number in the KV cache: 2 for bfloat16 and float16, 1 for FP8.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u8).range(1..=4), value_name = "BYTES")]
     pub(crate) value_bytes: u8,
-    /// Tensor-parallel ranks of an engine. Each stores its own blocks.
+    /// Tensor-parallel ranks of an engine. Each distinct shard is a block of its own.
     #[arg(long, default_value_t = 1, value_parser = positive(), value_name = "N")]
     pub(crate) tensor_parallel: u32,
 }

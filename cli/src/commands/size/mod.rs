@@ -11,6 +11,11 @@ use crate::args::{ModelArgs, OutputFormat, SizeArgs};
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output::{self, format_bytes};
 
+/// The usual length of vLLM's segments, and the size of a shard at which they become shorter (ADR 40).
+const SEGMENT_TOKENS: u32 = 256;
+const SEGMENT_BYTES_MAX: f64 = 32.0 * 1_024.0 * 1_024.0;
+/// The default block size of vLLM.
+const PAGE_TOKENS: u32 = 16;
 /// Part of a tier that holds live blocks. Mixes of block sizes filled 93% to 99% (ADR 31).
 const FILL_RATIO: f64 = 0.93;
 /// Memory for each block in the store of its node (ADR 37).
@@ -60,7 +65,8 @@ pub(crate) fn size(format: OutputFormat, args: &SizeArgs) -> anyhow::Result<Exit
     Ok(ExitStatus::Done)
 }
 
-fn token_bytes(model: &ModelArgs) -> Result<f64, BadRequest> {
+/// Returns the size of a token on all ranks, and the number of distinct shards.
+fn token_bytes(model: &ModelArgs) -> Result<(f64, u32), BadRequest> {
     let shape = match (&model.model_config, model.layers, model.kv_heads, model.head_size) {
         (Some(path), ..) => {
             let refuse = |problem: String| {
@@ -75,20 +81,26 @@ fn token_bytes(model: &ModelArgs) -> Result<f64, BadRequest> {
             KvShape { layers, kv_heads, head_values: 2 * u64::from(head_size) }
         }
         _ => {
-            let bytes = model.bytes_per_token.filter(|bytes| *bytes > 0).map(|bytes| bytes as f64);
+            let bytes = model
+                .bytes_per_token
+                .filter(|bytes| *bytes > 0)
+                .map(|bytes| (bytes as f64, model.tensor_parallel));
             return bytes.ok_or_else(|| BadRequest("--bytes-per-token must be more than 0".into()));
         }
     };
-    Ok(shape.token_bytes(model.value_bytes, model.tensor_parallel))
+    Ok((shape.token_bytes(model.value_bytes), model.tensor_parallel.min(shape.kv_heads)))
 }
 
 impl Sizing {
-    fn new(token_bytes: f64, args: &SizeArgs) -> Result<Self, BadRequest> {
+    fn new((token_bytes, shards): (f64, u32), args: &SizeArgs) -> Result<Self, BadRequest> {
         let [sessions, nodes, replicas] = [args.sessions, args.nodes, args.replicas].map(f64::from);
         let [session_seconds, turn_seconds] = [args.session_seconds, args.turn_seconds].map(f64::from);
         let [in_memory, reloaded] = [args.memory_percent, args.reload_percent].map(|p| f64::from(p) / 100.0);
-        let ranks = f64::from(args.model.tensor_parallel);
-        let block_bytes = (token_bytes * f64::from(args.block_tokens) / ranks).ceil();
+        let shards = f64::from(shards);
+        let segment_tokens =
+            ((SEGMENT_BYTES_MAX * shards / token_bytes) as u32).clamp(PAGE_TOKENS, SEGMENT_TOKENS);
+        let block_tokens = args.block_tokens.unwrap_or(segment_tokens / PAGE_TOKENS * PAGE_TOKENS);
+        let block_bytes = (token_bytes * f64::from(block_tokens) / shards).ceil();
         if block_bytes > BLOCK_BYTES_MAX as f64 {
             let (found, limit) = (format_bytes(block_bytes as u64), format_bytes(BLOCK_BYTES_MAX as u64));
             return Err(BadRequest(format!(
@@ -99,8 +111,10 @@ impl Sizing {
             return Err(BadRequest(format!("{replicas} replicas need as many nodes; raise --nodes")));
         }
         let record_bytes = (block_bytes as usize + RECORD_FOOTER_BYTES).next_multiple_of(SECTOR_BYTES) as f64;
-        let context_blocks = f64::from(args.context_tokens.div_ceil(args.block_tokens));
-        let session_blocks = context_blocks * ranks;
+        let session_blocks = f64::from(args.context_tokens.div_ceil(block_tokens)) * shards;
+        // Routers know the engine's own blocks.
+        let context_blocks =
+            f64::from(args.context_tokens.div_ceil(args.block_tokens.unwrap_or(PAGE_TOKENS)));
         let session_bytes = session_blocks * block_bytes;
         // Little's law: a session is stored while it is active, and for the retention time after that.
         let stored_sessions = sessions * (1.0 + f64::from(args.retention_seconds) / session_seconds);
@@ -196,7 +210,7 @@ mod tests {
         // A token has 64 KiB and a session 1 GiB. Two sessions have ended for each active one.
         let sizing = calculate(
             "--layers 16 --kv-heads 8 --head-size 128 --context-tokens 16384 --sessions 120 --session-seconds 600 \
-             --retention-seconds 1200 --turn-seconds 10 --reload-percent 50 --nodes 4 --replicas 2",
+             --retention-seconds 1200 --turn-seconds 10 --reload-percent 50 --nodes 4 --replicas 2 --block-tokens 16",
         )
         .unwrap();
         assert_eq!((sizing.block_bytes, sizing.session_bytes), (1 << 20, 1 << 30));
@@ -210,6 +224,15 @@ mod tests {
         assert_eq!(sizing.disk_write_bytes_per_second >> 20, 102);
         assert_eq!(sizing.disk_read_bytes_per_second >> 20, 576);
         assert_eq!(sizing.network_bytes_per_second >> 20, 576 + 51);
+    }
+
+    #[test]
+    fn segments_follow_the_size_of_a_shard_and_equal_shards_count_once() {
+        for (ranks, block_mib) in [(1, 30), (8, 10), (16, 10)] {
+            let model = format!("--layers 80 --kv-heads 8 --head-size 128 --tensor-parallel {ranks}");
+            let sizing = calculate(&format!("{model} --context-tokens 3072 --sessions 1")).unwrap();
+            assert_eq!((sizing.block_bytes >> 20, sizing.session_bytes >> 20), (block_mib, 960));
+        }
     }
 
     #[test]

@@ -47,10 +47,9 @@ impl KvShape {
         Ok(Self { layers, kv_heads, head_values: 2 * u64::from(head_size) })
     }
 
-    /// Bytes that all tensor-parallel ranks together store for a token. Ranks beyond the number of heads store copies.
-    pub(super) fn token_bytes(&self, value_bytes: u8, ranks: u32) -> f64 {
-        let heads = f64::from(self.kv_heads.div_ceil(ranks)) * f64::from(ranks);
-        f64::from(self.layers) * heads * self.head_values as f64 * f64::from(value_bytes)
+    /// Bytes that all tensor-parallel ranks together store for a token. Ranks with the same head store it once.
+    pub(super) fn token_bytes(&self, value_bytes: u8) -> f64 {
+        f64::from(self.layers) * f64::from(self.kv_heads) * self.head_values as f64 * f64::from(value_bytes)
     }
 }
 
@@ -73,21 +72,14 @@ mod tests {
             "num_hidden_layers": 61, "num_attention_heads": 128, "num_key_value_heads": 128, "kv_lora_rank": 512,
             "qk_rope_head_dim": 64,
         });
-        for (config, ranks, bytes) in [
-            (&llama_70b, 1, 327_680),
-            (&llama_70b, 8, 327_680),
-            (&llama_70b, 16, 655_360),
-            (&json!({ "text_config": llama_70b }), 1, 327_680),
-            (&qwen3_32b, 1, 262_144),
-            (&deepseek_v3, 1, 70_272),
-            (&deepseek_v3, 8, 8 * 70_272),
-            (&json!({ "n_layer": 12, "n_head": 12, "n_embd": 768 }), 1, 36_864),
+        for (config, bytes) in [
+            (&llama_70b, 327_680),
+            (&json!({ "text_config": llama_70b }), 327_680),
+            (&qwen3_32b, 262_144),
+            (&deepseek_v3, 70_272),
+            (&json!({ "n_layer": 12, "n_head": 12, "n_embd": 768 }), 36_864),
         ] {
-            assert_eq!(
-                KvShape::from_config(config).unwrap().token_bytes(2, ranks),
-                f64::from(bytes),
-                "{config}"
-            );
+            assert_eq!(KvShape::from_config(config).unwrap().token_bytes(2), f64::from(bytes), "{config}");
         }
     }
 
