@@ -25,7 +25,7 @@ pub(super) const PUBLISHED_MODELS_MAX: usize = 256;
 const _: () = assert!(ABSENT_NAMES_DIVISOR > 1);
 
 /// Approximate memory for a name without its tokens and parts, for each part, and for each inner block.
-const NAME_BYTES: usize = 256;
+const NAME_BYTES: usize = 290;
 const PART_BYTES: usize = 100;
 const INNER_BLOCK_BYTES: usize = 90;
 
@@ -40,9 +40,9 @@ pub(super) struct NameTable {
     present: AgeQueue,
     /// Pairs of parent and child: stored blocks that are not published because their parent is not.
     waiting_for_parent: BTreeSet<(BlockNameId, BlockNameId)>,
-    /// The number of published segments with each inner block, by tier. Prompts that differ within a segment share its
+    /// The number of published segments with each block of the engine, by tier. Prompts that differ within a segment share its
     /// first blocks.
-    inner_counts: HashMap<(BlockNameId, Tier), u32>,
+    block_counts: HashMap<(BlockNameId, Tier), u32>,
     pending: PendingBatches,
     last_age: u64,
 }
@@ -98,7 +98,7 @@ impl NameTable {
             absent: queue(absent_max),
             present: queue(bytes_max - absent_max),
             waiting_for_parent: BTreeSet::new(),
-            inner_counts: HashMap::new(),
+            block_counts: HashMap::new(),
             pending: PendingBatches::default(),
             last_age: 0,
         }
@@ -289,7 +289,7 @@ impl NameTable {
             if before == reported {
                 continue;
             }
-            name.publish(id, before, reported, &mut self.inner_counts, &mut self.pending);
+            name.publish(id, before, reported, &mut self.block_counts, &mut self.pending);
             if !before.any() {
                 let children =
                     (id, BlockNameId { hash: 0, ..id })..=(id, BlockNameId { hash: u64::MAX, ..id });
@@ -309,7 +309,7 @@ impl NameTable {
         if let Some(parent) = name.parent {
             self.waiting_for_parent.remove(&(parent, id));
         }
-        name.publish(id, name.reported, TierSet::NONE, &mut self.inner_counts, &mut self.pending);
+        name.publish(id, name.reported, TierSet::NONE, &mut self.block_counts, &mut self.pending);
     }
 
     fn evict_excess(&mut self) {
@@ -346,37 +346,32 @@ impl NameEntry {
         )
     }
 
-    /// Adds the events for a change of the published tiers. An inner block is stored while any segment has it.
+    /// Adds the events for a change of the published tiers. A block of the engine is stored while any segment has it.
     fn publish(
         &self,
         id: BlockNameId,
         before: TierSet,
         after: TierSet,
-        inner_counts: &mut HashMap<(BlockNameId, Tier), u32>,
+        block_counts: &mut HashMap<(BlockNameId, Tier), u32>,
         pending: &mut PendingBatches,
     ) {
         for tier in after.difference(before).iter() {
-            for (index, block) in self.engine_blocks(id.hash).enumerate() {
-                if index < self.inner_blocks.len() {
-                    let count =
-                        inner_counts.entry((BlockNameId { hash: block.hash, ..id }, tier)).or_default();
-                    *count += 1;
-                    if *count > 1 {
-                        continue;
-                    }
+            for block in self.engine_blocks(id.hash) {
+                let count = block_counts.entry((BlockNameId { hash: block.hash, ..id }, tier)).or_default();
+                *count += 1;
+                if *count == 1 {
+                    pending.batch_for(id.model).push_stored(&block, tier);
                 }
-                pending.batch_for(id.model).push_stored(&block, tier);
             }
         }
         for tier in before.difference(after).iter() {
-            pending.batch_for(id.model).push_removed(id.hash, tier);
-            for inner in self.inner_blocks.iter().rev() {
-                let key = (BlockNameId { hash: inner.hash, ..id }, tier);
-                if let Entry::Occupied(count) = inner_counts.entry(key).and_modify(|count| *count -= 1)
+            for hash in self.inner_blocks.iter().map(|inner| inner.hash).chain([id.hash]).rev() {
+                let key = (BlockNameId { hash, ..id }, tier);
+                if let Entry::Occupied(count) = block_counts.entry(key).and_modify(|count| *count -= 1)
                     && *count.get() == 0
                 {
                     count.remove();
-                    pending.batch_for(id.model).push_removed(inner.hash, tier);
+                    pending.batch_for(id.model).push_removed(hash, tier);
                 }
             }
         }

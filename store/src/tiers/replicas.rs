@@ -21,6 +21,8 @@ use crate::tiers::evictor::Evictor;
 
 /// Limit of lost parts that wait for the next put. The other parts of further ones age like any unused block.
 const LOST_PARTS_MAX: usize = 4_096;
+/// Number of parts after which one put stops demoting, because clients choose the keys and their number of parts.
+const DEMOTED_PARTS_MAX: usize = 64;
 
 /// An NVMe replica that was removed from its index entry and is still in its eviction queue.
 pub(super) struct DetachedReplica {
@@ -277,13 +279,22 @@ impl Core {
     /// Demotes the remaining parts of segments that have lost one, because an engine needs all parts. The eviction
     /// itself cannot do this, because it holds the lock of the queues.
     fn demote_incomplete_segments(&self) {
-        let lost_parts = std::mem::take(&mut *lock(&self.lost_parts));
-        let is_elsewhere = |id: &BlockId| {
-            self.remote_replicas.get().is_some_and(|replicas| replicas.is_durable_elsewhere(id))
-        };
-        for lost in lost_parts.iter().filter(|lost| !is_elsewhere(lost)) {
-            for key in lost.key.other_parts() {
-                self.demote(&BlockId { key, ..*lost });
+        let is_stored = |id: &BlockId| self.index.shard(id).find(id).is_some();
+        let mut examined = 0;
+        while examined < DEMOTED_PARTS_MAX {
+            let Some(lost) = lock(&self.lost_parts).pop() else { return };
+            examined += 1;
+            let is_elsewhere =
+                self.remote_replicas.get().is_some_and(|replicas| replicas.is_durable_elsewhere(&lost));
+            if is_elsewhere || is_stored(&lost) {
+                continue;
+            }
+            for id in lost.key.other_parts().map(|key| BlockId { key, ..lost }) {
+                examined += 1;
+                // Unlike the demotion, this check does not lock the eviction queues.
+                if is_stored(&id) {
+                    self.demote(&id);
+                }
             }
         }
     }
@@ -431,7 +442,9 @@ impl Core {
             if entry.is_pinned() {
                 lock(&self.pins).remove(&entry.id());
             }
-            if entry.id().key.other_parts().next().is_some() {
+            // The other parts of a demoted part are demoted already, or have been stored again since.
+            let is_demoted = entry.queue_position().after_use(entry.used_at).segment == Segment::Demoted;
+            if !is_demoted && entry.id().key.other_parts().next().is_some() {
                 let mut lost_parts = lock(&self.lost_parts);
                 if lost_parts.len() < LOST_PARTS_MAX {
                     lost_parts.push(entry.id());

@@ -135,6 +135,14 @@ def test_all_loads_end_together_if_the_store_stalls(loads: Loads, cluster: list[
             node.resume()
 
 
+def test_a_load_from_a_stalled_node_does_not_hold_back_the_others(loads: Loads, monkeypatch: pytest.MonkeyPatch):
+    monkeypatch.setattr("hearth.vllm.connector.transfers.loader.FIRST_BYTES_MAX", UNIT_BYTES)
+    transfer = SegmentTransfer("", loads.keys, [list(range(1, BLOCKS + 1))])
+    loads.loader.submit([(PlannedLoad("stalled", [transfer], urgency="urgent"), [Mock()])])
+    loads.submit(("later", "normal"))
+    assert loads.wait() == [("later", BLOCKS)]
+
+
 def test_a_load_ends_before_a_missing_block_and_logs_its_trace(loads: Loads, caplog: pytest.LogCaptureFixture):
     keys = [*loads.keys[:3], os.urandom(32), *loads.keys[4:]]
     loads.submit(("request", "normal"), keys=keys, traceparent=f"00-{'a' * 32}-{'b' * 16}-01")

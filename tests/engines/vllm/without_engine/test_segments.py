@@ -215,6 +215,15 @@ def test_a_checkpoint_without_one_state_falls_back_to_an_earlier_one(engine: Cal
     assert engine("states").serve(tokens) == 592
 
 
+def test_a_checkpoint_at_the_end_of_a_lost_segment_leaves_no_gap(engine: Callable[..., Engine]):
+    first, tokens = engine("states"), prompt(1_300)
+    first.serve(tokens[:1_030])
+    client, keys = first.stored_segments(tokens)
+    assert client.remove(keys) == [True]
+    until(lambda: not any(client.exists(keys)))
+    assert [engine("states").serve(tokens) for _ in range(2)] == [0, 1_296]
+
+
 @pytest.mark.parametrize(("model", "loaded"), [("two KV heads", 512), ("sliding window", 0)])
 def test_a_part_that_vanishes_before_its_load_is_computed(engine: Callable[..., Engine], model: str, loaded: int):
     """Blocks before a window have no pages, so that model cannot compute only the missing blocks."""

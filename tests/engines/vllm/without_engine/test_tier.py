@@ -21,6 +21,7 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.lora.request import LoRARequest
+from vllm.v1.core.kv_cache_utils import generate_scheduler_kv_cache_config
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
@@ -234,6 +235,16 @@ def test_a_chunk_is_as_long_as_a_segment(layers: int, chosen: dict[str, int], ex
     cache = cache_of(engine, {f"layer {number}": attention(heads=2, head_size=128) for number in range(layers)})
     choose_chunk_length(engine, cache)
     assert build_offloading_config(engine, cache).cache.blocks_per_chunk == expected
+
+
+def test_the_scheduler_and_the_workers_choose_the_same_chunks_for_unequal_layers():
+    engine, chosen = served(block_size=16, enable_prefix_caching=True), []
+    cache = cache_of(engine, {str(size): attention("MLAAttentionSpec", head_size=size) for size in (576, 128)})
+    for known in (cache, generate_scheduler_kv_cache_config([cache])):
+        options = engine.kv_transfer_config.kv_connector_extra_config = {}
+        choose_chunk_length(engine, known)
+        chosen.append(options)
+    assert chosen == [{"blocks_per_chunk": 16}] * 2
 
 
 def test_the_connector_passes_the_request_to_tiers(monkeypatch):

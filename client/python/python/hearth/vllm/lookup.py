@@ -58,10 +58,8 @@ class ChainLookup:
     def __init__(self, client: Client, keys: list[bytes], timeout_ms: int) -> None:
         self.calls = [RetryingLookup(client, keys[batch], timeout_ms) for batch in key_batches(len(keys), client.parts)]
 
-    def is_finished(self) -> bool:
-        """Returns whether all calls have results, which `statuses` needs."""
-        return all(call.results() is not None for call in self.calls)
-
     def statuses(self) -> list[str]:
-        """Returns the slowest tier with a part of each block, or the reason why a part was not found."""
+        """Returns the slowest tier with a part of each block, or the reason why a part was not found. All calls must
+        have results.
+        """
         return list(chain(*(call.finished_results().statuses for call in self.calls)))

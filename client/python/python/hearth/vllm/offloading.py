@@ -16,7 +16,7 @@ from vllm.v1.request import Request
 
 from ..engine.segments import count_segment_blocks
 from .adapters import adapter_of
-from .releases import has_all_pages
+from .releases import begins_with_full_attention
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -45,7 +45,7 @@ def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
     options, parallel = config.kv_transfer_config.kv_connector_extra_config, config.parallel_config
     if options.keys() & {"block_size", "blocks_per_chunk"} or parallel.pipeline_parallel_size > 1:
         return
-    if has_all_pages(cache):
+    if begins_with_full_attention(cache):
         offloading = build_offloading_config(config, cache)
         block_bytes = offloading.worker_kv_bytes_per_block * (1 if offloading.replicated_layout else parallel.world_size)
         options["blocks_per_chunk"] = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)

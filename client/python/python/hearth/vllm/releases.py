@@ -84,6 +84,15 @@ def has_all_pages(cache: KVCacheConfig) -> bool:
     return [group.manager_cls.__name__ for group in cache.kv_cache_groups] == ["FullAttentionManager"]
 
 
+def begins_with_full_attention(cache: KVCacheConfig) -> bool:
+    """Returns whether there is one group of layers, and its first layer attends to all tokens. Unlike `has_all_pages`, this is
+    the same in the scheduler and in the workers, although the scheduler knows only the first of different layers in a group.
+    """
+    if FULL_ATTENTION:
+        return len(cache.kv_cache_groups) == 1 and type(layer_specs(cache, 0)[0]) in (FULL_ATTENTION, MLAAttentionSpec)
+    return has_all_pages(cache)
+
+
 def _specs(cache: KVCacheConfig, group: int) -> list[KVCacheSpec]:
     """Returns the kinds of caches in a group. Before 0.35, all its layers have the same."""
     layers = cache.kv_cache_groups[group]

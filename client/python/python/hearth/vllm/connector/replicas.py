@@ -47,7 +47,7 @@ def _kv_head_counts(config: VllmConfig) -> list[int]:
     """Returns every number of KV heads that a layer may have. The number of ranks stands for an unknown one."""
     ranks, counts = config.parallel_config.tensor_parallel_size, []
     for model in [config.model_config] + ([config.speculative_config.draft_model_config] if has_draft_model(config) else []):
-        counts.append(ranks if model.using_transformers_backend() else model.get_total_num_kv_heads())
+        counts.append(ranks if model.using_transformers_backend() else model.get_total_num_kv_heads() or ranks)
         for key, value in _numbers(model.hf_text_config.to_dict(), ""):
             if key.endswith(GROUP_SIZE_KEY):
                 counts.append(ranks)

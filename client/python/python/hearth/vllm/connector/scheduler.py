@@ -1,7 +1,6 @@
 """Scheduler part of the connector: determines which blocks can be loaded, and plans all transfers."""
 
 import time
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from itertools import compress, repeat
@@ -25,7 +24,7 @@ from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..kv_events import BlockGeometry, BlockNamer, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, check_compatibility
 from ..lookup import ChainLookup
-from ..releases import PageNumbers, PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
+from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .metrics import HearthStats
@@ -36,6 +35,7 @@ from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
 from .scheduling.save_queue import SaveQueue
 from .scheduling.shared_prefill import SharedPrefill
 from .scheduling.steps import STEPS_MAX, EngineSteps, Step
+from .scheduling.transfer_builder import TransferBuilder
 from .segment_format import SegmentFormat
 
 if TYPE_CHECKING:
@@ -141,7 +141,7 @@ class Scheduler:
         them, and no later segment can be loaded without them.
         """
         if count:
-            segments = self._look_up(self._segments, self._segment_keys(tracked, 0, count), tracked)
+            segments = self._look_up(self._segments, self._transfers.segment_keys(tracked, 0, count), tracked)
             tracked.cached_lookup = RequestLookup(0, count * self._segment_blocks, self._segment_blocks, segments)
 
     def _choose_end(self, tracked: TrackedRequest, first: int, last: int) -> int | None:
@@ -161,7 +161,7 @@ class Scheduler:
             lookup.planned_steps = -1
             ends = lookup.ends(self._dropped_blocks)
             end = ends[-1] if ends else lookup.first
-            if self._is_producer and not self._has_turn(tracked, end, last):
+            if self._is_producer and not self._has_turn(tracked, lookup.stored_end() // self._segment_blocks, end, last):
                 return None
             # Load only as much as saves time.
             lookup.chosen_end = self._cost.worthwhile(lookup.first, lookup.tiers(end), ends, time.monotonic())
@@ -170,11 +170,13 @@ class Scheduler:
     def _begin_lookup(self, tracked: TrackedRequest, first: int, last: int) -> RequestLookup:
         """Starts the lookup of all parts of the segments that overlap the blocks from `first` to `last`."""
         blocks, now = self._segment_blocks, time.monotonic()
-        segments = self._look_up(self._segments, self._segment_keys(tracked, first // blocks, ceil(last / blocks)), tracked)
+        keys = self._transfers.segment_keys(tracked, first // blocks, ceil(last / blocks))
+        segments = self._look_up(self._segments, keys, tracked)
         lookup = RequestLookup(first, last, blocks, segments, began=now, planned_steps=self._steps.count)
         if self._state_groups:
             # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates.
-            lookup.checkpoints = self._look_up(self._first_checkpoint_parts, self._block_keys(tracked, first, last), tracked)
+            keys = self._transfers.block_keys(tracked, first, last)
+            lookup.checkpoints = self._look_up(self._first_checkpoint_parts, keys, tracked)
         return lookup
 
     def _finish_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, is_new: bool) -> bool:
@@ -185,18 +187,19 @@ class Scheduler:
             return False
         if lookup.checkpoints and lookup.checkpoint_ends is None and self._checkpoints.parts > 1:
             lookup.checkpoint_ends = list(lookup.ends(self._dropped_blocks)[-CHECKPOINTS_MAX:])
-            keys = [key for end in lookup.checkpoint_ends for key in self._block_keys(tracked, end - 1, end)]
+            keys = [key for end in lookup.checkpoint_ends for key in self._transfers.block_keys(tracked, end - 1, end)]
             lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked)
             return self._finish_lookup(tracked, lookup, is_new=True)
         return True
 
-    def _has_turn(self, tracked: TrackedRequest, end: int, last: int) -> bool:
-        """Returns whether a request may start, of which the blocks from `end` to `last` are missing: either they are
-        its own to compute, or other engines do not store them fast enough.
+    def _has_turn(self, tracked: TrackedRequest, missing_segment: int, end: int, last: int) -> bool:
+        """Returns whether a request may start that can load the blocks up to `end` and needs those up to `last`: either the
+        segments from `missing_segment` on are its own to compute, or other engines do not store them fast enough.
         """
-        is_new, missing_segment = tracked.turn is None, (end + self._dropped_blocks) // self._segment_blocks
+        is_new = tracked.turn is None
         if tracked.turn is None:
-            keys, name = self._segment_keys(tracked, missing_segment, last // self._segment_blocks), tracked.request.request_id
+            name = tracked.request.request_id
+            keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
             tracked.turn = self._shared.begin(self._first_segment_parts, name, keys, missing_segment, time.monotonic())
         turn = tracked.turn
         if turn.job:
@@ -204,6 +207,9 @@ class Scheduler:
         now = time.monotonic()
         if not self._shared.may_start(turn, now):
             return False
+        if turn.is_waiting and self._state_groups:
+            # The other engine may store its checkpoint a step after its last segment.
+            missing_segment = end // self._segment_blocks
         if missing_segment < turn.first + turn.stored and now < turn.load_by:
             # Look up what others have stored meanwhile.
             tracked.lookup = None
@@ -236,16 +242,17 @@ class Scheduler:
         checkpoint = []
         if self._state_groups:
             states = {group: pages[group][end * self._pages_per_block[group] - 1] for group in self._state_groups}
-            checkpoint = self._checkpoint_transfers(tracked, pages, states, wanted)
+            checkpoint = self._transfers.checkpoint(tracked, pages, states, wanted)
             segments = segments[:-1] if blocks > 1 else segments
-        transfers = [self._segment_transfer(tracked, pages, segments, wanted)] if segments else []
+        transfers = [self._transfers.segments(tracked, pages, segments, wanted)] if segments else []
         tier = slowest_tier(tier for run_end, tier in lookup.tiers(end) if run_end > first)
         seconds = self._cost.compute.seconds(first * self._block_tokens, end * self._block_tokens)
         tracked.load = RequestLoad((transfers or checkpoint)[0].pages[0], tier, seconds and seconds / (end - first))
         urgency = tracked.hints.urgency(request.priority)
         self._loads.append(PlannedLoad(request.request_id, transfers + checkpoint, seconds, urgency))
-        for transfer in transfers:
+        for transfer in transfers + checkpoint[:1]:
             self._used_blocks.add(transfer.keys)
+        for transfer in transfers:
             # A restarted node has blocks without their names.
             self._namer.name_segments(self._segments, request, transfer.depth, transfer.keys)
 
@@ -367,6 +374,8 @@ class Scheduler:
         self._namer = BlockNamer(config.model_config.served_model_name, self._geometry)
         if settings.enable_kv_events and config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events:
             self._stored_events = StoredBlockEvents(self._geometry, self._format.shard_count, settings.locality)
+        groups = self._groups, self._state_groups
+        self._transfers = TransferBuilder(self._geometry, *groups, self._pages_per_block, self._weights)
         self._create_clients(self._format)
         self._stats.count(token_bytes=round(sum(worker.block_bytes / worker.replicas for worker in workers) / self._block_tokens))
         traits = workers[0].traits | self._weights.traits() | {"tokens of a segment": str(self._geometry.segment_tokens)}
@@ -414,10 +423,10 @@ class Scheduler:
         if tracked.hints and self._format and not tracked.is_stale:
             # The last token is never computed.
             blocks = min((request.num_tokens - 1) // self._block_tokens, self._hashed(request))
-            keys = self._segment_keys(tracked, 0, blocks // self._segment_blocks)
+            keys = self._transfers.segment_keys(tracked, 0, blocks // self._segment_blocks)
             self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
             if self._state_groups:
-                block_keys, after = self._block_keys(tracked, 0, blocks), (self._segments, keys)
+                block_keys, after = self._transfers.block_keys(tracked, 0, blocks), (self._segments, keys)
                 self._finished_hints.execute(tracked.hints, self._checkpoints, block_keys, self._block_tokens, 1, after)
         for end, first in tracked.save_queue.skipped.items() if tracked.save_queue else ():
             self._count_skipped(end - first)
@@ -453,7 +462,7 @@ class Scheduler:
         request, transfers = tracked.request, []
         computed = min(min(end, self._hashed(request)) // self._segment_blocks, save_queue.end + KEYS_MAX)
         for first, last in save_queue.take(computed, min(free_segments, KEYS_MAX)):
-            transfer = self._segment_transfer(tracked, self.page_tables.of(request.request_id), range(first, last))
+            transfer = self._transfers.segments(tracked, self.page_tables.of(request.request_id), range(first, last))
             if not all(map(all, transfer.pages)):
                 # Groups with a sliding window have released the pages behind it.
                 self._count_skipped(last - first)
@@ -463,7 +472,7 @@ class Scheduler:
             self._used_blocks.add(transfer.keys)
             self._namer.name_segments(self._segments, request, first, transfer.keys)
             if self._stored_events:
-                parent = self._segment_keys(tracked, first - 1, first)[0] if first else None
+                parent = self._transfers.segment_keys(tracked, first - 1, first)[0] if first else None
                 self._stored_events.expect_segments(request, first, transfer.keys, parent)
         return transfers
 
@@ -472,7 +481,7 @@ class Scheduler:
         if not missing:
             return
         first, now = missing[0][0], time.monotonic()
-        segment = self._segment_transfer(tracked, self.page_tables.of(tracked.request.request_id), range(first, first + 1))
+        segment = self._transfers.segments(tracked, self.page_tables.of(tracked.request.request_id), range(first, first + 1))
         is_running = now < self._repairs.get(segment.keys[0], -inf) + REPAIR_SECONDS
         # A group with a sliding window has no pages behind it.
         if is_running or not all(map(all, segment.pages)):
@@ -499,7 +508,8 @@ class Scheduler:
                 if page and not is_within_block and tokens > tracked.loaded and end <= self._hashed(tracked.request):
                     states.setdefault(end, {})[group] = page
             for end, state_pages in states.items():
-                checkpoint = self._checkpoint_transfers(tracked, self.page_tables.of(name), state_pages, range(end))
+                checkpoint = self._transfers.checkpoint(tracked, self.page_tables.of(name), state_pages, range(end))
+                self._used_blocks.add(checkpoint[0].keys)
                 transfers += [transfer for transfer in checkpoint if all(map(all, transfer.pages))]
         return transfers
 
@@ -520,59 +530,3 @@ class Scheduler:
     def _hashed(self, request: "Request") -> int:
         """Returns the number of blocks whose keys are known."""
         return len(request.block_hashes) * self._hash_tokens // self._block_tokens
-
-    def _block_keys(self, tracked: TrackedRequest, first: int, end: int, blocks: int = 1) -> list[bytes]:
-        """Returns the keys of the runs of `blocks` blocks from run `first` to `end`, as far as they are known."""
-        hashes = self._geometry.hashes(tracked.request, first, end, blocks)
-        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
-
-    def _segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
-        return self._block_keys(tracked, first_segment, end_segment, self._segment_blocks)
-
-    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[list[int]]:
-        """Returns the pages of some blocks in each group with attention. Blocks that are not `wanted` have page 0."""
-        first, end, numbers = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop), []
-        for group in self._groups:
-            per_block = self._pages_per_block[group]
-            before, after = ([0] * (count * per_block) for count in (first - blocks.start, blocks.stop - end))
-            numbers.append(before + pages[group][first * per_block : end * per_block] + after)
-        return numbers
-
-    def _segment_transfer(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
-    ) -> SegmentTransfer:
-        """Returns a transfer of some segments, with the pages of the `wanted` blocks; by default of all."""
-        blocks = range(segments.start * self._segment_blocks, segments.stop * self._segment_blocks)
-        return SegmentTransfer(
-            tracked.request.request_id,
-            self._segment_keys(tracked, segments.start, segments.stop),
-            self._page_numbers(pages, blocks, wanted or blocks),
-            self._segment_blocks,
-            segments.start,
-            weights=self._weights.name,
-            traceparent=tracked.traceparent,
-        )
-
-    def _checkpoint_transfers(
-        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
-    ) -> list[SegmentTransfer]:
-        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with one."""
-        end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
-        ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._block_tokens)
-        key = self._block_keys(tracked, end - 1, end)
-        self._used_blocks.add(key)
-        transfer = partial(
-            SegmentTransfer,
-            tracked.request.request_id,
-            key,
-            depth=depth,
-            retention=retention,
-            is_checkpoint=True,
-            weights=self._weights.name,
-            traceparent=tracked.traceparent,
-        )
-        transfers = [transfer([[page]], cache=1 + self._state_groups.index(group)) for group, page in states.items()]
-        if self._segment_blocks > 1:
-            tail = range(depth * self._segment_blocks, end)
-            transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
-        return transfers

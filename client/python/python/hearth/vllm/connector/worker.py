@@ -109,17 +109,18 @@ class Worker:
         step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
         save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
         load_bytes = min(half_bytes, 2 * loader.REQUESTED_BYTES_MAX)
-        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
+        # Loads have connections of their own, so that no get waits behind a put.
+        self._load_client, self._save_client = (Client(self._settings.addr, tls_dir=self._settings.tls_dir) for _ in range(2))
         if instance := self._settings.instance:
             rank = self._config.parallel_config.data_parallel_index
-            self._client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
+            self._load_client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
         stream = CopyStream(device, max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2)))
         self._loader = loader.SegmentLoader(caches, StagingBuffer(load_bytes, device), stream, self._settings.load_timeout_ms)
         # The worker saves only its share of a step.
         batch_bytes = step_bytes // self.registration.replicas + least_bytes
         stream = CopyStream(device, max(*sizes, min(batch_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)))
         staging, timeout_ms = StagingBuffer(save_bytes, device), self._settings.save_timeout_ms
-        self._saver = saver.SegmentSaver(self._client, caches, staging, stream, self._stats, timeout_ms)
+        self._saver = saver.SegmentSaver(self._save_client, caches, staging, stream, self._stats, timeout_ms)
         self._caches, self._save_bytes = caches, staging.size_bytes
 
     def begin_step(self, plan: TransferPlan) -> None:
@@ -136,7 +137,7 @@ class Worker:
         assert self._format is not None, "the scheduler plans transfers only after the format"
         transfers = [transfer for transfer in load.transfers if transfer.cache in self._caches]
         parts, rank = self._format.parts, self.registration.rank
-        clients = [transfer.client_for(self._client, self._format, parts[rank, transfer.cache]) for transfer in transfers]
+        clients = [transfer.client_for(self._load_client, self._format, parts[rank, transfer.cache]) for transfer in transfers]
         return replace(load, transfers=transfers), clients
 
     def save(self, plan: TransferPlan) -> None:
@@ -165,7 +166,7 @@ class Worker:
             key_blocks = list(chain(*([transfer.key_blocks] * len(transfer.keys) for transfer in transfers)))
             loaded, missing = sum(key_blocks[: result.keys]), sum(key_blocks[result.keys :])
             self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
-            if ATTENTION in self._caches:
+            if ATTENTION in self._caches and result.seconds is not None:
                 self._measured.append(LoadMeasurement(request, loaded, result.seconds))
             finished.add(request)
             if missing and has_all_pages(self._cache):
@@ -204,7 +205,8 @@ class Worker:
             self._caches = {}
             self._loader.close()
             self._saver.close()
-            self._client.close()
+            self._load_client.close()
+            self._save_client.close()
 
 
 def _pinned_size(size_bytes: int) -> int:

@@ -56,18 +56,22 @@ class RequestLookup:
         runs = self.runs()
         return runs[: next((index for index, (_, status) in enumerate(runs) if status not in TIERS_FASTEST_FIRST), len(runs))]
 
+    def stored_end(self) -> int:
+        """Returns the start of the first missing segment."""
+        runs = self.stored_runs()
+        return runs[-1][0] if runs else self.first // self.segment_blocks * self.segment_blocks
+
     def ends(self, dropped_blocks: int) -> Sequence[int]:
         """Returns the positions at which the request could continue after a load, in ascending order. `dropped_blocks` at the
         end of the stored segments cannot be used.
         """
-        blocks, runs = self.segment_blocks, self.stored_runs()
+        blocks, stored_end = self.segment_blocks, self.stored_end()
         start = self.first // blocks * blocks
-        stored_end = runs[-1][0] if runs else start
         if self.checkpoints is None:
             end = min(stored_end - dropped_blocks, self.last)
             return [*range(start + blocks, end, blocks), end] if end > self.first else []
-        # A checkpoint has the blocks of its own segment.
-        reach = stored_end + blocks if blocks > 1 else stored_end - dropped_blocks
+        # A checkpoint has the blocks of its own segment. If that is complete and missing, the request computes and stores it.
+        reach = stored_end + blocks - 1 if blocks > 1 else stored_end - dropped_blocks
         positions = range(self.first + 1, self.last + 1) if self.checkpoint_ends is None else self.checkpoint_ends
         found = zip(positions, self.checkpoints.statuses(), strict=True)
         return [end for end, status in found if status in TIERS_FASTEST_FIRST and end <= reach]

@@ -2,7 +2,8 @@
 
 An engine claims the first missing block of a prompt before it computes it. In each step, it claims the first block of the
 next step, and it stores the claimed block of the step last: others that wait for it then find all blocks of the step. They
-wait as long as blocks arrive fast enough, and then compute the rest. A block is the first part of a segment here.
+wait as long as blocks arrive fast enough, and then compute the rest. The blocks of this module are those of Hearth that
+engines claim: the first part of each segment.
 """
 
 import hashlib

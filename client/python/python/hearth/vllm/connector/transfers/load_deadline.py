@@ -10,8 +10,9 @@ SLACK = 0.25
 """Part of the time to compute a prompt that a load without result may cost."""
 SLACK_SECONDS_MIN = 0.1
 """Time that a load of any size may take. Shorter delays are normal on a busy host."""
-COMPUTE_BYTES_PER_SECOND = 256 << 20
-"""The speed at which a worker is assumed to compute its cache until the engine has measured it. Most GPUs are faster."""
+COMPUTE_BYTES_PER_SECOND = 1 << 30
+"""The speed at which a worker is assumed to compute its cache until the engine has measured it. It is that of a fast GPU, so that
+a slow store cannot keep a request waiting for longer than it would take to compute."""
 WAIT_FACTORS = {"urgent": 0, "normal": 1, "background": 4}
 """Later loads overtake a load for this multiple of its time to compute, so that none waits for ever."""
 

@@ -26,10 +26,14 @@ from .staging import CopyStream, StagingBuffer
 
 log = logging.getLogger("hearth")
 
-BATCH_BYTES = 32 << 20
+BATCH_BYTES = 64 << 20
 """Size of one get and of one copy to the device. The first batches of a load are copied while others are in flight."""
 REQUESTED_BYTES_MAX = 256 << 20
-"""Limit of the bytes that are requested at a time, which a more urgent load has to wait for."""
+"""Limit of the bytes that a load and those before it have requested at a time."""
+FIRST_BYTES_MAX = 64 << 20
+"""Limit of the bytes that a load requests before any has arrived, so that loads from a stalled node leave staging memory."""
+STALL_SECONDS = 0.05
+"""Time without progress after which a load no longer holds back later ones, whose blocks may be on another node."""
 POLL_SECONDS = 0.001
 """Interval at which the thread checks events of the device. Waiting for one would delay all other loads."""
 
@@ -43,8 +47,8 @@ class LoadResult:
     """Number of keys that were loaded without a gap, counted over all transfers."""
     size_bytes: int
     """Size of the blocks that have arrived."""
-    seconds: float
-    """The duration, without waits for the engine and behind other loads."""
+    seconds: float | None
+    """The duration, without waits for the engine and behind other loads; `None` if nothing was requested."""
 
 
 @dataclass(eq=False)
@@ -62,6 +66,11 @@ class RunningLoad:
     requested: int = 0
     """End of the requested keys."""
     size_bytes: int = 0
+    """Size of the blocks that have arrived."""
+    requested_bytes: int = 0
+    """Size of the gets without a result."""
+    active_at: float = 0
+    """When blocks last arrived, or were requested after a pause."""
     jobs: list[Job] = field(default_factory=list)
     """The gets without a result, from the oldest on."""
     copies: int = 0
@@ -100,7 +109,7 @@ class SegmentLoader:
         self._loads: list[RunningLoad] = []
         self._batches: dict[Job, LoadBatch] = {}
         self._copies: deque[tuple[torch.Event | None, LoadBatch]] = deque()
-        self._requested_bytes, self._arrived_at = 0, 0.0
+        self._arrived_at = 0.0
         self._failed_loads = FailedLoads()
         self._thread = Thread(target=self._run, name="hearth-loads", daemon=True)
         self._thread.start()
@@ -141,7 +150,7 @@ class SegmentLoader:
                 # For example, the device has no memory left. Requests must not wait for ever.
                 log.exception("loads from Hearth failed, so the engine computes their blocks")
                 self._fail_all()
-                continue
+                timeout = None
             if self._wake_fd in _wait_for_any([self._wake_fd, self._queue.fileno()], timeout):
                 os.eventfd_read(self._wake_fd)
         self._fail_all()
@@ -165,41 +174,49 @@ class SegmentLoader:
             elif load.deadline is None and _has_passed(load.start_event):
                 size_bytes = sum(len(each.keys) * self._key_bytes(each) for each in load.planned.transfers)
                 load.deadline = LoadDeadline(size_bytes, load.planned.compute_seconds, self._timeout_ms / 1_000, time.monotonic())
-        started = [(load.deadline, load) for load in self._loads if load.deadline]
-        for _, load in sorted(started, key=lambda each: each[0].rank(each[1].planned.urgency)):
-            if not self._request(load):
-                break
+        self._request_in_order(now)
         for load in [load for load in self._loads if load.requested >= load.end and not load.jobs and not load.copies]:
             self._finish(load)
         if self._copies or any(load.deadline is None for load in self._loads):
             return POLL_SECONDS
         deadlines = [load.deadline.at for load in self._loads if load.deadline]
-        return max(POLL_SECONDS, min(deadlines) - time.monotonic()) if deadlines else None
+        return min(STALL_SECONDS / 2, max(POLL_SECONDS, min(deadlines) - time.monotonic())) if deadlines else None
 
-    def _request(self, load: RunningLoad) -> bool:
-        """Requests the next batches of a load. Returns whether there is space for those of another one."""
+    def _request_in_order(self, now: float) -> None:
+        """Requests the next batches of the loads by their priority."""
+        started, ahead_bytes = [(load.deadline, load) for load in self._loads if load.deadline], 0
+        for _, load in sorted(started, key=lambda each: each[0].rank(each[1].planned.urgency)):
+            own_bytes_max = REQUESTED_BYTES_MAX if load.size_bytes else FIRST_BYTES_MAX
+            self._request(load, min(own_bytes_max, REQUESTED_BYTES_MAX - ahead_bytes))
+            if not load.jobs or now < load.active_at + STALL_SECONDS:
+                if load.requested < load.end:
+                    return
+                ahead_bytes += load.requested_bytes
+
+    def _request(self, load: RunningLoad, bytes_max: int) -> None:
+        """Requests batches of a load until `bytes_max` are in flight or the staging memory is full."""
         end = 0
         for transfer, client in zip(load.planned.transfers, load.clients, strict=True):
             first, end, key_bytes = end, end + len(transfer.keys), self._key_bytes(transfer)
             while load.requested < min(end, load.end):
                 count = min(end - load.requested, max(1, self._stream.batch_bytes // key_bytes), KEYS_MAX)
-                if self._requested_bytes >= REQUESTED_BYTES_MAX or (rows := self._staging.take(count, key_bytes)) is None:
-                    return False
+                if load.requested_bytes >= bytes_max or (rows := self._staging.take(count, key_bytes)) is None:
+                    return
                 piece = transfer.cut(load.requested - first, load.requested - first + len(rows))
                 job = client.submit_get(
                     piece.keys, rows.numpy(), deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
                 )
                 self._batches[job] = LoadBatch(load, load.requested, piece, rows, time.monotonic())
-                self._requested_bytes += rows.numel()
+                load.active_at = load.active_at if load.jobs else time.monotonic()
+                load.requested_bytes += rows.numel()
                 load.requested += len(rows)
                 load.jobs.append(job)
-        return True
 
     def _receive(self, job: Job, now: float) -> None:
         """Copies the blocks of a get to their pages, up to the first missing one."""
         batch = self._batches.pop(job)
         load, count = batch.load, job.result().prefix
-        self._requested_bytes -= batch.rows.numel()
+        load.requested_bytes -= batch.rows.numel()
         load.jobs.remove(job)
         if count < len(batch.rows) and batch.first + count < load.end:
             self._failed_loads.check(load.planned.request, job)
@@ -217,6 +234,7 @@ class SegmentLoader:
         own = batch.load.deadline
         assert own is not None, "a load has a deadline before its first get"
         batch.load.size_bytes += size_bytes
+        batch.load.active_at = now
         own.record_progress(size_bytes, now)
         since, self._arrived_at = max(self._arrived_at, batch.requested_at), now
         for load in self._loads:
@@ -233,7 +251,8 @@ class SegmentLoader:
 
     def _finish(self, load: RunningLoad) -> None:
         self._loads.remove(load)
-        seconds = time.monotonic() - load.deadline.began - load.deadline.waited_seconds if load.deadline else 0
+        deadline = load.deadline
+        seconds = time.monotonic() - deadline.began - deadline.waited_seconds if deadline and load.requested else None
         self._results.append(LoadResult(load.planned, load.end, load.size_bytes, seconds))
 
     def _fail_all(self) -> None:
@@ -244,7 +263,7 @@ class SegmentLoader:
             self._stream.synchronize()
         except RuntimeError:
             log.exception("the device has failed")
-        self._queue, self._requested_bytes = CompletionQueue(), 0
+        self._queue = CompletionQueue()
         self._batches.clear()
         self._copies.clear()
         self._staging.release_all()

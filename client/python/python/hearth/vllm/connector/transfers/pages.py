@@ -37,7 +37,7 @@ class CacheAllocation:
         offsets = np.concatenate([np.arange(run.offset, run.offset + run.size, unit_bytes) for run in runs])
         strides = np.repeat([run.stride for run in runs], counts)
         arrays = self.columns, offsets // unit_bytes, strides // unit_bytes
-        self._columns, self._offsets, self._strides = (_to_device(array, memory.device) for array in arrays)
+        self._columns, self._offsets, self._strides = (torch.from_numpy(array).to(memory.device) for array in arrays)
 
     def index(self, pages: torch.Tensor) -> torch.Tensor:
         """Returns the positions of all units of some blocks. *Shape* of `pages`: blocks, and the page numbers of one."""
@@ -53,7 +53,7 @@ class CachePages:
     """The layers of a worker that are stored together. A block has each of their pages in the order of its memory.
 
     vLLM allocates all layers as one buffer, so one indexed copy serves all layers, groups and requests. Layers in separate
-    allocations take one for each. All operations are queued in the current stream, and none waits for the device.
+    allocations take one for each. All operations are queued in the current stream.
     """
 
     def __init__(self, groups: list[list[torch.Tensor]], pages_per_block: list[int]) -> None:
@@ -77,7 +77,10 @@ class CachePages:
 
     def gather(self, pages: Sequence[list[int]], buffer: torch.Tensor) -> None:
         """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
-        numbers = _to_device(self._by_block(pages), self.device)
+        numbers = torch.from_numpy(self._by_block(pages))
+        if self.device.type != "cpu":
+            # A copy from memory that is not pinned may make the engine's thread wait for its stream.
+            numbers = numbers.pin_memory().to(self.device, non_blocking=True)
         if len(self._allocations) == 1:
             (allocation,) = self._allocations
             torch.index_select(allocation.units, 0, allocation.index(numbers), out=allocation.as_units(buffer))
@@ -90,12 +93,13 @@ class CachePages:
     def scatter(self, buffer: torch.Tensor, pages: Sequence[list[int]]) -> None:
         """Copies the blocks in a buffer to their pages. It never writes page 0, which all requests share."""
         by_block = self._by_block(pages)
-        numbers, rows = _to_device(by_block, self.device), buffer.view(-1, self.block_bytes)
+        # The numbers are not pinned: while a step is queued, PyTorch would allocate new pinned memory for every batch.
+        numbers, rows = torch.from_numpy(by_block).to(self.device, non_blocking=True), buffer.view(-1, self.block_bytes)
         for allocation in self._allocations:
             index, units = allocation.index(numbers), allocation.as_units(rows[:, allocation.bytes_in_block].contiguous())
             if not by_block.all():
                 # Selected on the host, because a mask on the device would make this thread wait for it.
-                wanted = _to_device(np.flatnonzero(by_block[:, allocation.columns]), self.device)
+                wanted = torch.from_numpy(np.flatnonzero(by_block[:, allocation.columns])).to(self.device, non_blocking=True)
                 index, units = index.index_select(0, wanted), units.index_select(0, wanted)
             allocation.units.index_copy_(0, index, units)
 
@@ -122,8 +126,3 @@ def _runs(cache: torch.Tensor, column: int) -> list[PageRun]:
             offsets = [index * stride + offset for index in range(count) for offset in offsets]
     scale = cache.element_size()
     return [PageRun(column, offset * scale, cache.stride(0) * scale, size * scale) for offset in offsets]
-
-
-def _to_device(numbers: np.ndarray, device: torch.device) -> torch.Tensor:
-    tensor = torch.from_numpy(numbers)
-    return tensor if device.type == "cpu" else tensor.pin_memory().to(device, non_blocking=True)

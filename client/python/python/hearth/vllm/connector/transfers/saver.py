@@ -4,9 +4,10 @@ The device copies blocks directly after the step that has computed them. The eng
 and never waits for the store. A thread waits for the copies and stores the blocks.
 """
 
+import logging
 import time
 from collections.abc import Iterator, Mapping
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, compress
 
@@ -20,6 +21,8 @@ from ..scheduling.shared_prefill import SETTLE_SECONDS
 from ..segment_format import SegmentFormat, WorkerPart
 from .pages import CachePages
 from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
+
+log = logging.getLogger("hearth")
 
 PUT_BYTES = 64 << 20
 """Size of one put. The client checksums all blocks of a put before it sends the first."""
@@ -85,7 +88,7 @@ class SegmentSaver:
         staged = [save for transfer, part in ordered for save in self._stage(transfer, part)]
         batches = [(self._stream.to_host([save.blocks for save in batch]), batch) for batch in self._batches(staged)]
         if batches:
-            self._sender.submit(self._send, batches, segment_format)
+            self._sender.submit(self._send, batches, segment_format).add_done_callback(_log_failure)
 
     def process_completions(self) -> None:
         """Releases the memory of completed puts, and records their results."""
@@ -196,6 +199,11 @@ class SegmentSaver:
         )
         self._sent[job] = save, put
         job.notify(self._queue)
+
+
+def _log_failure(sending: Future[None]) -> None:
+    if error := sending.exception():
+        log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
 
 
 def _pages_at(transfer: SegmentTransfer, positions: range) -> list[list[int]]:

@@ -1,0 +1,84 @@
+"""The keys and the page numbers of a request's segments and checkpoints. The scheduler decides which to transfer."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from ...kv_events import BlockGeometry
+from ...releases import PageNumbers
+from ...weight_changes import EngineWeights
+from ..plan import SegmentTransfer
+from .request_state import TrackedRequest
+
+
+class TransferBuilder:
+    """Builds the transfers of one engine. `pages` are a request's page numbers in each group of layers."""
+
+    def __init__(
+        self,
+        geometry: BlockGeometry,
+        groups: list[int],
+        state_groups: list[int],
+        pages_per_block: dict[int, int],
+        weights: EngineWeights,
+    ) -> None:
+        """`groups` are the groups of layers with attention, and `pages_per_block` has an entry for every group."""
+        self._geometry, self._segment_blocks = geometry, geometry.segment_blocks
+        self._groups, self._state_groups = groups, state_groups
+        self._pages_per_block = pages_per_block
+        self._weights = weights
+
+    def block_keys(self, tracked: TrackedRequest, first: int, end: int, blocks: int = 1) -> list[bytes]:
+        """Returns the keys of the runs of `blocks` blocks from run `first` to `end`, as far as they are known."""
+        hashes = self._geometry.hashes(tracked.request, first, end, blocks)
+        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
+
+    def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
+        """Returns the keys of segments, as far as they are known."""
+        return self.block_keys(tracked, first_segment, end_segment, self._segment_blocks)
+
+    def segments(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
+    ) -> SegmentTransfer:
+        """Returns a transfer of some segments, with the pages of the `wanted` blocks; by default of all."""
+        blocks = range(segments.start * self._segment_blocks, segments.stop * self._segment_blocks)
+        return SegmentTransfer(
+            tracked.request.request_id,
+            self.segment_keys(tracked, segments.start, segments.stop),
+            self._page_numbers(pages, blocks, wanted or blocks),
+            self._segment_blocks,
+            segments.start,
+            weights=self._weights.name,
+            traceparent=tracked.traceparent,
+        )
+
+    def checkpoint(
+        self, tracked: TrackedRequest, pages: Sequence[PageNumbers], states: dict[int, int], wanted: range
+    ) -> list[SegmentTransfer]:
+        """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with one."""
+        end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
+        ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._geometry.block_tokens)
+        key = self.block_keys(tracked, end - 1, end)
+        transfer = partial(
+            SegmentTransfer,
+            tracked.request.request_id,
+            key,
+            depth=depth,
+            retention=retention,
+            is_checkpoint=True,
+            weights=self._weights.name,
+            traceparent=tracked.traceparent,
+        )
+        transfers = [transfer([[page]], cache=1 + self._state_groups.index(group)) for group, page in states.items()]
+        if self._segment_blocks > 1:
+            tail = range(depth * self._segment_blocks, end)
+            transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
+        return transfers
+
+    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[list[int]]:
+        """Returns the pages of some blocks in each group with attention. Blocks that are not `wanted` have page 0."""
+        first, end, numbers = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop), []
+        for group in self._groups:
+            per_block = self._pages_per_block[group]
+            before, after = ([0] * (count * per_block) for count in (first - blocks.start, blocks.stop - end))
+            numbers.append(before + pages[group][first * per_block : end * per_block] + after)
+        return numbers
