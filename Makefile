@@ -46,7 +46,7 @@ DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
 .PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
-.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
+.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
@@ -59,6 +59,7 @@ help:
 	@echo "make test-python  tests the Python package with real nodes (needs PyPI)"
 	@echo "make test-adapters  tests the adapters for vLLM, SGLang and LMCache without a model (needs PyPI, 7 GB)"
 	@echo "make test-vllm-restart  restarts a real vLLM, which loads its prompt (needs PyPI, 6 GB)"
+	@echo "make test-gpu-host  runs vLLM's scheduler and the connector on a model of eight GPUs (needs PyPI, 6 GB)"
 	@echo "make agents        agents on two engines with a small model, behind the gateway (needs PyPI, 6 GB)"
 	@echo "make test-engines  tests with Dynamo's indexer, vLLM, SGLang and LMCache (needs PyPI, 7 GB)"
 	@echo "make test-releases  tests the last releases of vLLM, SGLang and LMCache (needs PyPI, 10 GB, an hour)"
@@ -239,11 +240,20 @@ test-vllm-adapter: vllm-environment
 test-vllm-restart: vllm-environment
 	$(VLLM_TESTS) "test_kinds.py::test_a_restarted_engine_loads_its_prompt[attention to all tokens]"
 
-# Restarts vLLM if the adapter, the client, the protocol or the engine's flags have changed since the test last passed here.
+# Runs the connector on a model of a host with eight GPUs (docs/internals/gpu-host-model.md).
+test-gpu-host: vllm-environment
+	$(VLLM_TESTS) gpu_host $(PYTEST_FLAGS)
+
+# Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
+gpu-host-figures: vllm-environment
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests "$(VLLM_DIR)/venv/bin/python" -m gpu_host $(MODEL_FLAGS)
+
+# Restarts vLLM and runs that model if the adapter, the client, the protocol or the engine's flags have changed since the
+# tests last passed here.
 # With the variable MAKE in a call of if_changed.sh, `make --dry-run` would run the script and record a pass.
 test-vllm-changed:
 	scripts/if_changed.sh "$(VLLM_DIR)/passed-restart" client fabric proto cli/src/commands/engine.rs tests/engines/vllm \
-		-- make test-vllm-restart
+		-- make test-vllm-restart test-gpu-host
 
 # Tests SGLang's cache and its controller without a GPU or a model. SGLang compiles a module for this in the first run.
 test-sglang: setup-python-dev vllm-environment

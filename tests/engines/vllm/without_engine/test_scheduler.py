@@ -263,7 +263,7 @@ def test_with_context_parallelism_a_page_number_covers_the_tokens_of_all_ranks(c
     request = Request("request", PROMPT, SamplingParams(), None, block_hasher=lambda _: keys)
     loadable(scheduler, request)
     (move,) = step(scheduler, request, 0, len(PROMPT) - 2)
-    assert (move.keys, move.pages) == (keys[:-1], [[1, 2, 3, 4, 5]])
+    assert (move.keys, list(map(list, move.pages))) == (keys[:-1], [[1, 2, 3, 4, 5]])
     scheduler.close()
 
 

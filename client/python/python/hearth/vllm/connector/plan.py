@@ -1,5 +1,6 @@
 """Messages between the scheduler part and the worker parts of the connector."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorMetadata, KVConnectorWorkerMetadata
@@ -27,7 +28,7 @@ class SegmentTransfer:
 
     request: str
     keys: list[bytes]
-    pages: list[list[int]]
+    pages: list[Sequence[int]]
     """The page numbers of each group of layers, with the same number of pages per block. Page 0 stands for one that is
     not needed."""
     key_blocks: int = 1
@@ -71,6 +72,15 @@ class PlannedLoad:
     """Time to compute the blocks instead, if it is known."""
     urgency: Urgency = "normal"
     """Its priority among the loads of a worker, and in the queues of nodes."""
+
+    def count_blocks(self, keys: int) -> tuple[int, int]:
+        """Returns the number of the engine's blocks under the first `keys` keys of all transfers, and under the others."""
+        before = after = 0
+        for transfer in self.transfers:
+            count = min(keys, len(transfer.keys))
+            before, after = before + count * transfer.key_blocks, after + (len(transfer.keys) - count) * transfer.key_blocks
+            keys -= count
+        return before, after
 
 
 @dataclass

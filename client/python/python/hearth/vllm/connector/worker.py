@@ -163,8 +163,7 @@ class Worker:
         finished, failed = set(), set()
         for result in self._loader.take_results():
             request, transfers = result.planned.request, result.planned.transfers
-            key_blocks = list(chain(*([transfer.key_blocks] * len(transfer.keys) for transfer in transfers)))
-            loaded, missing = sum(key_blocks[: result.keys]), sum(key_blocks[result.keys :])
+            loaded, missing = result.planned.count_blocks(result.keys)
             self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
             if ATTENTION in self._caches and result.seconds is not None:
                 self._measured.append(LoadMeasurement(request, loaded, result.seconds))

@@ -96,7 +96,7 @@ class RequestLookup:
 class RequestLoad:
     """A load that has not ended in all workers."""
 
-    pages: list[int]
+    pages: Sequence[int]
     """The pages of its first group of layers."""
     tier: str
     """The slowest tier that has one of its blocks."""

@@ -1,5 +1,6 @@
 """The keys and the page numbers of a request's segments and checkpoints. The scheduler decides which to transfer."""
 
+from array import array
 from collections.abc import Sequence
 from functools import partial
 
@@ -74,11 +75,13 @@ class TransferBuilder:
             transfers.append(transfer(self._page_numbers(pages, tail, wanted), key_blocks=len(tail)))
         return transfers
 
-    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[list[int]]:
+    def _page_numbers(self, pages: Sequence[PageNumbers], blocks: range, wanted: range) -> list[Sequence[int]]:
         """Returns the pages of some blocks in each group with attention. Blocks that are not `wanted` have page 0."""
-        first, end, numbers = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop), []
+        first, end = max(blocks.start, wanted.start), min(blocks.stop, wanted.stop)
+        numbers: list[Sequence[int]] = []
         for group in self._groups:
             per_block = self._pages_per_block[group]
             before, after = ([0] * (count * per_block) for count in (first - blocks.start, blocks.stop - end))
-            numbers.append(before + pages[group][first * per_block : end * per_block] + after)
+            # Unlike a list, an array reaches the workers without an object for each number.
+            numbers.append(array("i", before + pages[group][first * per_block : end * per_block] + after))
         return numbers

@@ -75,7 +75,7 @@ class CachePages:
             self._allocations.append(CacheAllocation(memory, list(runs), unit_bytes, self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
 
-    def gather(self, pages: Sequence[list[int]], buffer: torch.Tensor) -> None:
+    def gather(self, pages: Sequence[Sequence[int]], buffer: torch.Tensor) -> None:
         """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
         numbers = torch.from_numpy(self._by_block(pages))
         if self.device.type != "cpu":
@@ -90,7 +90,7 @@ class CachePages:
             units = allocation.units.index_select(0, allocation.index(numbers))
             rows[:, allocation.bytes_in_block] = units.view(torch.uint8).view(len(rows), -1)
 
-    def scatter(self, buffer: torch.Tensor, pages: Sequence[list[int]]) -> None:
+    def scatter(self, buffer: torch.Tensor, pages: Sequence[Sequence[int]]) -> None:
         """Copies the blocks in a buffer to their pages. It never writes page 0, which all requests share."""
         by_block = self._by_block(pages)
         # The numbers are not pinned: while a step is queued, PyTorch would allocate new pinned memory for every batch.
@@ -103,7 +103,7 @@ class CachePages:
                 index, units = index.index_select(0, wanted), units.index_select(0, wanted)
             allocation.units.index_copy_(0, index, units)
 
-    def _by_block(self, pages: Sequence[list[int]]) -> np.ndarray:
+    def _by_block(self, pages: Sequence[Sequence[int]]) -> np.ndarray:
         """*Shape* of the result: blocks, and the page numbers of all groups for one."""
         groups = zip(pages, self._pages_per_block, strict=True)
         arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]

@@ -6,7 +6,7 @@ and never waits for the store. A thread waits for the copies and stores the bloc
 
 import logging
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import chain, compress
@@ -206,7 +206,7 @@ def _log_failure(sending: Future[None]) -> None:
         log.error("blocks were not saved, and their staging memory stays in use", exc_info=error)
 
 
-def _pages_at(transfer: SegmentTransfer, positions: range) -> list[list[int]]:
+def _pages_at(transfer: SegmentTransfer, positions: range) -> Sequence[Sequence[int]]:
     """Returns the page numbers of some keys in each group of layers."""
     if len(positions) == len(transfer.keys):
         return transfer.pages

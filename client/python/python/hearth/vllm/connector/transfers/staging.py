@@ -17,7 +17,7 @@ class StagedBlocks:
     """Some blocks of a cache, and their staging memory."""
 
     cache: CachePages
-    pages: Sequence[list[int]]
+    pages: Sequence[Sequence[int]]
     """The page numbers of each group of layers."""
     rows: torch.Tensor
 
@@ -109,7 +109,7 @@ class CopyStream:
         self._last_copy_to_host = self._stream.record_event()
         return self._last_copy_to_host
 
-    def to_device(self, cache: CachePages, pages: Sequence[list[int]], rows: torch.Tensor) -> torch.Event | None:
+    def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> torch.Event | None:
         """Copies one batch from staging memory to pages that the engine does not use, and returns the event of its end."""
         if self._stream is None:
             cache.scatter(rows, pages)

@@ -1,0 +1,238 @@
+"""An engine with vLLM's scheduler and eight workers, which uses the connector only through vLLM's interface.
+
+A forward pass is a duration in the compute streams. All models take the times of Llama-70B on eight H100.
+"""
+
+import ctypes
+import pickle
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import torch
+from vllm import SamplingParams
+from vllm.config import VllmConfig
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
+from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, KVConnectorRole
+from vllm.platforms import current_platform
+from vllm.utils.hashing import sha256
+from vllm.v1.core.kv_cache_utils import generate_scheduler_kv_cache_config, get_request_block_hasher, init_none_hash
+from vllm.v1.core.sched.async_scheduler import AsyncScheduler
+from vllm.v1.core.sched.output import SchedulerOutput
+from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
+from vllm.v1.request import Request, RequestStatus
+from vllm.v1.structured_output import StructuredOutputManager
+from vllm.v1.worker.utils import allocate_kv_cache
+
+from .clock import RANKS, clock, contexts, now, runtime
+
+DECODE_SECONDS = 0.025
+"""The least duration of a forward pass."""
+TOKEN_SECONDS, PAIR_SECONDS = 39e-6, 0.73e-9
+"""Time for a token of a prompt, and for each token that it attends to. 128,000 tokens take 11 s."""
+PREPARE_SECONDS = 0.002
+"""Time in which a worker prepares and launches a forward pass."""
+IDLE_SECONDS = 0.002
+"""Duration of a step without tokens: vLLM's pause of 1 ms, and the messages to the workers and back."""
+WAIT_SECONDS_MAX = 300
+"""Limit of a wait for the engine, which suffices to compute all prompts of a scenario."""
+
+
+@dataclass
+class Step:
+    """A step of the engine, which the scheduler shares with the workers."""
+
+    plan: SchedulerOutput
+    metadata: bytes
+    sampled: list[list[int]]
+    forward_seconds: float
+    prepared_ranks: int = 0
+    ends_at: float = 0
+    outputs: dict[int, KVConnectorOutput] = field(default_factory=dict)
+
+
+class Engine:
+    """An engine with asynchronous scheduling. Its records have virtual times, and the names of requests as keys."""
+
+    def __init__(self, config: VllmConfig, cache: KVCacheConfig) -> None:
+        self.computed_tokens: dict[str, int] = defaultdict(int)
+        self.load_ended_at: dict[str, float] = {}
+        self.first_token_at: dict[str, float] = {}
+        self.step_count = 0
+        self.connector_seconds: dict[int, list[float]] = defaultdict(lambda: [0.0] * (RANKS + 1))
+        """The time in calls of the connector, by step and process."""
+        self._config, self._cache = config, cache
+        ctypes.memset(contexts, 0, ctypes.sizeof(contexts))
+        current_platform.is_pin_memory_available = lambda: True
+        parallel_state._TP, parallel_state._PP = TensorParallelGroup(), SimpleNamespace(rank_in_group=0, world_size=1)
+        init_none_hash(sha256)
+        self._hasher = get_request_block_hasher(cache.hash_block_size, sha256)
+        self._steps: deque[Step] = deque()
+        self._inboxes: list[deque[Step | None]] = [deque() for _ in range(RANKS)]
+        self._workers = [clock.spawn(partial(self._run_worker, rank), rank) for rank in range(RANKS)]
+        self.scheduler = AsyncScheduler(
+            config,
+            generate_scheduler_kv_cache_config([cache]),
+            StructuredOutputManager(config),
+            block_size=config.cache_config.block_size,
+            hash_block_size=cache.hash_block_size,
+        )
+        self.scheduler.connector = TimedConnector(self.scheduler.connector, lambda: self._timed(self.step_count))
+        self._aggregator = KVOutputAggregator.from_connector(self.scheduler.connector, RANKS)
+
+    def request(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0) -> Request:
+        """Returns a request whose prompt depends only on its name and length."""
+        prompt = np.random.default_rng(list(name.encode())).integers(3, 32_000, tokens).tolist()
+        sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True)
+        return Request(name, prompt, sampling, None, priority=priority, block_hasher=self._hasher)
+
+    def add(self, name: str, tokens: int, new_tokens: int = 4, priority: int = 0) -> str:
+        """Adds a request, and returns its name."""
+        self.scheduler.add_request(self.request(name, tokens, new_tokens, priority))
+        return name
+
+    def run_until(self, condition: Callable[[], object]) -> None:
+        """Runs steps until a condition is true."""
+        deadline = now() + WAIT_SECONDS_MAX
+        while not condition():
+            assert now() < deadline, f"the engine still has the requests {list(self.scheduler.requests)[:10]}"
+            self.step()
+
+    def answer(self, *names: str) -> None:
+        """Runs until each of these requests has its first token."""
+        self.run_until(lambda: all(name in self.first_token_at for name in names))
+
+    def abort_all(self) -> None:
+        """Aborts all requests, and runs until the engine is idle."""
+        self.scheduler.finish_requests(list(self.scheduler.requests), RequestStatus.FINISHED_ABORTED)
+        self.run_until(lambda: not self.scheduler.requests)
+        while self._steps:
+            self._finish(self._steps.popleft())
+
+    def close(self) -> None:
+        """Stops the engine after its saves have ended."""
+        self.abort_all()
+        for inbox in self._inboxes:
+            inbox.append(None)
+        clock.wait(lambda: not any(is_alive() for is_alive in self._workers))
+        self.scheduler.connector.shutdown()
+
+    def step(self) -> None:
+        """Plans a step, and then waits for the previous one, as vLLM's `EngineCore.step_with_batch_queue` does."""
+        plan = self.scheduler.schedule()
+        sampled, seconds = [], 0.0
+        for name, tokens in plan.num_scheduled_tokens.items():
+            request = self.scheduler.requests[name]
+            end = request.num_computed_tokens
+            sampled.append([5] * (end >= request.num_prompt_tokens))
+            if end - tokens < request.num_prompt_tokens:
+                seconds += tokens * (TOKEN_SECONDS + (end - tokens / 2) * PAIR_SECONDS)
+                self.computed_tokens[name] += tokens
+        with self._timed(self.step_count):
+            metadata = pickle.dumps(plan.kv_connector_metadata)
+        self._steps.append(Step(plan, metadata, sampled, max(DECODE_SECONDS, seconds) if sampled else 0))
+        self.step_count += 1
+        for inbox in self._inboxes:
+            inbox.append(self._steps[-1])
+        clock.sleep(0)
+        if len(self._steps) > 1:
+            self._finish(self._steps.popleft())
+        if not sampled:
+            clock.sleep(IDLE_SECONDS)
+
+    def _finish(self, step: Step) -> None:
+        clock.wait(lambda: len(step.outputs) == RANKS)
+        clock.sleep(step.ends_at - now())
+        names = list(step.plan.num_scheduled_tokens)
+        indices = {name: index for index, name in enumerate(names)}
+        output_with = partial(ModelRunnerOutput, names, indices, step.sampled)
+        output = self._aggregator.aggregate([output_with(kv_connector_output=step.outputs[rank]) for rank in range(RANKS)])
+        self.load_ended_at.update(dict.fromkeys(output.kv_connector_output.finished_recving or (), now()))
+        for name, tokens in zip(names, step.sampled, strict=True):
+            if tokens:
+                self.first_token_at.setdefault(name, now())
+        self.scheduler.update_from_output(step.plan, output)
+
+    def _run_worker(self, rank: int) -> None:
+        torch.accelerator.set_device_index(rank)
+        connector = KVConnectorFactory.create_connector(self._config, KVConnectorRole.WORKER, self._cache)
+        layout = self._config.cache_config.get_resolved_kv_cache_layout()
+        connector.register_kv_caches(allocate_kv_cache(self._cache, torch.device("cuda", rank), layout))
+        inbox, index = self._inboxes[rank], 0
+        while clock.wait(inbox.__len__) and (step := inbox.popleft()):
+            self._execute(connector, step, index, rank)
+            index += 1
+        connector.shutdown()
+
+    def _execute(self, connector: KVConnectorBase_V1, step: Step, index: int, rank: int) -> None:
+        """Calls the connector as vLLM's `KVConnectorModelRunnerMixin` does."""
+        with self._timed(index):
+            metadata = pickle.loads(step.metadata)
+            connector.handle_preemptions(metadata)
+            connector.bind_connector_metadata(metadata)
+        if step.forward_seconds:
+            clock.sleep(PREPARE_SECONDS)
+            step.prepared_ranks += 1
+            if step.prepared_ranks == RANKS:
+                runtime.model_forward(step.forward_seconds)
+            clock.wait(lambda: step.prepared_ranks == RANKS)
+        with self._timed(index):
+            connector.start_load_kv(None)
+            connector.wait_for_save()
+            results = connector.get_transfer_results(step.plan.finished_req_ids)
+            step.outputs[rank] = KVConnectorOutput(
+                finished_sending=results.finished_sending,
+                finished_recving=results.finished_recving,
+                failed_recving=results.failed_recving,
+                invalid_block_ids=connector.get_block_ids_with_load_errors(),
+                kv_connector_stats=connector.get_kv_connector_stats(),
+                kv_connector_worker_meta=connector.build_connector_worker_meta(),
+            )
+            connector.clear_connector_metadata()
+        # vLLM samples the tokens after the connector's work in the compute stream.
+        step.ends_at = max(step.ends_at, now(), runtime.model_compute_idle_at(rank) if step.forward_seconds else 0)
+
+    @contextmanager
+    def _timed(self, step: int) -> Iterator[None]:
+        with clock.counting_cpu(True):
+            began = now()
+            yield
+            self.connector_seconds[step][clock.running.process] += now() - began
+
+
+class TensorParallelGroup:
+    """vLLM's group of tensor parallel ranks, as the running thread sees it."""
+
+    world_size = RANKS
+
+    @property
+    def rank_in_group(self) -> int:
+        return clock.running.process
+
+
+class TimedConnector:
+    """The scheduler's connector, with each call inside the context that `timed` returns."""
+
+    def __init__(self, connector: KVConnectorBase_V1, timed: Callable[[], Any]) -> None:
+        self._connector, self._timed = connector, timed
+
+    @property
+    def __class__(self) -> type:
+        """The class of the connector, from which vLLM derives its capabilities."""
+        return type(self._connector)
+
+    def __getattr__(self, name: str) -> Any:
+        value = getattr(self._connector, name)
+        return partial(self._call, value) if callable(value) else value
+
+    def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        with self._timed():
+            return method(*arguments, **options)

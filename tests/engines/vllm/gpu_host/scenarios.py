@@ -1,0 +1,246 @@
+"""The scenarios of the model. This program needs the preloaded CUDA runtime, so `run_scenarios` starts it.
+
+Each scenario runs a new engine and yields figures, whose names include their units.
+"""
+
+import ctypes
+import gc
+import json
+import logging
+import os
+import sys
+import time
+import traceback
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+import numpy as np
+
+from .clock import RANKS, SCHEDULER, clock, contexts, counters, now
+from .engine import Engine
+from .shapes import SHAPES, ModelShape
+from .store import GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND, Store, use_store
+
+PROMPT_TOKENS = 128_000
+PROMPTS = [f"stored {index}" for index in range(8)]
+DECODES, DECODE_STEPS = 256, 288
+BUS_BYTES_PER_SECOND = 50e9
+"""The speed in `cuda_runtime.c`."""
+LOOKUPS = 15
+CLIENT_COPIES = {"get_bytes_per_second": GET_BYTES_PER_SECOND, "put_bytes_per_second": PUT_BYTES_PER_SECOND}
+
+Figures = Iterator[tuple[str, float]]
+
+
+class Scenarios:
+    """The scenarios for one model. `fill` stores the prompts that later scenarios load."""
+
+    def __init__(self, shape: ModelShape, folder: Path, node_addr: str, node_pid: int) -> None:
+        self._shape, self._folder, self._store = shape, folder, Store()
+        self._node_addr, self._node_pid = node_addr, node_pid
+        self._engine_ids = count()
+        self._foreign_contexts: set[tuple[int, int]] = set()
+
+    def fill(self) -> Figures:
+        """An engine computes and saves the prompts."""
+        with self._engine(self._store) as engine:
+            self._store.sizes.clear()
+            for name in PROMPTS:
+                engine.answer(engine.add(name, PROMPT_TOKENS))
+            yield from _connector_times(engine)
+        entries, stored_bytes = len(self._store.sizes) / len(PROMPTS), sum(self._store.sizes.values()) / len(PROMPTS)
+        yield "entries for a prompt", entries
+        yield "pages of all ranks for an entry", RANKS * (PROMPT_TOKENS // self._shape.attention.block_size) / entries
+        yield "stored GB for a prompt", stored_bytes / 1e9
+        yield "stored / distinct bytes", stored_bytes / self._shape.distinct_bytes(PROMPT_TOKENS)
+
+    def burst(self, *, is_busy: bool = False, **speeds: float) -> Figures:
+        """All stored prompts arrive at once. A busy engine also decodes, and computes a prompt that arrives after them."""
+        with self._engine(self._stored(**speeds)) as engine:
+            if is_busy:
+                _start_decodes(engine)
+            began = now()
+            for name in PROMPTS:
+                engine.add(name, PROMPT_TOKENS)
+            if is_busy:
+                engine.add("cold", PROMPT_TOKENS)
+            engine.answer(*PROMPTS)
+            yield "loaded %", _loaded_percent(engine, PROMPTS)
+            yield "last load ends after s", max(engine.load_ended_at.values()) - began
+            yield "earliest first token s", min(engine.first_token_at[name] for name in PROMPTS) - began
+            yield "latest first token s", max(engine.first_token_at[name] for name in PROMPTS) - began
+            speed = min(gpu.loaded_bytes and gpu.loaded_bytes / (gpu.last_load_at - gpu.first_load_at) for gpu in counters)
+            yield "share of the bus %", 100 * speed / BUS_BYTES_PER_SECOND
+            yield "launches in the compute stream", max(gpu.compute_launches for gpu in counters)
+            yield "allocations of pinned memory", max(gpu.pinned_allocations for gpu in counters)
+            yield from _connector_times(engine)
+
+    def decode(self) -> Figures:
+        """Requests decode, in an engine that only loads and in one that also saves."""
+        seconds = []
+        for role in "kv_consumer", "kv_both":
+            with self._engine(store := Store(**CLIENT_COPIES), role) as engine:
+                _start_decodes(engine)
+                began, stored_bytes = now(), sum(store.sizes.values())
+                for _ in range(DECODE_STEPS):
+                    engine.step()
+                seconds.append((now() - began) / DECODE_STEPS)
+                connector_times = list(_connector_times(engine))
+        distinct_bytes = self._shape.distinct_bytes(DECODES * DECODE_STEPS)
+        yield "step without saves ms", 1e3 * seconds[0]
+        yield "step with saves ms", 1e3 * seconds[1]
+        yield "slower with saves %", 100 * (seconds[1] / seconds[0] - 1)
+        yield "saved / distinct bytes", (sum(store.sizes.values()) - stored_bytes) / distinct_bytes
+        yield "launches in the compute stream for a step", max(gpu.compute_launches for gpu in counters) / DECODE_STEPS
+        yield from connector_times
+
+    def urgent(self) -> Figures:
+        """An urgent prompt arrives while three others load in the background."""
+        with self._engine(self._stored(**CLIENT_COPIES)) as engine:
+            background = [engine.add(name, PROMPT_TOKENS, priority=1) for name in PROMPTS[:3]]
+            engine.run_until(lambda: counters[0].loaded_bytes)
+            began, urgent = now(), engine.add(PROMPTS[3], PROMPT_TOKENS, priority=-1)
+            engine.answer(urgent)
+            yield "loaded %", _loaded_percent(engine, [urgent])
+            yield "first token s", engine.first_token_at[urgent] - began
+            yield "background loads that end earlier", sum(
+                engine.load_ended_at.get(name, np.inf) < engine.load_ended_at[urgent] for name in background
+            )
+
+    def stall(self) -> Figures:
+        """The store finds all prompts, but delivers no block."""
+        with self._engine(self._stored(get_bytes_per_second=0), "kv_consumer") as engine:
+            began = now()
+            for name in PROMPTS:
+                engine.add(name, PROMPT_TOKENS)
+            engine.run_until(lambda: len(engine.load_ended_at) == len(PROMPTS))
+            yield "last load ends after s", now() - began
+
+    def abort(self) -> Figures:
+        """All prompts are aborted during their loads, and then one arrives again."""
+        with self._engine(self._stored(**CLIENT_COPIES)) as engine:
+            for name in PROMPTS:
+                engine.add(name, PROMPT_TOKENS)
+            engine.run_until(lambda: counters[0].loaded_bytes)
+            began = now()
+            engine.abort_all()
+            pool = engine.scheduler.kv_cache_manager.block_pool
+            yield "pages are free after s", now() - began
+            # Page 0 is never free.
+            yield "leaked pages", pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
+            assert engine.scheduler.reset_prefix_cache()
+            engine.answer(engine.add(PROMPTS[-1], PROMPT_TOKENS))
+            yield "loaded afterwards %", _loaded_percent(engine, PROMPTS[-1:])
+
+    def node(self) -> Figures:
+        """One engine saves a prompt on a real node, and another engine looks it up and loads it."""
+        with self._engine(Store(self._node_addr)) as engine:
+            engine.answer(engine.add(PROMPTS[0], PROMPT_TOKENS))
+        with self._engine(Store(self._node_addr), "kv_consumer") as engine:
+            thread_ms, process_ms, node_ms = 1e3 * np.median([_look_up(engine, self._node_pid) for _ in range(LOOKUPS)], axis=0)
+            yield "CPU of a lookup in the engine ms", process_ms
+            yield "of that in the scheduler's thread ms", thread_ms
+            yield "CPU of a lookup in the node ms", node_ms
+            engine.answer(engine.add(PROMPTS[0], PROMPT_TOKENS))
+            yield "loaded %", _loaded_percent(engine, PROMPTS[:1])
+
+    def contexts(self) -> Figures:
+        """The contexts that the engines of all earlier scenarios have created."""
+        yield "on other GPUs", len(self._foreign_contexts)
+
+    def _stored(self, **speeds: float) -> Store:
+        return replace(self._store, sizes=dict(self._store.sizes), **speeds)
+
+    @contextmanager
+    def _engine(self, store: Store, role: str = "kv_both") -> Iterator[Engine]:
+        """Runs an engine that has computed a prompt, from which the connector knows its speed."""
+        gc.collect()
+        use_store(store)
+        engine = Engine(*self._shape.configure(self._folder, role))
+        engine.answer(engine.add(f"first prompt {next(self._engine_ids)}", 20_000))
+        _begin_measurement(engine)
+        yield engine
+        pairs = ((process, gpu) for process in range(RANKS + 1) for gpu in range(RANKS))
+        self._foreign_contexts |= {(process, gpu) for process, gpu in pairs if process != gpu and contexts[process][gpu]}
+        engine.close()
+
+
+def _begin_measurement(engine: Engine) -> None:
+    for _ in range(16):
+        engine.step()
+    ctypes.memset(counters, 0, ctypes.sizeof(counters))
+    engine.connector_seconds.clear()
+
+
+def _start_decodes(engine: Engine) -> None:
+    """Starts requests whose lengths are spread evenly, so that an equal number completes a segment in each step."""
+    engine.answer(*[engine.add(f"decode {index}", 17 + 7 * index, new_tokens=100_000) for index in range(DECODES)])
+    _begin_measurement(engine)
+
+
+def _loaded_percent(engine: Engine, names: list[str]) -> float:
+    return 100 - 100 * sum(engine.computed_tokens[name] for name in names) / (len(names) * PROMPT_TOKENS)
+
+
+def _connector_times(engine: Engine) -> Figures:
+    """Yields the time that the connector takes of the engine's threads in a step. The slowest rank counts."""
+    milliseconds = 1e3 * np.array(list(engine.connector_seconds.values()))
+    for part, times in ("worker", milliseconds[:, :RANKS].max(axis=1)), ("scheduler", milliseconds[:, SCHEDULER]):
+        yield f"{part} in a step, p99 ms", np.percentile(times, 99)
+        yield f"{part} in a step, most ms", times.max()
+
+
+def _look_up(engine: Engine, node_pid: int) -> np.ndarray:
+    """Returns the real CPU seconds of a prompt's lookup: in this thread, in this process, and in the node."""
+    request, connector = engine.request(PROMPTS[0], PROMPT_TOKENS), engine.scheduler.connector
+    # The last id is that of `clock_getcpuclockid`, which Python lacks.
+    clocks = time.CLOCK_THREAD_CPUTIME_ID, time.CLOCK_PROCESS_CPUTIME_ID, ~node_pid << 3 | 2
+    connector.on_new_request(request)
+    began = np.array([time.clock_gettime(each) for each in clocks])
+    tokens, _ = connector.get_num_new_matched_tokens(request, 0)
+    seconds = np.array([time.clock_gettime(each) for each in clocks]) - began
+    assert tokens is not None, "the lookup has no result"
+    connector.request_finished_all_groups(request, ([],))
+    return seconds
+
+
+def main(folder: str, model: str, timing: str, node_addr: str, node_pid: str, *selected: str) -> None:
+    """Runs the selected scenarios, or all, and writes their figures to `figures.json` in the folder."""
+    scenarios = Scenarios(SHAPES[model], Path(folder), node_addr, int(node_pid))
+    runs = {
+        "fill": scenarios.fill(),
+        "burst": scenarios.burst(),
+        "burst with copies": scenarios.burst(**CLIENT_COPIES),
+        "busy burst": scenarios.burst(is_busy=True),
+        "busy burst with copies": scenarios.burst(is_busy=True, **CLIENT_COPIES),
+        "decode": scenarios.decode(),
+        "urgent": scenarios.urgent(),
+        "stall": scenarios.stall(),
+        "abort": scenarios.abort(),
+        "node": scenarios.node(),
+        "contexts": scenarios.contexts(),
+    }
+    logging.disable(logging.WARNING)
+    # A collection would scan the objects of all nine processes, and count as the time of one.
+    gc.disable()
+    gc.freeze()
+    clock.install(measures_cpu=timing == "measured")
+    figures = {}
+    for name in selected or runs:
+        began = time.perf_counter()
+        figures[name] = {figure: float(value) for figure, value in runs[name]}
+        print(f"{model}, {name}, after {time.perf_counter() - began:.0f} s: {figures[name]}", file=sys.stderr)
+    Path(folder, "figures.json").write_text(json.dumps(figures))
+
+
+if __name__ == "__main__":
+    # The interpreter cannot end normally, because the remaining threads wait for virtual time.
+    try:
+        main(*sys.argv[1:])
+    except BaseException:
+        traceback.print_exc()
+        os._exit(1)
+    os._exit(0)

@@ -1,0 +1,204 @@
+"""The store of the model, which replaces the native classes of the package `hearth` and ends jobs in virtual time.
+
+The blocks are in a dictionary, or on a real node with scaled-down bytes. In both cases the connector has the real sizes,
+because it derives the length of its segments from them.
+"""
+
+import os
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from copy import copy
+from dataclasses import dataclass, field
+from functools import partial
+from math import inf
+from typing import Any, Self
+
+import numpy as np
+
+from hearth import _hearth as native
+
+from .clock import clock, now
+
+GET_BYTES_PER_SECOND, PUT_BYTES_PER_SECOND = 6e9, 3.9e9
+"""The measured speeds at which the client of one rank copies blocks."""
+SCALE = 1_024
+"""A block on a real node is smaller by this factor."""
+NODE_DEADLINE_MS = 60_000
+"""Deadline of calls to a real node. Virtual time stands still meanwhile, so a busy machine causes no misses."""
+
+
+@dataclass
+class Store:
+    """The blocks and the speeds of the store. With the speeds that it has by default, every job ends at once."""
+
+    addr: str | None = None
+    """Address of a real node that has the blocks."""
+    get_bytes_per_second: float = inf
+    """Speed of the gets of each rank. With 0, the store answers lookups but no gets."""
+    put_bytes_per_second: float = inf
+    sizes: dict[tuple[bytes, bytes, int], int] = field(default_factory=dict)
+    """The unscaled size of each entry, by its layout, key and part."""
+
+
+class Results(list[bool]):
+    """The form of `BlockResults` in the model."""
+
+    def __init__(self, statuses: list[str]) -> None:
+        super().__init__(status in ("host", "stored", "claimed") for status in statuses)
+        self.statuses, self.prefix = statuses, [*self, False].index(False)
+
+
+class CompletionQueue:
+    """The form of `hearth.CompletionQueue` in the model."""
+
+    def __init__(self) -> None:
+        self._jobs: list[Job] = []
+        self._eventfd = os.eventfd(0)
+
+    def fileno(self) -> int:
+        return self._eventfd
+
+    def add(self, job: "Job") -> None:
+        self._jobs.append(job)
+        os.eventfd_write(self._eventfd, 1)
+
+    def drain(self) -> list["Job"]:
+        jobs, self._jobs = self._jobs, []
+        if jobs:
+            os.eventfd_read(self._eventfd)
+        return jobs
+
+
+class Job:
+    """The form of `hearth.Job` in the model. If a job is cancelled or late, all its blocks are misses."""
+
+    trace_id = ""
+
+    def __init__(self, count: int) -> None:
+        self._count, self._results, self._queue = count, None, None
+
+    def end(self, execute: Callable[[], Results]) -> None:
+        if self._results is None:
+            self._results = execute()
+            self.notify(self._queue)
+
+    def cancel(self) -> None:
+        self.end(lambda: Results(["deadline"] * self._count))
+
+    def notify(self, queue: CompletionQueue | None) -> None:
+        self._queue = queue
+        if queue and self.done():
+            queue.add(self)
+
+    def done(self) -> bool:
+        return self._results is not None
+
+    def wait(self, timeout: float | None = None) -> bool:
+        return clock.wait(self.done, timeout)
+
+    def result(self) -> Results:
+        self.wait()
+        return self._results
+
+
+class StoreClient:
+    """The form of `NativeClient` in the model. It copies the blocks of one get and of one put at a time."""
+
+    def __init__(self, store: Store, *_: object) -> None:
+        self._store, self._parts = store, range(1)
+        self._node = store.addr and REAL_CLIENT([store.addr], None, None)
+        self._idle_at: dict[str, float] = defaultdict(float)
+
+    def with_parts(self, first: int, end: int, count: int) -> Self:
+        other = copy(self)
+        other._parts, other._node = range(first, end), self._node and self._node.with_parts(first, end, count)
+        return other
+
+    def with_trace(self, traceparent: str) -> Self:
+        return self
+
+    def needs_block_names(self) -> bool:
+        return False
+
+    def close(self) -> None:
+        if self._node:
+            self._node.close()
+
+    def submit_lookup(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
+        keys = list(keys)
+        return self._answer(keys, partial(self._look_up, layout, keys))
+
+    def submit_claim(self, layout: bytes, keys: Iterable[bytes], *_: object) -> Job:
+        """Grants every claim, because the model has one engine at a time."""
+        keys = list(keys)
+
+        def claim() -> Results:
+            stored = self._look_up(layout, keys).prefix
+            return Results((["stored"] * stored + ["claimed"] + ["not_stored"] * len(keys))[: len(keys)])
+
+        return self._answer(keys, claim)
+
+    def submit_get(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, urgency: str) -> Job:
+        def get(keys: list[bytes], sizes: list[int]) -> Results:
+            if not self._node:
+                return self._look_up(layout, keys)
+            return self._node.submit_get(layout, dtype, keys, _scaled(sizes), None, NODE_DEADLINE_MS, urgency).result()
+
+        return self._transfer(get, self._store.get_bytes_per_second, keys, buffers, deadline_ms)
+
+    def submit_put(self, layout: bytes, dtype: str, keys: Any, buffers: Any, _: object, deadline_ms: int, *options: Any) -> Job:
+        def put(keys: list[bytes], sizes: list[int]) -> Results:
+            (part,) = self._parts
+            self._store.sizes.update(((layout, key, part), size) for key, size in zip(keys, sizes, strict=True))
+            if not self._node:
+                return Results(["stored"] * len(keys))
+            return self._node.submit_put(layout, dtype, keys, _scaled(sizes), None, NODE_DEADLINE_MS, *options).result()
+
+        return self._transfer(put, self._store.put_bytes_per_second, keys, buffers, deadline_ms)
+
+    def _look_up(self, layout: bytes, keys: list[bytes]) -> Results:
+        if self._node:
+            return self._node.submit_lookup(layout, keys, NODE_DEADLINE_MS).result()
+        found = (all((layout, key, part) in self._store.sizes for part in self._parts) for key in keys)
+        return Results(["host" if is_found else "not_stored" for is_found in found])
+
+    def _answer(self, keys: list[bytes], execute: Callable[[], Results]) -> Job:
+        with clock.counting_cpu(False):
+            job = Job(len(keys))
+            job.end(execute)
+            return job
+
+    def _transfer(self, execute: Callable[..., Results], speed: float, keys: Any, buffers: Any, deadline_ms: int) -> Job:
+        with clock.counting_cpu(False):
+            keys, direction = list(keys), execute.__name__
+            job = Job(len(keys))
+            if not isinstance(buffers[0], np.ndarray):
+                # The notices by which engines compare their settings need real bytes, so their jobs never end.
+                return job
+            sizes, deadline = [buffer.nbytes for buffer in buffers], now() + deadline_ms / 1_000
+            ends_at = max(now(), self._idle_at[direction]) + sum(sizes) / speed if speed else inf
+            if speed:
+                self._idle_at[direction] = min(ends_at, deadline)
+            if ends_at > deadline:
+                clock.call_at(deadline, job.cancel)
+            elif speed == inf:
+                job.end(partial(execute, keys, sizes))
+            else:
+                clock.call_at(ends_at, partial(job.end, partial(execute, keys, sizes)))
+            return job
+
+
+REAL_CLIENT = native.NativeClient
+
+
+def use_store(store: Store) -> None:
+    """Makes all clients that are created from now on use a store."""
+    for name, module in list(sys.modules.items()):
+        if name.partition(".")[0] == "hearth":
+            replacements = {"NativeClient": partial(StoreClient, store), "CompletionQueue": CompletionQueue}
+            vars(module).update({name: value for name, value in replacements.items() if name in vars(module)})
+
+
+def _scaled(sizes: list[int]) -> list[bytearray]:
+    return [bytearray(size // SCALE) for size in sizes]
