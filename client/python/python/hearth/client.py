@@ -99,18 +99,20 @@ class Client:
         other.__dict__.update(self.__dict__, _native=self._native.with_trace(traceparent or ""))
         return other
 
-    def with_parts(self, count: int, part: int | None = None) -> Self:
+    def with_parts(self, count: int, part: int | range | None = None) -> Self:
         """Returns a client for segments that consist of `count` blocks under one key, such as one for each worker of an
         engine. It shares the connections of this one.
 
-        Gets, puts and claims need one `part`. Without it, a call concerns all parts, each of which counts as a key, and
-        succeeds for a key only if it does for all of them. A node that evicts one part evicts the others soon after.
+        Gets, puts and claims need one `part`. Other calls can concern a range of parts, by default all. Each part counts as a
+        key, and a call succeeds for a key only if it does for all parts. A node that evicts one part evicts the others
+        soon after.
 
         Raises:
             RequestError: `count` is not 1 to 1,024, or `part` is not below it.
         """
-        first, end = (0, count) if part is None else (part, part + 1)
-        if not 0 <= first < end <= count <= PARTS_MAX:
+        parts = range(count) if part is None else part if isinstance(part, range) else range(part, part + 1)
+        first, end = parts.start, parts.stop
+        if not 0 <= first < end <= count <= PARTS_MAX or parts.step != 1:
             raise RequestError(f"part {part} of {count} does not exist; a segment has 1 to {PARTS_MAX} parts, counted from 0")
         other = object.__new__(type(self))
         other.__dict__.update(self.__dict__, _native=self._native.with_parts(first, end, count), _parts=end - first)

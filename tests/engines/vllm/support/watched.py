@@ -4,6 +4,7 @@ import os
 import time
 from itertools import count
 from pathlib import Path
+from threading import current_thread
 from typing import Any
 
 from hearth import Client, Job
@@ -19,7 +20,8 @@ submit_get, get_numbers = Client.submit_get, count()
 
 
 def submit_watched_get(*arguments: Any, **options: Any) -> Job:
-    if next(get_numbers) >= FREE_GETS:
+    # Another thread reads the settings of other engines.
+    if current_thread().name == "hearth-loads" and next(get_numbers) >= FREE_GETS:
         loading = Path(os.environ["LOADING_FILE"])
         loading.touch()
         while loading.with_suffix(".held").exists():

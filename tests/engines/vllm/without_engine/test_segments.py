@@ -4,10 +4,11 @@ identify the token, the layer and the shard, and verifies all pages that a model
 
 import os
 import random
+import time
 from collections.abc import Callable, Iterator
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
@@ -35,6 +36,8 @@ import hearth
 from hearth.engine import segments
 from hearth.vllm import HearthConnector, layout
 from hearth.vllm.connector.replicas import count_replicas
+from hearth.vllm.connector.transfers.saver import SegmentSaver
+from hearth.vllm.connector.transfers.staging import CopyStream
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
 STATE = MambaSpec(block_size=PAGE_TOKENS, shapes=((2_048,),), dtypes=(torch.bfloat16,), mamba_cache_mode="align")
@@ -55,14 +58,14 @@ def prompt(tokens: int) -> list[int]:
 class Engine:
     """The scheduler and the workers of an engine. A rank in `dead_ranks` saves nothing."""
 
-    def __init__(self, node: Node, model: str, patch: pytest.MonkeyPatch, **settings: Any) -> None:
+    def __init__(self, node: Node, model: str, patch: pytest.MonkeyPatch, pages: int = 600, **settings: Any) -> None:
         self._layers, self._shards = MODELS[model]
         config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=600, max_num_seqs=8)
         config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = RANKS, False
         config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
         timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
         config.kv_transfer_config.kv_connector_extra_config = {"addr": node.addr, **timeouts, **settings}
-        self._cache = cache_of(config, self._layers)
+        self._cache = cache_of(config, self._layers, pages)
         self._cache.hash_block_size, config.cache_config.num_gpu_blocks = PAGE_TOKENS, self._cache.num_blocks
         self.workers, self._tensors, self.dead_ranks = [], [], set()
         patch.setattr(layout, "get_pp_group", lambda: SimpleNamespace(rank_in_group=0, world_size=1))
@@ -259,6 +262,56 @@ def test_a_preempted_request_loads_what_it_had_computed(engine: Callable[..., En
     assert ours.scheduler.reset_prefix_cache(reset_running_requests=True)
     until(lambda: ours.step() or request.is_finished(), 120)
     assert (ours.counters["loaded_blocks"], ours.used_pages) == (RANKS * 768 // PAGE_TOKENS, 0)
+
+
+@pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
+def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a_device_buffer(engine, monkeypatch, model: str):
+    """The copies take the path of a GPU, with streams that do nothing. The cache is small, so requests are preempted."""
+    create = CopyStream.__init__
+
+    def create_with_stream(stream: CopyStream, device: torch.device, batch_bytes: int) -> None:
+        create(stream, device, batch_bytes)
+        stream._stream, stream._buffer = MagicMock(), torch.empty(batch_bytes, dtype=torch.uint8)
+
+    monkeypatch.setattr(CopyStream, "__init__", create_with_stream)
+    monkeypatch.setattr(torch.accelerator, "current_stream", Mock(return_value=Mock()))
+    monkeypatch.setattr(torch.accelerator, "set_device_index", lambda _: None)
+    ours, dice, known = engine(model, pages=200, staging_bytes=8 << 20), random.Random(model), [prompt(1_300) for _ in range(3)]
+    for _ in range(4):
+        lengths = [dice.randrange(1, 6) * SEGMENT_TOKENS + dice.choice([-17, -16, 0, 1, 16]) for _ in range(6)]
+        requests = [ours.add(dice.choice(known)[:length] + prompt(dice.choice([0, 40])), 8) for length in lengths]
+        while not all(request.is_finished() for request in requests):
+            if dice.random() < 0.02:
+                ours.scheduler.finish_requests(dice.choice(requests).request_id, RequestStatus.FINISHED_ABORTED)
+            ours.step()
+        until(lambda: ours.step() or ours.scheduler.reset_prefix_cache())
+    for tokens in known:
+        ours.serve(tokens)
+        assert ours.scheduler.reset_prefix_cache() and ours.serve(tokens) >= 1_248
+
+
+@pytest.mark.parametrize("tokens", [900, 1_500, 2_000])
+def test_an_engine_waits_for_the_checkpoint_of_a_prompt_that_another_one_computes(engine: Callable[..., Engine], tokens: int):
+    first, second, asked = engine("states"), engine("states"), prompt(tokens)
+    computing = first.add(asked)
+    until(lambda: first.step() or first.computed_tokens)
+    waiting = second.add(asked)
+    while not (computing.is_finished() and waiting.is_finished()):
+        # A step of the first engine takes longer than the second one waits for the last parts of a block.
+        step_end = time.monotonic() + 0.15
+        until(lambda step_end=step_end: second.step() or time.monotonic() > step_end)
+        first.step()
+    assert second.computed_tokens <= PAGE_TOKENS
+
+
+def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Callable[..., Engine], monkeypatch):
+    ours, jobs, pin, send = engine("states"), [], hearth.Client.submit_pin, SegmentSaver._send
+    monkeypatch.setattr(hearth.Client, "submit_pin", lambda *given, **named: jobs.append(pin(*given, **named)) or jobs[-1])
+    monkeypatch.setattr(SegmentSaver, "_send", lambda *given: time.sleep(0.3) or send(*given))
+    action = {"action_type": "kv.pin", "action_version": "1.0", "payload": {"duration_ms": 1_000}}
+    ours.serve(prompt(500), extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
+    until(lambda: jobs)
+    assert jobs[0].result().statuses == ["pinned"]
 
 
 def test_engines_with_different_segments_share_nothing(engine: Callable[..., Engine], monkeypatch, caplog):

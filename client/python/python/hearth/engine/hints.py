@@ -13,7 +13,7 @@ from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
-from itertools import count, groupby, islice
+from itertools import chain, compress, count, groupby, islice
 from threading import Condition, Thread
 from types import SimpleNamespace
 from typing import Any, Literal, Protocol, get_args
@@ -106,6 +106,16 @@ class Hint:
         start, end = self.token_start, self.token_end
         first = -(-start // block_tokens) if self.action in ("retain", "demote") else start // block_tokens
         return slice(first, None if end is None else -(-end // block_tokens))
+
+
+@dataclass(frozen=True)
+class SparseBlocks:
+    """Describes a kind of blocks that exists for few of a request's keys, such as checkpoints."""
+
+    first_parts: Client
+    """The client that finds them."""
+    awaited: list[bytes]
+    """The keys of those that the request has saved."""
 
 
 def envelope_of(value: Any) -> Envelope | None:
@@ -227,12 +237,11 @@ class FinishedHints:
         keys: list[bytes],
         block_tokens: int,
         group: int = 0,
-        after: tuple[Client, list[bytes]] | None = None,
+        sparse: SparseBlocks | None = None,
     ) -> None:
         """Starts to execute hints about all parts of the blocks of a request, once its last block is stored.
 
-        `group` is the number of the engine's cache group. If only some of the blocks are stored, as with checkpoints, `after`
-        has the client and the keys of other blocks to wait for.
+        `group` is the number of the engine's cache group. With `sparse`, only the stored blocks are concerned.
         """
         for hint in hints:
             if len(self._tasks) >= TASKS_MAX:
@@ -242,7 +251,7 @@ class FinishedHints:
             if hint.request or hint.previous:
                 hinted = self._replaced(hint, group, keys, hinted)
             if hinted:
-                self._add(self._steps(hint, client, hinted, after or (client, keys)), 0)
+                self._add(self._steps(hint, client, keys, hinted, sparse), 0)
 
     def close(self) -> None:
         """Ignores the hints that have not been executed yet."""
@@ -294,18 +303,24 @@ class FinishedHints:
                 if seconds is not None:
                     self._add(task, seconds)
 
-    def _steps(self, hint: Hint, client: Client, hinted: list[bytes], after: tuple[Client, list[bytes]]) -> Iterator[float]:
+    def _steps(
+        self, hint: Hint, client: Client, keys: list[bytes], hinted: list[bytes], sparse: SparseBlocks | None
+    ) -> Iterator[float]:
         """Executes a hint about some of the blocks of a request. Yields the seconds to wait before the next step."""
-        (awaited_client, keys), until = after, time.monotonic() + self._timeout_ms / 1_000
+        keys, until = sparse.awaited if sparse else keys, time.monotonic() + self._timeout_ms / 1_000
         # A request that is shorter than a block can still demote an earlier one.
-        while keys and time.monotonic() < until and not awaited_client.exists(keys[-1:])[0]:
+        while keys and time.monotonic() < until and not client.exists(keys[-1:])[0]:
             yield POLL_SECONDS
         if hint.delay_ms:
             yield hint.delay_ms / 1_000
+        if sparse:
+            # A pin would be charged for the missing blocks too.
+            found = (sparse.first_parts.exists(hinted[batch]) for batch in key_batches(len(hinted)))
+            hinted = list(compress(hinted, chain(*found)))
         jobs = [_submit(hint, client, hinted[batch], self._timeout_ms) for batch in key_batches(len(hinted), client.parts)]
         while not all(job.done() for job in jobs):
             yield POLL_SECONDS
-        for job in jobs if client is awaited_client else ():
+        for job in jobs:
             results = job.result()
             reasons = [status for status, is_done in zip(results.statuses, results, strict=True) if not is_done]
             # Blocks of a previous request may have been evicted.

@@ -36,7 +36,7 @@ log = logging.getLogger("hearth")
 
 CLASSIFICATION = Path(__file__).with_name("classification.toml")
 LAYOUTS_MAX = 256
-"""Limit of cached layouts with weights. An engine uses two for each version of its weights."""
+"""Limit of cached layouts with weights. An engine uses one for each version of its weights."""
 
 
 WorkerRank = tuple[int, ...]

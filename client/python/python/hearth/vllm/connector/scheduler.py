@@ -16,7 +16,7 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ... import Client, Job
 from ...client import KEYS_MAX
-from ...engine.hints import FinishedHints, Hints
+from ...engine.hints import FinishedHints, Hints, SparseBlocks
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
@@ -175,8 +175,8 @@ class Scheduler:
         lookup = RequestLookup(first, last, blocks, segments, began=now, planned_steps=self._steps.count)
         if self._state_groups:
             # Few blocks have a checkpoint, and each has many parts. So one part finds the candidates.
-            keys = self._transfers.block_keys(tracked, first, last)
-            lookup.checkpoints = self._look_up(self._first_checkpoint_parts, keys, tracked)
+            keys = self._transfers.checkpoint_keys(tracked, first, last)
+            lookup.checkpoints = self._look_up(self._first_parts, keys, tracked)
         return lookup
 
     def _finish_lookup(self, tracked: TrackedRequest, lookup: RequestLookup, is_new: bool) -> bool:
@@ -187,7 +187,7 @@ class Scheduler:
             return False
         if lookup.checkpoints and lookup.checkpoint_ends is None and self._checkpoints.parts > 1:
             lookup.checkpoint_ends = list(lookup.ends(self._dropped_blocks)[-CHECKPOINTS_MAX:])
-            keys = [key for end in lookup.checkpoint_ends for key in self._transfers.block_keys(tracked, end - 1, end)]
+            keys = [key for end in lookup.checkpoint_ends for key in self._transfers.checkpoint_keys(tracked, end - 1, end)]
             lookup.checkpoints = self._look_up(self._checkpoints, keys, tracked)
             return self._finish_lookup(tracked, lookup, is_new=True)
         return True
@@ -200,17 +200,23 @@ class Scheduler:
         if tracked.turn is None:
             name = tracked.request.request_id
             keys = self._transfers.segment_keys(tracked, missing_segment, last // self._segment_blocks)
-            tracked.turn = self._shared.begin(self._first_segment_parts, name, keys, missing_segment, time.monotonic())
+            if self._state_groups:
+                # The position at which vLLM keeps the state of a prompt.
+                position = min(last, tracked.request.num_tokens // self._block_tokens - self._dropped_blocks)
+                tracked.awaited_checkpoint = position if position > end else 0
+                keys = keys + self._transfers.checkpoint_keys(tracked, position - 1, position) if position > end else []
+            tracked.turn = self._shared.begin(self._first_parts, name, keys, missing_segment, time.monotonic())
         turn = tracked.turn
         if turn.job:
             self._wait_for(turn.job, is_new)
         now = time.monotonic()
         if not self._shared.may_start(turn, now):
             return False
-        if turn.is_waiting and self._state_groups:
-            # The other engine may store its checkpoint a step after its last segment.
-            missing_segment = end // self._segment_blocks
-        if missing_segment < turn.first + turn.stored and now < turn.load_by:
+        if self._state_groups:
+            has_more = turn.stored == len(turn.keys) > 0 and end < tracked.awaited_checkpoint
+        else:
+            has_more = missing_segment < turn.first + turn.stored
+        if has_more and now < turn.load_by:
             # Look up what others have stored meanwhile.
             tracked.lookup = None
             return False
@@ -304,7 +310,9 @@ class Scheduler:
             self._idle_tokens[request.request_id] = inf if request.block_hashes and not self._is_producer else 0
             return []
         segment_tokens, turn = self._geometry.segment_tokens, tracked.turn
-        is_awaited = turn is not None and self._shared.compute(turn, end_token // segment_tokens)
+        # The checkpoint follows the segments in a turn.
+        has_checkpoint = 0 < tracked.awaited_checkpoint * self._block_tokens <= end_token
+        is_awaited = turn is not None and self._shared.compute(turn, end_token // segment_tokens + has_checkpoint)
         is_new = tracked.save_queue is None
         save_queue = tracked.save_queue = tracked.save_queue or SaveQueue(first_token // segment_tokens)
         if lookup := tracked.cached_lookup:
@@ -384,9 +392,9 @@ class Scheduler:
     def _create_clients(self, segment_format: SegmentFormat) -> None:
         """Creates the clients for the current weights: for all parts, and for the first one."""
         client_for = partial(segment_format.client_for, self._client, self._weights.name)
-        self._segments, self._first_segment_parts = (client_for(is_checkpoint=False, part=part) for part in (None, 0))
+        self._segments, self._first_parts = (client_for(is_checkpoint=False, part=part) for part in (None, 0))
         if self._state_groups:
-            self._checkpoints, self._first_checkpoint_parts = (client_for(is_checkpoint=True, part=part) for part in (None, 0))
+            self._checkpoints = client_for(is_checkpoint=True)
 
     def _use_new_weights(self) -> None:
         """Switches to the layouts of the current weights. Requests that have pages keep those of the former weights."""
@@ -426,8 +434,9 @@ class Scheduler:
             keys = self._transfers.segment_keys(tracked, 0, blocks // self._segment_blocks)
             self._finished_hints.execute(tracked.hints, self._segments, keys, self._geometry.segment_tokens)
             if self._state_groups:
-                block_keys, after = self._transfers.block_keys(tracked, 0, blocks), (self._segments, keys)
-                self._finished_hints.execute(tracked.hints, self._checkpoints, block_keys, self._block_tokens, 1, after)
+                keys = self._transfers.checkpoint_keys(tracked, 0, blocks)
+                sparse = SparseBlocks(self._first_parts, tracked.saved_checkpoint)
+                self._finished_hints.execute(tracked.hints, self._checkpoints, keys, self._block_tokens, 1, sparse)
         for end, first in tracked.save_queue.skipped.items() if tracked.save_queue else ():
             self._count_skipped(end - first)
         del self._requests[request.request_id]
@@ -509,7 +518,8 @@ class Scheduler:
                     states.setdefault(end, {})[group] = page
             for end, state_pages in states.items():
                 checkpoint = self._transfers.checkpoint(tracked, self.page_tables.of(name), state_pages, range(end))
-                self._used_blocks.add(checkpoint[0].keys)
+                tracked.saved_checkpoint = checkpoint[0].keys
+                self._used_blocks.add(tracked.saved_checkpoint)
                 transfers += [transfer for transfer in checkpoint if all(map(all, transfer.pages))]
         return transfers
 

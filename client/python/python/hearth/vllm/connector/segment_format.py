@@ -5,7 +5,8 @@ one part for each distinct shard.
 
 A model with a state, such as Mamba's, can continue only where the state was stored, which is rarely the end of a segment.
 So a *checkpoint* has everything else that such a request needs: a part for each state of each worker, and for each shard
-the blocks since the start of the last segment.
+the blocks since the start of the last segment. Segments and checkpoints share their layout and their number of parts, of which
+they may use only the first ones. So one claim can wait for the segments of a prompt and then for its checkpoint.
 """
 
 from collections.abc import Sequence
@@ -20,6 +21,8 @@ from ..layout import WorkerRank, WorkerRegistration, with_weights
 
 ATTENTION = 0
 """The number of a worker's cache with all layers with attention. Each group of layers with a state has a later one."""
+CHECKPOINT_PREFIX = b"c"
+"""Distinguishes the key of a checkpoint from that of a segment with the same end."""
 
 
 @dataclass(frozen=True)
@@ -38,8 +41,7 @@ class WorkerPart:
 class SegmentFormat:
     """The format of one engine, without its weights. The scheduler derives it from the registrations of all workers."""
 
-    segments: Layout
-    checkpoints: Layout
+    layout: Layout
     segment_blocks: int
     """Number of the engine's blocks in a segment."""
     shard_count: int
@@ -68,8 +70,8 @@ class SegmentFormat:
         # Pipeline stages may differ in their number of layers.
         blocks = min(worker.segment_blocks for worker in workers if worker.block_bytes)
         digest = digest_of([(worker.layout.id.hex(), worker.replicas) for worker in workers])
-        segments = replace(workers[0].layout, block_tokens=blocks * workers[0].layout.block_tokens, page_order=digest)
-        return cls(segments, replace(segments, page_order=f"checkpoint {digest}"), blocks, len(shards), len(states), parts)
+        layout = replace(workers[0].layout, block_tokens=blocks * workers[0].layout.block_tokens, page_order=digest)
+        return cls(layout, blocks, len(shards), len(states), parts)
 
     @property
     def has_tails(self) -> bool:
@@ -78,8 +80,7 @@ class SegmentFormat:
 
     def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
         """Returns a client for one part of the segments or checkpoints of these weights; by default for all parts."""
-        if is_checkpoint:
-            layout, count = self.checkpoints, self.state_count + self.shard_count * self.has_tails
-        else:
-            layout, count = self.segments, self.shard_count
-        return client.with_layout(with_weights(layout, weights)).with_parts(count, part)
+        checkpoint_parts = self.state_count + self.shard_count * self.has_tails
+        used = range(checkpoint_parts if is_checkpoint else self.shard_count)
+        client = client.with_layout(with_weights(self.layout, weights))
+        return client.with_parts(max(checkpoint_parts, self.shard_count), used if part is None else part)

@@ -131,5 +131,9 @@ class TrackedRequest:
     """Whether a load failed. The request is then computed, even if the store has its blocks."""
     turn: PrefillTurn | None = None
     """Its part in the computation of missing blocks."""
+    awaited_checkpoint: int = 0
+    """The end of the blocks before the checkpoint that is the last key of its turn; 0 if there is none."""
+    saved_checkpoint: list[bytes] = field(default_factory=list)
+    """The key of the last checkpoint that it has saved, if any."""
     save_queue: SaveQueue | None = None
     """The segments to save, once the request runs."""

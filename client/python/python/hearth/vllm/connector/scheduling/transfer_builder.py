@@ -8,6 +8,7 @@ from ...kv_events import BlockGeometry
 from ...releases import PageNumbers
 from ...weight_changes import EngineWeights
 from ..plan import SegmentTransfer
+from ..segment_format import CHECKPOINT_PREFIX
 from .request_state import TrackedRequest
 
 
@@ -28,14 +29,14 @@ class TransferBuilder:
         self._pages_per_block = pages_per_block
         self._weights = weights
 
-    def block_keys(self, tracked: TrackedRequest, first: int, end: int, blocks: int = 1) -> list[bytes]:
-        """Returns the keys of the runs of `blocks` blocks from run `first` to `end`, as far as they are known."""
-        hashes = self._geometry.hashes(tracked.request, first, end, blocks)
-        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
-
     def segment_keys(self, tracked: TrackedRequest, first_segment: int, end_segment: int) -> list[bytes]:
         """Returns the keys of segments, as far as they are known."""
-        return self.block_keys(tracked, first_segment, end_segment, self._segment_blocks)
+        hashes = self._geometry.hashes(tracked.request, first_segment, end_segment, self._segment_blocks)
+        return [tracked.adapter + each for each in hashes] if tracked.adapter else hashes
+
+    def checkpoint_keys(self, tracked: TrackedRequest, first: int, end: int) -> list[bytes]:
+        """Returns the keys of the checkpoints after each of the blocks from `first` to `end`."""
+        return list(map((CHECKPOINT_PREFIX + tracked.adapter).__add__, self._geometry.hashes(tracked.request, first, end)))
 
     def segments(
         self, tracked: TrackedRequest, pages: Sequence[PageNumbers], segments: range, wanted: range | None = None
@@ -58,7 +59,7 @@ class TransferBuilder:
         """Returns the transfers of the checkpoint after the `wanted` blocks. `states` has the page of each group with one."""
         end, depth = wanted.stop, (wanted.stop - 1) // self._segment_blocks
         ((*_, retention),) = tracked.hints.retentions(end - 1, end, self._geometry.block_tokens)
-        key = self.block_keys(tracked, end - 1, end)
+        key = self.checkpoint_keys(tracked, end - 1, end)
         transfer = partial(
             SegmentTransfer,
             tracked.request.request_id,
