@@ -9,7 +9,7 @@ use crate::layout::LayoutId;
 use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
 
-/// Marks the key of a part. Other keys have these bytes by chance, which is harmless: their other parts do not exist.
+/// Marks the key of a part. Any other key with these bytes can only lower the rank of its own namespace's blocks.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
 
 /// The engine's chained hash of all tokens up to the end of a block: 8 to 64 opaque bytes.
