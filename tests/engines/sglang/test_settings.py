@@ -1,5 +1,6 @@
 """Engines share pages only if they differ in nothing but harmless settings and variables (INV-SAME)."""
 
+import os
 import time
 from dataclasses import replace
 
@@ -70,7 +71,7 @@ def test_the_log_names_the_settings_that_differ_and_no_secret(engine, node, monk
     other = engine(addr=[node.addr], served=served)
     until(lambda: "context_length: " in caplog.text)
     assert "SGLANG_NEW_TOKEN: " in caplog.text and "model_loader_extra_config: " in caplog.text
-    assert "hunter2" not in caplog.text + repr(other.controller.storage_backend._pools[PoolName.KV].client.layout)
+    assert "hunter2" not in caplog.text + repr(other.controller.storage_backend._pools[PoolName.KV].clients[0].layout)
 
 
 @pytest.mark.parametrize(
@@ -114,11 +115,14 @@ def test_unknown_weights_are_shared_only_with_a_revision(engine, options, caplog
 @pytest.mark.skipif(not hasattr(HiCacheStorageConfig, "is_rank_replicated"), reason="exists since SGLang 1.0")
 @pytest.mark.parametrize("split", [{"rank_replicated": False}, {"dcp_size": 2, "logical_page_size": 128}], ids=str)
 def test_ranks_of_mla_with_different_pages_do_not_share(engine, split):
-    ours, layouts = engine("mla", rank=(0, 2)), set()
+    ours, key = engine("mla", rank=(0, 2)), os.urandom(32)
     for rank in (0, 1):
         dcp_rank = rank % split.get("dcp_size", 1)
         backend = HearthHiCache(replace(ours.controller.storage_config, tp_rank=rank, dcp_rank=dcp_rank, **split))
         backend.register_mem_pool_host(ours.pools[PoolName.KV])
-        layouts.add(backend._pools[PoolName.KV].client.layout.id)
+        pool = backend._pools[PoolName.KV]
+        client = pool.clients[0]
+        assert client.exists([key], deadline_ms=10_000) == [False], "the page of the other rank"
+        client.put_from([key], [bytes(pool.page_bytes)], deadline_ms=10_000)
+        assert client.exists([key], deadline_ms=10_000) == [True]
         backend.close()
-    assert len(layouts) == 2
