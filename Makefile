@@ -323,7 +323,7 @@ test-lab-nvme: setup
 test-lab-changed: test-lab-rdma-changed test-lab-nvme-changed
 
 test-lab-rdma-changed:
-	scripts/if_changed.sh "$(LAB_DIR)/passed-rdma" fabric proto crypto/tls tests/lab -- make test-lab FILTER=
+	scripts/if_changed.sh "$(LAB_DIR)/passed-rdma" fabric proto/src crypto/tls tests/lab -- make test-lab FILTER=
 
 test-lab-nvme-changed:
 	scripts/if_changed.sh "$(LAB_DIR)/passed-nvme" store/src/nvme/device tests/lab -- make test-lab-nvme FILTER=
