@@ -14,12 +14,13 @@
 //! | `fabric/` | `fabric`, `resp` | transfers between a node and an engine, a GPU or a Redis client |
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
+//! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
 //! | `metadata/` | `metadata`, `directory` | throughput, latency and memory of the metadata plane |
 //! | `failover/` | `failover` | loss of a Raft leader |
 //! | `failures/` | `failures` | consequences of failures for clients |
 //! | `serve/` | `serve`, `agents` | real engines with the requests of agents |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
-//! | `measure/`, `workloads.rs` | | processor time, memory and traces, for all benchmarks |
+//! | `measure/` | | processor time, memory and traces, for all benchmarks |
 
 mod demo;
 mod fabric;
@@ -28,10 +29,10 @@ mod failures;
 mod measure;
 mod metadata;
 mod policy;
+mod pool;
 mod router;
 mod serve;
 mod store;
-mod workloads;
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -79,6 +80,8 @@ enum Command {
     Metadata(metadata::MetadataArgs),
     /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
     Policy(policy::PolicyArgs),
+    /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
+    Pool(pool::PoolArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
     Recovery(recovery::RecoveryArgs),
     /// The Redis protocol of a node, compared with redis-server.
@@ -188,6 +191,7 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Metadata(args) => metadata::run(args).await,
         Command::MetadataNode(args) => metadata::run_node(args).await,
         Command::Policy(args) => policy::run(args).await,
+        Command::Pool(args) => pool::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Agents(args) => serve::gateways::run(*args).await,
         Command::Serve(args) => serve::run(*args).await,

@@ -6,6 +6,7 @@
 //! linearizability/     real processes under faults; checks claims, pins and reads for linearizability
 //! lifecycle/           real processes that lose disks, change addresses, and come and go
 //! process_faults/      real processes under load; checks every byte, deadline and acknowledgement
+//! moves/               blocks that move between nodes under faults: real processes, and a simulation
 //! hostile_clients/     clients that try to exhaust a node, while probes and normal traffic go on
 //! commands/            the subcommands of hearth-chaos
 //! ```
@@ -16,6 +17,8 @@
 pub mod hostile_clients;
 pub mod lifecycle;
 pub mod linearizability;
+pub mod moves;
+mod partitions;
 mod process_faults;
 pub mod simulation_runner;
 

@@ -9,7 +9,7 @@ use anyhow::Context;
 use clap::{Parser, Subcommand};
 use hearth_chaos::{ChaosOptions, run};
 
-use commands::{cluster, hostile, lifecycle, linear, store};
+use commands::{cluster, hostile, lifecycle, linear, moves, store};
 
 /// Number of tasks that put and get.
 const TASKS: usize = 6;
@@ -41,6 +41,7 @@ enum Command {
     Hostile(hostile::HostileArguments),
     Lifecycle(lifecycle::LifecycleArguments),
     Linear(linear::LinearArguments),
+    Moves(moves::MovesArguments),
 }
 
 fn main() -> ExitCode {
@@ -58,6 +59,7 @@ fn run_command(arguments: &Arguments) -> anyhow::Result<ExitCode> {
         Some(Command::Hostile(arguments)) => runtime()?.block_on(hostile::main(arguments)),
         Some(Command::Lifecycle(arguments)) => runtime()?.block_on(lifecycle::main(arguments)),
         Some(Command::Linear(arguments)) => runtime()?.block_on(linear::main(arguments)),
+        Some(Command::Moves(arguments)) => runtime()?.block_on(moves::main(arguments)),
         None => runtime()?.block_on(run_cluster(arguments)),
     }
 }

@@ -33,3 +33,13 @@ fn the_simulation_finds_the_first_half_of_the_planted_bugs() {
 fn the_simulation_finds_the_second_half_of_the_planted_bugs() {
     assert_all_found(&PlantedBug::ALL[PlantedBug::ALL.len() / 2..], find_violation);
 }
+
+#[test]
+fn the_simulation_of_moves_finds_their_planted_bugs() {
+    // The other tests switch their bugs on in other processes.
+    assert_all_found(hearth_pool::planted_bugs::PlantedBug::ALL, |bug| {
+        bug.switch_on();
+        (0..10_000)
+            .find_map(|seed| Some(format!("seed {seed}, {}", hearth_chaos::moves::simulate(seed).err()?)))
+    });
+}

@@ -36,7 +36,7 @@ pub(crate) fn print_line(text: impl std::fmt::Display) {
 
 /// Formats a number of bytes with a binary unit.
 pub(crate) fn format_bytes(count: u64) -> String {
-    const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
+    const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = count as f64;
     let mut unit = 0;
     while value >= 1024.0 && unit + 1 < UNITS.len() {

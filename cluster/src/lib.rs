@@ -65,8 +65,7 @@ mod tests;
 
 pub use blocks::{
     BlockSource, ChainReplicas, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, LookupResult,
-    NamespaceShare, OfflineReplica, PinResult, ReplicaLocation, ReplicationPolicy, RetentionTarget,
-    WatchResult, assignment,
+    OfflineReplica, PinResult, ReplicaLocation, ReplicationPolicy, RetentionTarget, WatchResult, assignment,
 };
 pub use cluster::Cluster;
 #[cfg(feature = "sim")]

@@ -78,8 +78,8 @@ pub use index::{EvictionReason, EvictionRecord, LocalTier};
 pub use nvme::device::DiskDriver;
 pub use nvme::format::codec::Compression;
 pub use store::{
-    BlockCopy, BlockMetadata, EvictionRank, GetOutcome, MissReason, NvmeConfig, PutMeta, PutOutcome,
-    RecoveryReport, SlabConfig, Store, StoreConfig, Tiers,
+    BlockCopy, BlockMetadata, ColdBlock, EvictionRank, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta,
+    PutOrigin, PutOutcome, RecoveryReport, SlabConfig, Store, StoreConfig, Tiers,
 };
 pub use tiers::RemoteReplicas;
 pub use tiers::deltas::DeltaStatus;

@@ -50,13 +50,25 @@ impl TestCluster {
     /// # Errors
     /// A node does not reach this state. The message contains the end of its log.
     pub async fn start(options: ClusterOptions) -> anyhow::Result<Self> {
+        let node = options.node.clone();
+        Self::start_each(options, |_| node.clone()).await
+    }
+
+    /// Like [`Self::start`], but `node_options` returns the options of each node from its position.
+    ///
+    /// # Errors
+    /// As for [`Self::start`].
+    pub async fn start_each(
+        options: ClusterOptions,
+        node_options: impl Fn(usize) -> NodeOptions,
+    ) -> anyhow::Result<Self> {
         let folder = tempfile::tempdir().context("cannot create a temporary folder")?;
         let mut cluster = Self { nodes: Vec::new(), timeout: options.timeout, folder };
         for index in 0..options.nodes {
             let join = cluster.nodes.first().map(NodeProcess::control_address);
             let folder = cluster.folder.path().join(format!("node-{index}"));
             let network = options.networks.get(index).cloned();
-            let mut node = NodeProcess::start(folder, join, NodeOptions { network, ..options.node.clone() })?;
+            let mut node = NodeProcess::start(folder, join, NodeOptions { network, ..node_options(index) })?;
             node.wait_ready(options.timeout).await?;
             cluster.nodes.push(node);
         }

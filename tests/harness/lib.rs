@@ -18,6 +18,7 @@ mod cluster;
 mod deadline;
 mod fake_clock;
 mod http;
+mod network;
 mod node;
 mod operator;
 mod ports;
@@ -28,6 +29,7 @@ pub use cluster::{ClusterOptions, TestCluster};
 pub use deadline::{OVERRUN_MAX, TIMEOUT, measure_overrun};
 pub use fake_clock::FakeClock;
 pub use http::{StreamedResponse, http_get, http_get_from, http_post, http_post_streamed};
+pub use network::{Network, PartitionSupport, detect_partition_support};
 pub use node::{
     NodeNetwork, NodeOptions, NodeProcess, can_replace_hosts, hearth_command, hearthd_binary, sibling_binary,
 };

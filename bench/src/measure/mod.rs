@@ -1,6 +1,7 @@
 //! Measurement of transfer rates, processor time and memory, and percentiles of the results.
 
 mod process;
+pub(crate) mod workloads;
 
 use std::time::{Duration, Instant};
 

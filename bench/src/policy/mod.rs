@@ -7,7 +7,7 @@ mod cache;
 mod hearth;
 mod hints;
 mod lru;
-mod trace;
+pub(crate) mod trace;
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ use clap::Args;
 use hearth_workload::{Figure, Goal};
 
 use crate::ReportArgs;
-use crate::workloads::WorkloadArgs;
+use crate::measure::workloads::WorkloadArgs;
 use cache::{bound_percent, hit_percent, segment_hit_percent};
 use hearth::{AgentHints, HearthPolicy};
 use lru::Lru;

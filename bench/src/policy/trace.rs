@@ -8,25 +8,25 @@ use hearth_workload::sessions::{ChainTip, Workload};
 
 /// One request of the trace.
 #[derive(Clone, Debug)]
-pub(super) struct CacheRequest {
+pub(crate) struct CacheRequest {
     /// Time at which the request is sent, different for every request.
-    pub(super) at_us: u64,
+    pub(crate) at_us: u64,
     /// The last block of its chain.
-    pub(super) tip: u32,
-    pub(super) session: u32,
+    pub(crate) tip: u32,
+    pub(crate) session: u32,
     /// Whether it is the last request of its session.
-    pub(super) is_last: bool,
+    pub(crate) is_last: bool,
     /// Number of blocks at the start of the chain that belong to the setup, which sessions share.
-    pub(super) setup_blocks: u32,
+    pub(crate) setup_blocks: u32,
 }
 
 /// All requests, and the tree of their blocks. Block 0 is the root and not a real block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BlockTrace {
-    pub(super) block_tokens: u32,
-    pub(super) parents: Vec<u32>,
-    pub(super) depths: Vec<u32>,
-    pub(super) requests: Vec<CacheRequest>,
+pub(crate) struct BlockTrace {
+    pub(crate) block_tokens: u32,
+    pub(crate) parents: Vec<u32>,
+    pub(crate) depths: Vec<u32>,
+    pub(crate) requests: Vec<CacheRequest>,
 }
 
 /// Minimum time between two requests, slightly more than a tick of the eviction policy. Traces often record only whole
@@ -38,7 +38,7 @@ const PRIORITY_SETUP: u8 = 80;
 impl BlockTrace {
     /// Converts `workload`. Sessions without a recorded start begin at intervals of `session_interval`; with `None`, each
     /// begins when the one before it has ended.
-    pub(super) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
+    pub(crate) fn new(workload: &Workload, session_interval: Option<Duration>) -> Self {
         let parents = vec![0; workload.tree.block_count() + 1];
         let mut trace = Self { block_tokens: workload.block_tokens, parents, ..Self::default() };
         let mut next_start = Duration::ZERO;
@@ -64,7 +64,7 @@ impl BlockTrace {
 
     /// Creates a trace with a request for each of `tips`, one per second and each in its own session.
     #[cfg(test)]
-    pub(super) fn from_chains(parents: Vec<u32>, tips: &[u32]) -> Self {
+    pub(crate) fn from_chains(parents: Vec<u32>, tips: &[u32]) -> Self {
         let request = |(index, &tip)| CacheRequest {
             at_us: index as u64 * 1_000_000,
             tip,
@@ -106,13 +106,35 @@ impl BlockTrace {
         }
     }
 
+    /// Returns the trace with one block for every `count` blocks of a chain. Incomplete segments are left out.
+    pub(crate) fn in_segments(&self, count: u32) -> Self {
+        let mut trace = Self { block_tokens: self.block_tokens * count, parents: vec![0], ..Self::default() };
+        // The last complete segment at or before each block.
+        let mut segments = vec![0; self.parents.len()];
+        for block in 1..self.parents.len() {
+            segments[block] = segments[self.parents[block] as usize];
+            if (self.depths[block] + 1).is_multiple_of(count) {
+                trace.parents.push(segments[block]);
+                segments[block] = trace.block_count() as u32;
+            }
+        }
+        let in_segments = |request: &CacheRequest| CacheRequest {
+            tip: segments[request.tip as usize],
+            setup_blocks: request.setup_blocks / count,
+            ..request.clone()
+        };
+        trace.requests = self.requests.iter().map(in_segments).filter(|request| request.tip != 0).collect();
+        trace.sort_requests();
+        trace
+    }
+
     /// Returns the number of different blocks.
-    pub(super) fn block_count(&self) -> usize {
+    pub(crate) fn block_count(&self) -> usize {
         self.parents.len().saturating_sub(1)
     }
 
     /// Replaces the contents of `chain` with the blocks of a request, from first to last.
-    pub(super) fn chain_into(&self, request: &CacheRequest, chain: &mut Vec<u32>) {
+    pub(crate) fn chain_into(&self, request: &CacheRequest, chain: &mut Vec<u32>) {
         chain.clear();
         let mut block = request.tip;
         while block != 0 {

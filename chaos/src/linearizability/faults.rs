@@ -9,7 +9,8 @@ use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tokio::time::Instant;
 
-use super::network::Network;
+use crate::partitions::inject_partition;
+use hearth_tests::Network;
 
 /// Time for the cluster to recover.
 const HEALING_TIMEOUT: Duration = Duration::from_secs(120);
@@ -69,7 +70,7 @@ impl FaultInjector {
         if let Some(network) = &self.network
             && self.rng.random_bool(0.5)
         {
-            let kind = network.inject_fault(target, &mut self.rng)?;
+            let kind = inject_partition(network, target, &mut self.rng)?;
             self.count_fault(kind);
             self.wait_during_fault(other).await?;
             return self.network.as_ref().map_or(Ok(()), Network::heal);

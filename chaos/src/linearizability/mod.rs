@@ -8,15 +8,14 @@ mod client;
 mod command;
 mod faults;
 mod history;
-mod network;
 mod operation;
 mod reporters;
 mod run;
 mod summary;
 
 pub use checker::{CheckResult, Verdict, check};
+pub use hearth_tests::{PartitionSupport, detect_partition_support};
 pub use history::{History, HistoryHeader, OperationCount, Outcome, Record};
-pub use network::{PartitionSupport, detect_partition_support};
 pub use operation::{Operation, Reply};
 pub use run::{LinearOptions, LinearOutcome, run};
 pub use summary::Summary;

@@ -16,9 +16,9 @@ use super::checker::{CheckResult, Verdict, check};
 use super::client::{Client, NodeChannels, ObjectView};
 use super::faults::FaultInjector;
 use super::history::{OperationCount, Recorder};
-use super::network::Network;
 use super::operation::Operation;
 use super::reporters;
+use hearth_tests::Network;
 
 const NODES: usize = 3;
 /// How long clients continue after the faults, so that the history includes replies of the recovered cluster.

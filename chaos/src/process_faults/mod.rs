@@ -21,7 +21,7 @@ pub use self::findings::Findings;
 pub(crate) use self::findings::FindingsRecorder;
 use self::load::{BLOCK_BYTES, CHAIN_BLOCKS, ChainAcks};
 pub(crate) use self::load::{DurableAcks, load};
-use self::plan::draw_plan;
+pub(crate) use self::plan::draw_plan;
 pub use self::plan::{Fault, FaultKind};
 
 /// Time for the cluster to recover after the last fault, and then to return all acknowledged blocks of a chain.
@@ -100,7 +100,11 @@ pub async fn run(options: ChaosOptions) -> anyhow::Result<ChaosOutcome> {
     Ok(ChaosOutcome { faults, findings: recorder.findings(), durable_acks_checked })
 }
 
-async fn inject_fault(cluster: &mut TestCluster, fault: &Fault, started: Instant) -> anyhow::Result<()> {
+pub(crate) async fn inject_fault(
+    cluster: &mut TestCluster,
+    fault: &Fault,
+    started: Instant,
+) -> anyhow::Result<()> {
     // These sleeps are the planned duration of the fault; they do not wait for an event.
     tokio::time::sleep(fault.pause_before).await;
     let nodes = &mut cluster.nodes;

@@ -4,6 +4,7 @@ mod cluster_simulation;
 mod hostile_clients;
 mod lifecycle;
 mod linearizability;
+mod moves;
 mod process_faults;
 
 /// A lock that every test takes, because each test uses the whole machine.

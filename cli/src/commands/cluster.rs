@@ -1,7 +1,10 @@
 //! `status` and `nodes`.
 
+use std::collections::BTreeMap;
+
 use futures::future::join_all;
 use hearth_client::Client;
+use hearth_pool::PoolSummary;
 use hearth_proto::{ClusterId, v1};
 use serde_json::json;
 
@@ -84,7 +87,7 @@ fn node_json(node: &v1::Node) -> serde_json::Value {
     })
 }
 
-/// Shows the cache usage and the Raft state of every node. A node that does not answer is shown as such, and
+/// Shows the figures of the whole cache, the usage of every node, and the Raft groups. A node that does not answer is shown as such, and
 /// makes the command exit with "failed".
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.nodes().await?;
@@ -94,6 +97,7 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
         .iter()
         .zip(&answers)
         .any(|(node, answer)| answer.is_err() && node.state() != v1::NodeState::Removed);
+    let cache = PoolSummary::of(answers.iter().flatten().filter_map(|status| status.pool.as_ref()));
     if format == OutputFormat::Json {
         let nodes: Vec<_> = listed
             .nodes
@@ -107,18 +111,51 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
                 Err(error) => json!({ "node": node_json(node), "error": error.to_string() }),
             })
             .collect();
-        output::print_json(&json!({ "cluster_id": format_cluster_id(&listed.cluster_id), "nodes": nodes }))?;
+        output::print_json(
+            &json!({ "cluster_id": format_cluster_id(&listed.cluster_id), "cache": cache, "nodes": nodes }),
+        )?;
     } else {
+        print_cache(&listed, &cache);
         status_tables(&listed, &answers);
     }
     Ok(if has_failures { ExitStatus::Failed } else { ExitStatus::Done })
+}
+
+fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary) {
+    let members = listed.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed).count();
+    let percent = |share: f64| format!("{:.1}%", 100.0 * share);
+    let used = percent(cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64);
+    let hit_rate = cache.hit_rate.map(|rate| format!("{} of the blocks in recent lookups", percent(rate)));
+    let age = cache.eviction_age_s.map(|seconds| format!("{} after the last use", format_duration(seconds)));
+    let slow = listed.nodes.iter().filter(|node| cache.slow_node_ids.contains(&node.node_id));
+    let slow = slow.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
+    for (label, text) in [
+        (
+            "capacity",
+            format!("{} on {} of {members} nodes", output::format_bytes(cache.capacity_bytes), cache.nodes),
+        ),
+        ("used", format!("{} ({used})", output::format_bytes(cache.used_bytes))),
+        ("hit rate", hit_rate.unwrap_or_else(|| "no recent lookups".into())),
+        ("eviction age", age.unwrap_or_else(|| "no recent evictions".into())),
+        ("slow nodes", slow),
+        ("cluster", format_cluster_id(&listed.cluster_id)),
+    ] {
+        if !text.is_empty() {
+            output::print_line(format_args!("{label:<14}{text}"));
+        }
+    }
+}
+
+fn format_duration(seconds: f64) -> String {
+    let units = [(86_400.0, "days"), (3_600.0, "h"), (60.0, "min")];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2.0 * size).unwrap_or((1.0, "s"));
+    format!("{:.0} {unit}", seconds / size)
 }
 
 fn status_tables(
     listed: &v1::ListNodesResponse,
     answers: &[Result<v1::ReadStatusResponse, hearth_client::StatusError>],
 ) {
-    output::print_line(format_args!("cluster {}", format_cluster_id(&listed.cluster_id)));
     let header = [
         "NODE",
         "STATE",
@@ -161,22 +198,29 @@ fn status_tables(
             ]
         }),
     );
-    let header = ["GROUP", "REPORTED BY", "LEADER", "TERM", "APPLIED", "VOTERS", "LEARNERS", "BLOCKS"];
+    // Each group is shown as the node with its latest state knows it.
+    let mut groups: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
+    for group in answers.iter().flatten().flat_map(|status| &status.groups) {
+        groups.entry(group.group_id).or_default().push(group);
+    }
     output::print_table(
-        &header,
-        listed.nodes.iter().zip(answers).flat_map(|(node, answer)| {
-            answer.iter().flat_map(|status| &status.groups).map(|group| {
-                vec![
-                    group.group_id.to_string(),
-                    node.node_id.to_string(),
-                    format_leader(group),
-                    group.term.to_string(),
-                    group.applied_index.to_string(),
-                    format!("{:?}", group.voters),
-                    format!("{:?}", group.learners),
-                    if group.group_id == 0 { String::new() } else { group.blocks.to_string() },
-                ]
-            })
+        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS"],
+        groups.values().filter_map(|views| {
+            let group = views
+                .iter()
+                .max_by_key(|group| (group.stopped.is_empty(), group.term, group.applied_index))?;
+            let lag =
+                views.iter().map(|other| group.applied_index.saturating_sub(other.applied_index)).max()?;
+            Some(vec![
+                group.group_id.to_string(),
+                format_leader(group),
+                group.term.to_string(),
+                group.applied_index.to_string(),
+                lag.to_string(),
+                format!("{:?}", group.voters),
+                group.learners.len().to_string(),
+                if group.group_id == 0 { String::new() } else { group.blocks.to_string() },
+            ])
         }),
     );
     for (node, answer) in listed.nodes.iter().zip(answers) {
@@ -200,7 +244,7 @@ fn status_tables(
 
 fn format_leader(group: &v1::GroupStatus) -> String {
     match group.leader {
-        _ if !group.stopped.is_empty() => "stopped here".into(),
+        _ if !group.stopped.is_empty() => "stopped".into(),
         0 => "none".into(),
         leader => leader.to_string(),
     }

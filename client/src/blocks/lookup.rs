@@ -69,6 +69,8 @@ impl Freshness {
 pub struct LookupResult {
     pub(super) chain: Chain,
     pub(super) replicas: Vec<Vec<Replica>>,
+    /// For the lookup of a put: the parts that the answering node has no space for.
+    pub(super) overflow: Vec<v1::PutOverflow>,
     source: Result<LookupSource, LookupError>,
     trace: Option<TraceParent>,
 }
@@ -118,7 +120,8 @@ impl LookupResult {
     }
 
     fn from_error(chain: &Chain, why: LookupError, trace: Option<TraceParent>) -> Self {
-        Self { chain: chain.clone(), replicas: vec![Vec::new(); chain.len()], source: Err(why), trace }
+        let replicas = vec![Vec::new(); chain.len()];
+        Self { chain: chain.clone(), replicas, overflow: Vec::new(), source: Err(why), trace }
     }
 }
 
@@ -139,7 +142,9 @@ impl ClientState {
     ) -> Result<LookupResult, LookupError> {
         self.refresh_nodes_if_old();
         let keys = chain.wire_keys();
-        let request = v1::LookupBlocksRequest { keys, freshness: freshness.to_wire() };
+        let slow_node_ids = self.topology.slow_nodes(Instant::now());
+        let request =
+            v1::LookupBlocksRequest { keys, freshness: freshness.to_wire(), put_bytes: 0, slow_node_ids };
         let mut error = LookupError::Unanswered;
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
@@ -182,10 +187,11 @@ impl ClientState {
     pub(super) async fn lookup_for_put(
         &self,
         keys: Vec<BlockKey>,
+        put_bytes: u64,
         deadline: Instant,
     ) -> Option<LookupResult> {
         let chain = Chain::from_keys(keys).ok()?;
-        let request = v1::LookupBlocksRequest { keys: chain.wire_keys(), freshness: None };
+        let request = v1::LookupBlocksRequest { keys: chain.wire_keys(), put_bytes, ..Default::default() };
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
             match result {
@@ -272,7 +278,13 @@ fn parse_lookup(chain: &Chain, answer: v1::LookupBlocksResponse) -> LookupResult
         .into_iter()
         .map(|block| block.replicas.into_iter().filter_map(parse_replica).collect())
         .collect();
-    LookupResult { chain: chain.clone(), replicas, source: Ok(source), trace: current_trace() }
+    LookupResult {
+        chain: chain.clone(),
+        replicas,
+        overflow: answer.overflow,
+        source: Ok(source),
+        trace: current_trace(),
+    }
 }
 
 /// Ignores replicas on tiers that this version does not know.

@@ -1,4 +1,4 @@
-//! Writes new blocks to the caller's own node, or to another one if that node cannot store them.
+//! Writes new blocks to the caller's own node, or to another one if that node cannot store them or names one with more space.
 //!
 //! A block that is already stored stays on its node and keeps its bytes. GPUs do not repeat their rounding, so a
 //! write to a second node would give readers two versions of one key.
@@ -13,9 +13,10 @@ use futures::stream::FuturesUnordered;
 use hearth_fabric::{Locality, PutAck, PutItem, Transport, TransportKind};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
-use hearth_proto::{AckLevel, NodeId, Retention, TraceParent};
+use hearth_proto::{AckLevel, NodeId, Retention, TraceParent, v1};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
+use super::stored::StoredBlock;
 use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::RequestError;
@@ -133,7 +134,7 @@ impl ClientState {
         let bytes: usize = blocks.iter().map(|block| block.payload.len()).sum();
         if targets.len() > 1 || bytes >= SINGLE_NODE_SEARCH_BYTES_MIN {
             // Without the box, the futures of callers nest deeper than the compiler's default limit.
-            Box::pin(self.put_stored_blocks(&put, &targets, &mut unstored, &mut done)).await;
+            Box::pin(self.put_by_lookup(&put, &targets, &mut unstored, &mut done)).await;
         }
         let mut attempts = CALL_ATTEMPTS_MAX as usize;
         for (position, peer) in targets.iter().enumerate() {
@@ -156,9 +157,9 @@ impl ClientState {
         Ok(())
     }
 
-    /// Completes the blocks that a node already stores, and removes them from `unstored`. A block counts as new if no
-    /// node confirms it in time, because the directory may be stale.
-    async fn put_stored_blocks(
+    /// Looks the blocks up, and completes those that do not simply go to the first target: blocks that a node already
+    /// stores, and all others if that target lacks the space for them. The rest stays in `unstored`.
+    async fn put_by_lookup(
         &self,
         put: &PutCall<'_>,
         targets: &[Arc<DataPeer>],
@@ -167,38 +168,17 @@ impl ClientState {
     ) {
         let until = attempt_deadline(put.deadline, SEARCH_TIME_DIVISOR).min(Instant::now() + SEARCH_TIME_MAX);
         let keys = put.blocks.iter().map(|block| put.chain.keys()[block.index]).collect();
-        let found = with_trace(put.trace, self.find_stored(keys, targets, until)).await;
-        let is_new = |(position, _): &(usize, NotStoredReason)| found[*position].is_none();
-        let has_other_len = |position: usize| {
-            found[position].is_some_and(|stored| stored.len != put.blocks[position].payload.len())
+        let bytes = put.blocks.iter().map(|block| block.payload.len() as u64).sum();
+        let Some(lookup) = with_trace(put.trace, self.lookup_for_put(keys, bytes, until)).await else {
+            return;
         };
-        let mut to_send = vec![UnstoredBlocks::new(); targets.len()];
-        for (position, stored) in found.iter().enumerate() {
-            let Some(stored) = stored else { continue };
-            // Only a put makes the stored block durable or changes its retention. A block with another length is
-            // sent too, so that the node counts the conflict for its operator.
-            let has_defaults =
-                put.ack == AckLevel::Host && put.blocks[position].retention == Retention::default();
-            if has_defaults && !has_other_len(position) {
-                done(position, PutResult::Stored { node: targets[stored.peer_index].node, existed: true });
-            } else {
-                to_send[stored.peer_index].push((position, NotStoredReason::Unreachable));
-            }
-        }
-        unstored.retain(is_new);
-        for (peer, mut blocks) in targets.iter().zip(to_send).filter(|(_, blocks)| !blocks.is_empty()) {
-            // Half of the time remains for other nodes, in case this node is full or has no disk.
-            put.send(peer, &mut blocks, targets.len().min(2), done).await;
-            for (position, reason) in blocks {
-                if has_other_len(position) {
-                    done(position, PutResult::NotStored(NotStoredReason::Failed));
-                } else if put.ack == AckLevel::Host {
-                    // Only the retention is lost, which is a hint. Another node would store a second version.
-                    done(position, PutResult::Stored { node: peer.node, existed: true });
-                } else {
-                    unstored.push((position, reason));
-                }
-            }
+        let found = with_trace(put.trace, self.find_stored(&lookup, targets, until)).await;
+        put.complete_stored(&found, targets, unstored, done).await;
+        // Only the first target knows its own space.
+        if !lookup.overflow.is_empty()
+            && lookup.source().map(|source| source.node) == targets.first().map(|peer| peer.node)
+        {
+            put.send_with_overflow(&lookup.overflow, targets, unstored, done).await;
         }
     }
 
@@ -230,6 +210,80 @@ struct PutCall<'a> {
 type UnstoredBlocks = Vec<(usize, NotStoredReason)>;
 
 impl PutCall<'_> {
+    /// Completes the blocks that a node already stores, and removes them from `unstored`. A block counts as new if no
+    /// node has confirmed it in time, because the directory may be stale.
+    async fn complete_stored(
+        &self,
+        found: &[Option<StoredBlock>],
+        targets: &[Arc<DataPeer>],
+        unstored: &mut UnstoredBlocks,
+        done: &mut impl FnMut(usize, PutResult),
+    ) {
+        let is_new = |(position, _): &(usize, NotStoredReason)| found[*position].is_none();
+        let has_other_len = |position: usize| {
+            found[position].is_some_and(|stored| stored.len != self.blocks[position].payload.len())
+        };
+        let mut to_send = vec![UnstoredBlocks::new(); targets.len()];
+        for (position, stored) in found.iter().enumerate() {
+            let Some(stored) = stored else { continue };
+            // Only a put makes the stored block durable or changes its retention. A block with another length is
+            // sent too, so that the node counts the conflict for its operator.
+            let has_defaults =
+                self.ack == AckLevel::Host && self.blocks[position].retention == Retention::default();
+            if has_defaults && !has_other_len(position) {
+                done(position, PutResult::Stored { node: targets[stored.peer_index].node, existed: true });
+            } else {
+                to_send[stored.peer_index].push((position, NotStoredReason::Unreachable));
+            }
+        }
+        unstored.retain(is_new);
+        for (peer, mut blocks) in targets.iter().zip(to_send).filter(|(_, blocks)| !blocks.is_empty()) {
+            // Half of the time remains for other nodes, in case this node is full or has no disk.
+            self.send(peer, &mut blocks, targets.len().min(2), done).await;
+            for (position, reason) in blocks {
+                if has_other_len(position) {
+                    done(position, PutResult::NotStored(NotStoredReason::Failed));
+                } else if self.ack == AckLevel::Host {
+                    // Only the retention is lost, which is a hint. Another node would store a second version.
+                    done(position, PutResult::Stored { node: peer.node, existed: true });
+                } else {
+                    unstored.push((position, reason));
+                }
+            }
+        }
+    }
+
+    /// Sends the last blocks to the nodes that the first target has named, and the others to that target. Blocks that fail
+    /// return to `unstored`.
+    async fn send_with_overflow(
+        &self,
+        overflow: &[v1::PutOverflow],
+        targets: &[Arc<DataPeer>],
+        unstored: &mut UnstoredBlocks,
+        done: &mut impl FnMut(usize, PutResult),
+    ) {
+        let mut parts = Vec::new();
+        for part in overflow {
+            let Some(peer) = targets.iter().find(|peer| peer.node.0 == part.node_id) else { continue };
+            let mut bytes = 0;
+            let is_needed = |(position, _): &&(usize, NotStoredReason)| {
+                let before = bytes;
+                bytes += self.blocks[*position].payload.len() as u64;
+                before < part.bytes
+            };
+            let count = unstored.iter().rev().take_while(is_needed).count();
+            parts.push((peer, unstored.split_off(unstored.len() - count)));
+        }
+        parts.push((&targets[0], std::mem::take(unstored)));
+        // A block is useless without those before it, so the start of the chain is sent first.
+        for (peer, mut blocks) in parts.into_iter().rev() {
+            if !blocks.is_empty() && Instant::now() < self.deadline && peer.admits(Instant::now()) {
+                self.send(peer, &mut blocks, CALL_ATTEMPTS_MAX as usize, done).await;
+            }
+            unstored.extend(blocks);
+        }
+    }
+
     /// Sends the remaining blocks to one node, the first of `tries` nodes. After an RDMA failure, the put is repeated
     /// once on the same node over TCP.
     async fn send(

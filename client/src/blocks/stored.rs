@@ -10,6 +10,7 @@ use hearth_fabric::{BlockBuf, GetItem, Transport};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::{BlockKey, Incarnation, Urgency};
 
+use super::lookup::LookupResult;
 use crate::health::CallOutcome;
 use crate::nodes::{DataPeer, TransferSpec};
 use crate::rpc::ClientState;
@@ -25,15 +26,15 @@ pub(super) struct StoredBlock {
 }
 
 impl ClientState {
-    /// Returns for each key the first of `peers` that confirms the block by `deadline`.
+    /// Returns for each key of a lookup the first of `peers` that confirms the block by `deadline`.
     pub(super) async fn find_stored(
         &self,
-        keys: Vec<BlockKey>,
+        lookup: &LookupResult,
         peers: &[Arc<DataPeer>],
         deadline: Instant,
     ) -> Vec<Option<StoredBlock>> {
+        let keys = lookup.chain.keys();
         let mut found = vec![None; keys.len()];
-        let Some(lookup) = self.lookup_for_put(keys.clone(), deadline).await else { return found };
         for (peer_index, peer) in peers.iter().enumerate() {
             let is_listed = |at: usize| lookup.replicas[at].iter().any(|replica| replica.node == peer.node);
             let positions: Vec<usize> =

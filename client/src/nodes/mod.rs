@@ -5,10 +5,12 @@ mod bandwidth;
 mod connections;
 mod node;
 mod rdma;
+mod speed;
 mod topology;
 
 pub(crate) use bandwidth::TransferLog;
 pub(crate) use connections::{TransferSpec, distribute};
 pub(crate) use node::{ControlPeer, DataPeer, connection_options};
 pub(crate) use rdma::parse_addresses;
+pub(crate) use speed::{AVOIDED_FACTOR, ReadSource, best_rate, choose_source};
 pub(crate) use topology::Topology;

@@ -1,6 +1,6 @@
 //! The client's state for one node: control channel, block connections and health.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
@@ -13,6 +13,7 @@ use tonic::transport::Channel;
 
 use super::connections::{ConnectionLease, ConnectionPool, TransferSpec, TransportEndpoint};
 use super::rdma::Rails;
+use super::speed::NodeSpeed;
 use crate::config::{ClientConfig, RdmaDevices};
 use crate::health::{CallOutcome, LateBlock, LateBlocks, NodeBreaker, had_time_to_answer};
 
@@ -64,6 +65,7 @@ pub(crate) struct DataPeer {
     pub(crate) address: String,
     breaker: Mutex<NodeBreaker>,
     late_blocks: Mutex<LateBlocks>,
+    speed: Mutex<NodeSpeed>,
     rails: Mutex<Rails>,
     connections: Mutex<ConnectionPool>,
     /// Held while the first connection is opened, so that concurrent calls open only one.
@@ -79,10 +81,16 @@ impl DataPeer {
             address,
             breaker,
             late_blocks,
+            speed: Mutex::default(),
             rails,
             connections,
             connecting: tokio::sync::Mutex::default(),
         }
+    }
+
+    /// Locks the measurements of this node's transfers.
+    pub(crate) fn speed(&self) -> MutexGuard<'_, NodeSpeed> {
+        lock(&self.speed)
     }
 
     /// Updates the RDMA addresses that the node reports.

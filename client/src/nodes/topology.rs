@@ -1,17 +1,23 @@
 //! The nodes that a client knows: the configured seeds, and those reported in responses.
 
 use std::collections::BTreeMap;
+use std::net::{SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
+use hearth_pool::is_only_voter;
 use hearth_proto::limits::NODES_MAX;
 use hearth_proto::{Incarnation, NodeId, v1};
 use hearth_tls::Tls;
 
 use super::node::{ControlPeer, DataPeer};
+use super::speed::Distance;
 
 /// A node is very small if the largest one has more than this many times its capacity.
 const SMALL_NODE_DIVISOR: u64 = 16;
+/// Number of slow nodes that a lookup reports.
+const SLOW_NODES_MAX: usize = 8;
 /// Age after which the list of nodes is refreshed.
 const REFRESH_AFTER: Duration = Duration::from_secs(2);
 
@@ -20,6 +26,8 @@ pub(crate) struct Topology {
     seeds: Vec<Arc<ControlPeer>>,
     tls: Option<Tls>,
     known: RwLock<KnownNodes>,
+    /// Begins at a random value, so that clients prefer different replicas among equal ones.
+    draws: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -27,6 +35,8 @@ struct KnownNodes {
     nodes: BTreeMap<NodeId, KnownNode>,
     /// The node at the first seed address: the caller's own, preferred for puts.
     local_node: Option<NodeId>,
+    /// Whether that node may run on this host.
+    is_local_on_host: bool,
     refreshed_at: Option<Instant>,
 }
 
@@ -39,15 +49,20 @@ struct KnownNode {
     is_up: bool,
     /// The node is being drained: blocks that are put there would have to be moved.
     is_draining: bool,
-    /// Memory and NVMe together.
-    capacity_bytes: u64,
+    /// Zone and capacities.
+    description: v1::Node,
     control_peer: Option<Arc<ControlPeer>>,
     data_peer: Arc<DataPeer>,
 }
 
 impl Topology {
     pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, tls: Option<Tls>) -> Self {
-        Self { seeds, tls, known: RwLock::default() }
+        Self {
+            seeds,
+            tls,
+            known: RwLock::default(),
+            draws: AtomicUsize::new(uuid::Uuid::new_v4().as_bytes()[0].into()),
+        }
     }
 
     /// Updates the known nodes from a response, but skips a node if the client already knows a later registration of
@@ -59,14 +74,14 @@ impl Topology {
             let incarnation = Incarnation(node.incarnation);
             let is_draining = node.state() == v1::NodeState::Draining;
             let is_up = is_draining || node.state() == v1::NodeState::Up;
-            let capacity_bytes = node.host_capacity_bytes.saturating_add(node.nvme_capacity_bytes);
             match known.nodes.get_mut(&id) {
                 Some(old) if incarnation < old.incarnation => {}
                 Some(old)
                     if old.data_peer.address == node.data_address
                         && old.is_control_peer_at(&node.control_address) =>
                 {
-                    (old.is_up, old.is_draining, old.capacity_bytes) = (is_up, is_draining, capacity_bytes);
+                    (old.is_up, old.is_draining) = (is_up, is_draining);
+                    old.description.clone_from(node);
                     old.data_peer.set_rdma_addresses(&node.rdma_address);
                     old.incarnation = incarnation;
                 }
@@ -82,7 +97,7 @@ impl Topology {
                         incarnation,
                         is_up,
                         is_draining,
-                        capacity_bytes,
+                        description: node.clone(),
                         control_peer,
                         data_peer,
                     };
@@ -95,7 +110,10 @@ impl Topology {
     /// Records the caller's own node, if the response came from the first seed.
     pub(crate) fn set_local_node(&self, answered_by: &ControlPeer, node: NodeId) {
         if self.seeds.first().is_some_and(|seed| seed.address == answered_by.address) {
-            self.known.write().unwrap_or_else(PoisonError::into_inner).local_node = Some(node);
+            let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+            if known.local_node.replace(node) != Some(node) {
+                known.is_local_on_host = may_be_own_address(&answered_by.address);
+            }
         }
     }
 
@@ -135,28 +153,55 @@ impl Topology {
         known.nodes.get(&node).filter(|node| node.is_up).map(|node| node.data_peer.clone())
     }
 
-    pub(crate) fn local_node(&self) -> Option<NodeId> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).local_node
+    /// The distance of a node. The client is in the zone of its local node.
+    pub(crate) fn distance(&self, node: NodeId) -> Distance {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).distance(node)
+    }
+
+    /// Returns another number with each call.
+    pub(crate) fn next_draw(&self) -> usize {
+        self.draws.fetch_add(1, Ordering::Relaxed)
+    }
+
+    /// The other hosts that deliver blocks much more slowly than the fastest host of their zone.
+    pub(crate) fn slow_nodes(&self, now: Instant) -> Vec<u64> {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let remote =
+            known.nodes.iter().filter(|(id, node)| node.is_up && known.distance(**id) != Distance::OwnHost);
+        let speeds = remote.map(|(id, node)| (id.0, node.description.zone.as_str(), *node.data_peer.speed()));
+        let mut measured: Vec<_> = speeds.filter(|(.., speed)| speed.rate > 0.0).collect();
+        measured.sort_by(|a, b| a.1.cmp(b.1).then(b.2.rate.total_cmp(&a.2.rate)));
+        let zones = measured.chunk_by(|a, b| a.1 == b.1);
+        let slow = zones
+            .flat_map(|zone| zone.iter().filter(move |(.., speed)| speed.is_slow_beside(&zone[0].2, now)));
+        slow.map(|(id, ..)| *id).take(SLOW_NODES_MAX).collect()
+    }
+
+    /// Whether the cluster has other nodes to which a block could move.
+    pub(crate) fn has_several_nodes(&self) -> bool {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).nodes.len() > 1
     }
 
     /// Returns the nodes for new blocks: the local node first, then the others, rotated by `spread`. Very
-    /// small nodes follow the others, because they may exist only to vote. Draining nodes come last, even the
-    /// local one.
+    /// small nodes follow the others, and so does a local node that exists only to vote. Draining nodes come
+    /// last, even the local one.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let up_nodes = || known.nodes.values().filter(|node| node.is_up);
         let mut peers = Vec::new();
-        let large_bytes =
-            up_nodes().map(|node| node.capacity_bytes).max().unwrap_or_default() / SMALL_NODE_DIVISOR;
+        let largest_bytes = up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();
+        let only_votes = |node: &KnownNode| is_only_voter(&node.description, largest_bytes);
+        let is_small =
+            |node: &KnownNode| only_votes(node) || node.capacity_bytes() < largest_bytes / SMALL_NODE_DIVISOR;
         for is_large in [true, false] {
             let first = peers.len();
-            let nodes = up_nodes()
-                .filter(|node| !node.is_draining && (node.capacity_bytes >= large_bytes) == is_large);
+            let nodes = up_nodes().filter(|node| !node.is_draining && is_small(node) != is_large);
             peers.extend(nodes.map(|node| node.data_peer.clone()));
             let added = &mut peers[first..];
             added.rotate_left((spread % added.len().max(1) as u64) as usize);
         }
-        if let Some(position) = peers.iter().position(|peer| Some(peer.node) == known.local_node) {
+        let local_node = known.local_node.filter(|id| !known.nodes.get(id).is_some_and(only_votes));
+        if let Some(position) = peers.iter().position(|peer| Some(peer.node) == local_node) {
             let local_node = peers.remove(position);
             peers.insert(0, local_node);
         }
@@ -173,6 +218,15 @@ impl Topology {
 }
 
 impl KnownNodes {
+    fn distance(&self, node: NodeId) -> Distance {
+        let zone_of = |node: NodeId| self.nodes.get(&node).map(|node| &node.description.zone);
+        match self.local_node {
+            Some(local) if local == node && self.is_local_on_host => Distance::OwnHost,
+            Some(local) if zone_of(local) != zone_of(node) => Distance::OtherZone,
+            _ => Distance::OwnZone,
+        }
+    }
+
     /// Makes space for one more node, if necessary by removing one that is not up.
     fn make_space(&mut self) -> bool {
         if self.nodes.len() < NODES_MAX {
@@ -183,7 +237,22 @@ impl KnownNodes {
     }
 }
 
+/// Returns false only for an IP address that this host does not have. Clients on hosts without a node often share their first
+/// seed, and must not all prefer it. A name is not resolved, because that could block.
+fn may_be_own_address(address: &str) -> bool {
+    let bind = |address: SocketAddr| UdpSocket::bind((address.ip(), 0));
+    !address
+        .parse()
+        .map(bind)
+        .is_ok_and(|bound| bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable))
+}
+
 impl KnownNode {
+    /// Memory and NVMe together.
+    fn capacity_bytes(&self) -> u64 {
+        self.description.host_capacity_bytes.saturating_add(self.description.nvme_capacity_bytes)
+    }
+
     fn is_control_peer_at(&self, address: &str) -> bool {
         self.control_peer.as_ref().is_some_and(|control_peer| control_peer.address == address)
     }
@@ -239,6 +308,18 @@ mod tests {
         ]);
         assert_eq!(ids(&topology.write_targets(0)), [4, 5, 2, 3, 1]);
         assert_eq!(ids(&topology.write_targets(1)), [5, 4, 3, 2, 1]);
+    }
+
+    #[tokio::test]
+    async fn a_local_node_that_only_votes_gets_no_puts() {
+        let topology = topology();
+        let sized = |id, port, nvme_capacity_bytes| v1::Node {
+            host_capacity_bytes: 128 << 20,
+            nvme_capacity_bytes,
+            ..node(id, v1::NodeState::Up, port)
+        };
+        topology.update_nodes(&[sized(1, 7400, 0), sized(2, 7410, 256 << 20), sized(3, 7420, 0)]);
+        assert_eq!(ids(&topology.write_targets(0)), [2, 1, 3]);
     }
 
     #[tokio::test]

@@ -16,5 +16,5 @@ pub use lookup::{ChainReplicas, LookupResult, ReplicaLocation};
 pub(crate) use lookup::{DeadNode, dead_nodes};
 pub use offline::OfflineReplica;
 pub use reports::{BlockSource, DeltaStatus};
-pub use retention_sync::{NamespaceShare, RetentionTarget};
+pub use retention_sync::RetentionTarget;
 pub use tenancy::PinResult;

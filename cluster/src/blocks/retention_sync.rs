@@ -1,22 +1,22 @@
-//! Sends pins, retentions and the limits of namespaces to this node's store.
+//! Sends pins and retentions to this node's store.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Retention, v1};
+use hearth_proto::{BlockId, GroupId, Retention};
 use tokio::sync::Notify;
 
 use crate::environment::spawn_blocking;
 use crate::node::LocalNode;
 use crate::raft::{Group, RetentionChanges};
-use crate::state::{Control, State};
+use crate::state::State;
 
-/// Interval at which the limits of namespaces are compared with those that the store has.
-const LIMITS_INTERVAL: Duration = Duration::from_secs(2);
-/// Replaces [`LIMITS_INTERVAL`] while the store cannot apply the limits in full. It is long, because each attempt
-/// visits all blocks of the store.
-const LIMITS_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// Time in which a node that has started receives the pins that it has missed.
+const CAPACITY_DELAY: Duration = Duration::from_secs(2);
+/// Pause before the store tries again to reach its configured size. It is long, because each attempt visits all blocks
+/// of the store.
+const CAPACITY_RETRY_INTERVAL: Duration = Duration::from_secs(30);
 /// Blocks whose pins or retentions are sent to the store in one step.
 const UPDATES_MAX: usize = 256;
 
@@ -32,17 +32,9 @@ pub trait RetentionTarget: Send + Sync + 'static {
     /// Changes the retention of a block.
     fn set_retention(&self, id: &BlockId, retention: Retention);
 
-    /// Replaces the limits of all namespaces. Called after the first pins, after changes, and again if it returns false.
-    fn set_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceShare>) -> bool;
-}
-
-/// This node's part of the quota and the floor of a namespace, in proportion to its part of the cluster's capacity.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NamespaceShare {
-    /// Maximum of stored bytes; `None` is unlimited.
-    pub quota_bytes: Option<u64>,
-    /// Stored bytes that other namespaces cannot displace.
-    pub floor_bytes: u64,
+    /// Reduces the store to its configured size. Called after the first pins, which must survive that, and again if it
+    /// returns false.
+    fn apply_capacity(&self) -> bool;
 }
 
 enum RetentionUpdate {
@@ -54,25 +46,8 @@ impl LocalNode {
     pub(crate) async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
         let pins_known = Notify::new();
         let groups = self.all_groups().map(|group| sync_group_retention(group, &target, &pins_known));
-        let limits = self.sync_limits(&target, &pins_known);
-        futures::future::join(futures::future::join_all(groups), limits).await;
-    }
-
-    async fn sync_limits(&self, target: &Arc<dyn RetentionTarget>, pins_known: &Notify) {
-        pins_known.notified().await;
-        let (mut known, mut interval) = (None, LIMITS_INTERVAL);
-        loop {
-            tokio::time::sleep(interval).await;
-            let limits =
-                self.read_local_control(|control| namespace_shares(control, self.node_id())).flatten();
-            let Some(limits) = limits.filter(|limits| known.as_ref() != Some(limits)) else { continue };
-            let (target, changed) = (Arc::clone(target), limits.clone());
-            match spawn_blocking(move || target.set_limits(&changed)).await {
-                Ok(true) => (known, interval) = (Some(limits), LIMITS_INTERVAL),
-                Ok(false) => (known, interval) = (None, LIMITS_RETRY_INTERVAL),
-                Err(error) => tracing::error!(%error, "the store did not receive the limits of namespaces"),
-            }
-        }
+        let capacity = apply_capacity(&target, &pins_known);
+        futures::future::join(futures::future::join_all(groups), capacity).await;
     }
 
     pub(crate) fn blocks_stored(&self, blocks: &[BlockId]) {
@@ -87,6 +62,18 @@ impl LocalNode {
             };
             group.apply_events().retention_queue.push(known);
         }
+    }
+}
+
+async fn apply_capacity(target: &Arc<dyn RetentionTarget>, pins_known: &Notify) {
+    pins_known.notified().await;
+    tokio::time::sleep(CAPACITY_DELAY).await;
+    loop {
+        let target = Arc::clone(target);
+        if spawn_blocking(move || target.apply_capacity()).await.is_ok_and(|is_applied| is_applied) {
+            return;
+        }
+        tokio::time::sleep(CAPACITY_RETRY_INTERVAL).await;
     }
 }
 
@@ -126,27 +113,6 @@ impl RetentionUpdate {
             Self::SetRetention(id, retention) => target.set_retention(id, *retention),
         }
     }
-}
-
-/// The shares of a node in the limits of all namespaces that have any. `None` before the node has registered its capacity.
-fn namespace_shares(control: &Control, node: NodeId) -> Option<BTreeMap<NamespaceId, NamespaceShare>> {
-    let is_member = |record: &&v1::NodeRecord| record.state() != v1::NodeState::Removed;
-    // A store applies the limits to its slowest tier, so the capacity of that tier determines its share.
-    let capacity = |record: &v1::NodeRecord| match record.nvme_capacity_bytes {
-        0 => u128::from(record.host_capacity_bytes),
-        nvme => u128::from(nvme),
-    };
-    let own = control.node(node).map(capacity).filter(|own| *own > 0)?;
-    let total: u128 = control.nodes().filter(is_member).map(capacity).sum();
-    let share = |bytes: u64| (u128::from(bytes) * own / total.max(own)) as u64;
-    let limited =
-        control.tenancy().namespaces().all().filter(|spec| spec.quota_bytes.max(spec.floor_bytes) > 0);
-    let shares = limited.map(|spec| {
-        let quota_bytes = (spec.quota_bytes > 0).then(|| share(spec.quota_bytes));
-        let shares = NamespaceShare { quota_bytes, floor_bytes: share(spec.floor_bytes) };
-        (NamespaceId(spec.namespace_id), shares)
-    });
-    Some(shares.collect())
 }
 
 /// Every block with a pin or a retention in this group.

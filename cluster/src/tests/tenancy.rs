@@ -13,7 +13,7 @@ use super::harness::{
 };
 use crate::config::Tuning;
 use crate::error::{CommandError, ProposeError};
-use crate::{ClaimGrant, ClaimState, NamespaceShare, RetentionTarget, WatchResult};
+use crate::{ClaimGrant, ClaimState, RetentionTarget, WatchResult};
 
 const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
 
@@ -207,7 +207,6 @@ fn invalid_commands_are_refused_with_a_reason() {
 struct RecordingTarget {
     pins: Mutex<BTreeMap<BlockId, Duration>>,
     retentions: Mutex<BTreeMap<BlockId, Retention>>,
-    limits: Mutex<BTreeMap<NamespaceId, NamespaceShare>>,
 }
 
 impl RetentionTarget for RecordingTarget {
@@ -227,8 +226,7 @@ impl RetentionTarget for RecordingTarget {
         self.retentions.lock().unwrap().insert(*id, retention);
     }
 
-    fn set_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceShare>) -> bool {
-        self.limits.lock().unwrap().clone_from(limits);
+    fn apply_capacity(&self) -> bool {
         true
     }
 }
@@ -271,34 +269,6 @@ fn concurrent_pins_stay_within_the_share_of_their_namespace() {
         matches!(result, Err(CommandError::Refused { reason: v1::RefusalReason::Limit, .. }))
     };
     assert_eq!((results.iter().flatten().count(), results.iter().filter(is_refused).count()), (32, 32));
-}
-
-#[test]
-fn every_store_enforces_its_share_of_a_quota() {
-    let members = start_cluster(electing());
-    let targets: Vec<Arc<RecordingTarget>> = members.iter().map(attach_target).collect();
-    let spec = v1::NamespaceSpec {
-        name: "a".into(),
-        quota_bytes: 30 << 20,
-        floor_bytes: 3 << 20,
-        ..Default::default()
-    };
-    let put = members[0].block_on(async |cluster| cluster.put_namespace(spec, Instant::now() + LIMIT).await);
-    put.expect("the control group has a leader");
-    let share = NamespaceShare { quota_bytes: Some(10 << 20), floor_bytes: 1 << 20 };
-    for target in &targets {
-        eventually("a third of the limits", || target.limits.lock().unwrap().values().eq([&share]));
-    }
-    let spec = v1::NamespaceSpec {
-        name: "a".into(),
-        quota_bytes: u64::MAX,
-        floor_bytes: u64::MAX,
-        ..Default::default()
-    };
-    let put = members[0].block_on(async |cluster| cluster.put_namespace(spec, Instant::now() + LIMIT).await);
-    put.expect("the control group has a leader");
-    let share = NamespaceShare { quota_bytes: Some(u64::MAX / 3), floor_bytes: u64::MAX / 3 };
-    eventually("the largest limits", || targets[0].limits.lock().unwrap().values().eq([&share]));
 }
 
 #[test]

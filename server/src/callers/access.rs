@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 77] = [
+pub(crate) const CALLS: [(&str, CallGroup); 81] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -60,6 +60,10 @@ pub(crate) const CALLS: [(&str, CallGroup); 77] = [
     ("/hearth.v1.Operate/ReadProgress", Status),
     ("/hearth.v1.Operate/RemoveNode", Operation),
     ("/hearth.v1.Operate/UndrainNode", Operation),
+    ("/hearth.v1.Pool/CopyPopularBlocks", Membership),
+    ("/hearth.v1.Pool/FinishMove", Membership),
+    ("/hearth.v1.Pool/OfferBlocks", Membership),
+    ("/hearth.v1.Pool/ReportSpace", Membership),
     ("/hearth.v1.Raft/AppendEntries", Membership),
     ("/hearth.v1.Raft/InstallSnapshot", Membership),
     ("/hearth.v1.Raft/ReadSnapshotOffset", Membership),

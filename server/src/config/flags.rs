@@ -142,6 +142,10 @@ pub(super) struct Settings {
     /// Compression of blocks on disk: off or lz4. Default: off.
     #[arg(long, env = "HEARTH_COMPRESSION", value_name = "CODEC")]
     pub(super) compression: Option<String>,
+    /// Bytes per second that this node may send to others to free space and to copy popular blocks. With 0 it stays a
+    /// separate cache, which neither moves nor accepts blocks. Default: 2GiB.
+    #[arg(long, env = "HEARTH_MOVE_RATE", value_name = "SIZE")]
+    pub(super) move_rate: Option<String>,
     /// Time that an unreachable node has to return before its replicas are copied again, in milliseconds.
     /// Default: 10000.
     #[arg(long, env = "HEARTH_REPAIR_GRACE_MS", value_name = "MS", hide = true)]
@@ -216,6 +220,7 @@ impl Settings {
             nvme_reuse_failed_extents: self.nvme_reuse_failed_extents.or(fallback.nvme_reuse_failed_extents),
             disk_driver: self.disk_driver.or(fallback.disk_driver),
             compression: self.compression.or(fallback.compression),
+            move_rate: self.move_rate.or(fallback.move_rate),
             repair_grace_ms: self.repair_grace_ms.or(fallback.repair_grace_ms),
             announce_timeout_ms: self.announce_timeout_ms.or(fallback.announce_timeout_ms),
             shutdown_timeout_s: self.shutdown_timeout_s.or(fallback.shutdown_timeout_s),

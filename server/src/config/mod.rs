@@ -99,6 +99,8 @@ pub struct Config {
     pub nvme_capacity_bytes: u64,
     /// Settings of the disk tier.
     pub disk: DiskConfig,
+    /// Rate limit for moves and for copies of popular blocks; 0 disables both.
+    pub move_bytes_per_second: u64,
     /// Time that an unreachable node has to return before its replicas are copied again.
     pub repair_grace_ms: u64,
     /// Longest time that a put waits for other nodes to confirm its announcement.
@@ -237,6 +239,7 @@ impl Config {
                 .unwrap_or(usize::MAX),
             nvme_capacity_bytes: parse_size("--nvme-capacity", s.nvme_capacity, 8 << 30)?,
             disk: disk.validate()?,
+            move_bytes_per_second: parse_size("--move-rate", s.move_rate, 2 << 30)?,
             repair_grace_ms: s.repair_grace_ms.unwrap_or(REPAIR_GRACE_MS),
             announce_timeout_ms: s.announce_timeout_ms.unwrap_or(ANNOUNCE_WAIT_MS),
             shutdown_timeout_s: s.shutdown_timeout_s.unwrap_or(SHUTDOWN_TIMEOUT_S).min(1 << 32),
@@ -339,6 +342,7 @@ impl Config {
         text("log_format", if self.log_format == LogFormat::Json { "json" } else { "text" }.into());
         text("log_level", self.log_level.to_string());
         text("host_capacity", self.host_capacity_bytes.to_string());
+        text("move_rate", self.move_bytes_per_second.to_string());
         text("router_memory", self.router_memory_bytes.to_string());
         if self.disk.slabs.is_empty() {
             text("nvme_capacity", self.nvme_capacity_bytes.to_string());

@@ -19,6 +19,7 @@ impl Admin for DirectoryService {
             node: nodes.into_iter().find(|node| node.node_id == self.member.node_id.0),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
+            pool: Some(self.pool.status()),
             groups: self.cluster.groups(),
             store: Some(v1::StoreStatus {
                 host_capacity_bytes: s.host_capacity_bytes,

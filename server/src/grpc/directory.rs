@@ -1,9 +1,10 @@
 //! The Directory service: lookups of blocks and the list of nodes.
 
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
-use hearth_proto::limits::DIRECTORY_GROUPS_MAX;
+use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, v1};
@@ -15,6 +16,7 @@ use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
 use crate::peers::AnnouncedBlocks;
+use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
@@ -27,6 +29,7 @@ pub(crate) struct DirectoryService {
     pub(crate) cluster: Cluster,
     pub(crate) store: Store,
     pub(crate) announced: AnnouncedBlocks,
+    pub(crate) pool: Arc<Pool>,
     pub(crate) member: Member,
     pub(crate) started_at: Instant,
 }
@@ -77,16 +80,27 @@ impl Directory for DirectoryService {
                 v1::BlockReplicas { replicas }
             })
             .collect();
-        nodes.retain(|node| replica_nodes.contains(&node.node_id));
-        if !precedes_put {
-            self.outcome(namespace, &keys, &blocks).record(&self.cluster, started_at);
+        self.pool.record_slow_nodes(&request.slow_node_ids, &nodes);
+        let mut overflow = Vec::new();
+        if precedes_put {
+            let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
+            let block_bytes = (request.put_bytes / keys.len() as u64).min(BLOCK_BYTES_MAX as u64);
+            overflow = self.pool.overflow(block_bytes * new_blocks);
+            replica_nodes.extend(overflow.iter().map(|part| part.node_id));
+        } else {
+            let outcome = self.outcome(namespace, &keys, &blocks);
+            self.pool.record_hits(outcome.hit_count, outcome.miss_count);
+            self.pool.record_lookup(namespace, &keys, &blocks);
+            outcome.record(&self.cluster, started_at);
         }
+        nodes.retain(|node| replica_nodes.contains(&node.node_id));
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),
             staleness_ms: answer.staleness.map_or(u64::MAX, |staleness| staleness.as_millis() as u64),
             node_id: self.member.node_id.0,
             nodes,
+            overflow,
             cluster_id: self.member.cluster_id.0.to_vec().into(),
         }))
     }

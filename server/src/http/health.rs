@@ -11,6 +11,7 @@ use hearth_store::Store;
 use metrics::gauge;
 
 use crate::replication::ReplicationCounters;
+use crate::replication::pool::Pool;
 use crate::telemetry::metrics::NodeMetrics;
 
 /// Time between two checks for faults, and thus the precision of their timestamps.
@@ -28,8 +29,15 @@ pub(crate) struct NodeHealth {
 
 impl NodeHealth {
     /// Records that the parts of the node are open.
-    pub(crate) fn set_open(&self, store: &Store, cluster: &Cluster, replication: &Arc<ReplicationCounters>) {
-        let metrics = NodeMetrics::new(store.clone(), cluster.clone(), Arc::clone(replication));
+    pub(crate) fn set_open(
+        &self,
+        store: &Store,
+        cluster: &Cluster,
+        replication: &Arc<ReplicationCounters>,
+        pool: &Arc<Pool>,
+    ) {
+        let metrics =
+            NodeMetrics::new(store.clone(), cluster.clone(), Arc::clone(replication), Arc::clone(pool));
         let parts = (cluster.clone(), metrics);
         assert!(self.parts.set(parts).is_ok(), "a node opens its parts once");
     }

@@ -15,13 +15,15 @@ use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retent
 use hearth_server_common::metrics::latency::LatencyTimer;
 use hearth_server_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
-    GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOutcome, ReserveError, SlotMut, Store,
+    GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, ReserveError, SlotMut,
+    Store,
 };
 
 use crate::callers::AccessControl;
 use crate::peers::Announcer;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
+use crate::replication::pool::Pool;
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 
@@ -36,6 +38,7 @@ pub(crate) struct StoreService {
     pub(crate) announcer: Announcer,
     pub(crate) member: Member,
     pub(crate) new_blocks: Arc<NewBlocks>,
+    pub(crate) pool: Arc<Pool>,
     /// Arena bytes of blocks that puts wait for until they are durable. On a slow disk, the rest of the arena still accepts
     /// other puts. All transports share the budget.
     pub(crate) durable_budget: MemoryBudget,
@@ -103,6 +106,9 @@ impl BlockService for StoreService {
             Ok(GetOutcome::Hit(lease)) => {
                 let (tier, generation, crc32) = (lease.tier(), lease.generation(), lease.crc32());
                 self.metrics.count_get(lease.len());
+                if self.transport != TransportKind::Shm {
+                    self.pool.record_remote_read(&id);
+                }
                 let lease = GetLease { lease, _timer: self.metrics.time_get(tier, started_at) };
                 Ok(GetHit { tier, generation, crc32, lease })
             }
@@ -155,7 +161,7 @@ impl BlockService for StoreService {
         let meta = PutMeta { crc32: request.crc32, retention, depth: request.depth };
         let put = match request.is_copy {
             true => self.put_replica(id, slot, meta, request.ack, deadline).await,
-            false => self.put_block(id, slot, meta, request.ack, deadline).await,
+            false => self.put_block(id, slot, meta, request.ack, PutOrigin::Client, deadline).await,
         };
         let outcome = put
             .map_err(|error| put_status(&error, request.ack))
@@ -201,10 +207,11 @@ impl StoreService {
         slot: SlotMut,
         meta: PutMeta,
         ack: AckLevel,
+        origin: PutOrigin,
         deadline: Instant,
     ) -> Result<PutOutcome, PutError> {
         let len = slot.len();
-        let conflict = match self.store.put(id, slot, meta, ack, deadline).await {
+        let conflict = match self.store.put_with(id, slot, meta, ack, origin, deadline).await {
             Err(conflict @ PutError::Conflict { .. }) => conflict,
             other => return other,
         };
@@ -221,10 +228,10 @@ impl StoreService {
         slot.copy_from_slice(&stored);
         let meta = PutMeta { crc32: stored.crc32(), ..meta };
         drop(stored);
-        self.store.put(id, slot, meta, ack, deadline).await
+        self.store.put_with(id, slot, meta, ack, origin, deadline).await
     }
 
-    /// Stores a replica that another node sends. The replica is neither announced nor copied further. Once it
+    /// Stores a copy that another node sends. The copy is neither announced nor copied further. Once it
     /// is durable, it leaves the arena, which is reserved for blocks that engines read here.
     async fn put_replica(
         &self,
@@ -235,7 +242,7 @@ impl StoreService {
         deadline: Instant,
     ) -> Result<PutOutcome, PutError> {
         self.new_blocks.expect_replica(id);
-        let put = self.put_block(id, slot, meta, ack, deadline).await;
+        let put = self.put_block(id, slot, meta, ack, self.pool.origin_of_copy(&id), deadline).await;
         if !put.as_ref().is_ok_and(|outcome| !outcome.existed) {
             self.new_blocks.cancel_replica(&id);
         } else if ack == AckLevel::Durable {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile, VerbsError};
 use hearth_tls::Tls;
 use tokio::net::{TcpListener, UnixListener};
+use tokio::runtime::Handle;
 use tokio::task::{JoinError, JoinHandle};
 use tokio_util::sync::CancellationToken;
 
@@ -102,6 +103,10 @@ impl DataPlane {
     /// Runs other work that transfers blocks.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
         self.0.handle().spawn(work)
+    }
+
+    pub(crate) fn handle(&self) -> &Handle {
+        self.0.handle()
     }
 
     pub(crate) async fn stop(&mut self) {

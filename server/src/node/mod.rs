@@ -46,6 +46,7 @@ use crate::config::{Config, SettingsFile};
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 use crate::replication::drain::PutAdmission;
+use crate::replication::pool::Pool;
 use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
@@ -166,6 +167,7 @@ pub struct Endpoints {
 struct ReplicationParts {
     new_blocks: Arc<NewBlocks>,
     counters: Arc<ReplicationCounters>,
+    pool: Arc<Pool>,
     grace: Duration,
 }
 
@@ -313,9 +315,16 @@ impl Node {
         let replication = ReplicationParts {
             new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
             counters: Arc::default(),
+            pool: Pool::new(
+                cluster.clone(),
+                store.clone(),
+                config.zone.clone(),
+                config.move_bytes_per_second,
+                data_plane.handle().clone(),
+            ),
             grace: Duration::from_millis(config.repair_grace_ms),
         };
-        health.set_open(&store, &cluster, &replication.counters);
+        health.set_open(&store, &cluster, &replication.counters, &replication.pool);
         access.set_cluster(&cluster);
         let mut node = Self {
             endpoints,
@@ -433,10 +442,11 @@ impl Node {
             store: self.store.clone(),
             cluster: cluster.clone(),
             new_blocks: Arc::clone(&self.replication.new_blocks),
+            pool: Arc::clone(&self.replication.pool),
             publisher: events,
         });
-        let (retention_cluster, keeper) = (cluster.clone(), Arc::new(StoreKeeper::new(self.store.clone())));
-        let stop = self.stop.clone();
+        let keeper = Arc::new(StoreKeeper::new(self.store.clone(), Arc::clone(&self.replication.pool)));
+        let (retention_cluster, stop) = (cluster.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             stop.run_until_cancelled(retention_cluster.sync_retention(keeper)).await;
             Ok(())

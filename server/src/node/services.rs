@@ -13,6 +13,7 @@ use hearth_proto::v1::claims_server::ClaimsServer;
 use hearth_proto::v1::directory_server::DirectoryServer;
 use hearth_proto::v1::events_server::EventsServer;
 use hearth_proto::v1::operate_server::OperateServer;
+use hearth_proto::v1::pool_server::PoolServer;
 use hearth_proto::v1::retention_server::RetentionServer;
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
@@ -31,6 +32,7 @@ use crate::kv_events::{EventPublisher, EventsService};
 use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::redis::{RedisServer, Values};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
+use crate::replication::pool::PoolService;
 use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
 use crate::telemetry::metrics::transfers::TransferMetrics;
 
@@ -58,6 +60,7 @@ impl Node {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
             announced: announced.clone(),
+            pool: Arc::clone(&self.replication.pool),
             member,
             started_at: Instant::now(),
         };
@@ -89,6 +92,7 @@ impl Node {
                 progress,
                 handoff,
             }))
+            .add_service(PoolServer::new(PoolService(Arc::clone(&self.replication.pool))))
             .add_service(AdminServer::new(grpc));
         let routes = self.routing.add_grpc_services(routes, member.cluster_id);
         let served =
@@ -183,6 +187,7 @@ impl Node {
                 announcer: announcer.clone(),
                 member,
                 new_blocks: Arc::clone(&self.replication.new_blocks),
+                pool: Arc::clone(&self.replication.pool),
                 durable_budget: durable_budget.clone(),
             })
         };
@@ -236,7 +241,7 @@ impl Node {
         Ok(())
     }
 
-    /// Starts the replicator on the threads of the data plane.
+    /// Starts the replicator and the pool on the threads of the data plane.
     fn spawn_replication(&mut self) {
         let replicator = Replicator::new(ReplicatorParts {
             cluster: self.cluster.clone(),
@@ -245,14 +250,22 @@ impl Node {
             counters: Arc::clone(&self.replication.counters),
             grace: self.replication.grace,
         });
-        let (ended, stop) = (self.data_plane.spawn(replicator.run(self.stop.clone())), self.stop.clone());
+        self.spawn_optional("replication failed: this node makes no further replicas", replicator.run());
+        let pool = Arc::clone(&self.replication.pool).run();
+        self.spawn_optional(
+            "the pool failed: this node moves no further blocks and keeps its last quotas",
+            pool,
+        );
+    }
+
+    /// Runs work on the data plane until the node stops. If the work panics, the node logs `failure` and continues.
+    fn spawn_optional(&mut self, failure: &'static str, work: impl Future<Output = ()> + Send + 'static) {
+        let (work, stop) = (self.stop.clone().run_until_cancelled_owned(work), self.stop.clone());
+        let ended = self.data_plane.spawn(async move { work.await.unwrap_or_default() });
         self.tasks.spawn(async move {
             if let Err(error) = ended.await {
-                tracing::error!(
-                    %error,
-                    "replication failed: this node makes no further replicas, but still serves its blocks"
-                );
-                // Engines do not depend on replication (INV-HARMLESS).
+                tracing::error!(%error, "{failure}, but still serves its blocks");
+                // Engines do not depend on this work (INV-HARMLESS).
                 stop.cancelled().await;
             }
             Ok(())

@@ -1,8 +1,7 @@
 //! Adapters between the block store and the metadata plane. They report the blocks of the store to the
-//! cluster, apply pins, retention and limits to the store, and answer where else a block is durable.
+//! cluster, apply pins and retention to the store, and answer where else a block is durable.
 //! One more adapter gives the router the eviction records of the store.
 
-use std::collections::BTreeMap;
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::Pin;
@@ -10,14 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hearth_cluster::{BlockSource, Cluster, DeltaStatus, NamespaceShare, RetentionTarget};
+use hearth_cluster::{BlockSource, Cluster, DeltaStatus, RetentionTarget};
 use hearth_proto::router_peers::EvictionRecord;
-use hearth_proto::{BlockDelta, BlockId, NamespaceId, Retention, router};
+use hearth_proto::{BlockDelta, BlockId, Retention, router};
 use hearth_router_service::EvictionSource;
-use hearth_store::{NamespaceLimits, PinError, RemoteReplicas, Store};
+use hearth_store::{PinError, RemoteReplicas, Store};
 
 use crate::kv_events::EventPublisher;
 use crate::replication::NewBlocks;
+use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
 
 /// The block store as the source of this node's block reports. Other consumers of the store's changes
@@ -28,6 +28,8 @@ pub(crate) struct StoreSource {
     pub(crate) cluster: Cluster,
     /// Replicates blocks that were added.
     pub(crate) new_blocks: Arc<NewBlocks>,
+    /// Frees space after blocks were added.
+    pub(crate) pool: Arc<Pool>,
     /// Publishes all changes as KV events, if enabled.
     pub(crate) publisher: Option<EventPublisher>,
 }
@@ -48,6 +50,7 @@ impl BlockSource for StoreSource {
             out[known_len..].iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
         if !added.is_empty() {
             self.cluster.blocks_stored(&added);
+            self.pool.notify_stored();
         }
         match status {
             hearth_store::DeltaStatus::Complete => DeltaStatus::Complete,
@@ -68,6 +71,7 @@ impl BlockSource for StoreSource {
 /// The block store as the target of pins and retention, which the cluster decides.
 pub(crate) struct StoreKeeper {
     store: Store,
+    pool: Arc<Pool>,
     /// Set after the first warning about a pin that does not fit, so that the warning appears once.
     has_warned: AtomicBool,
     /// Set after the first warning that pins keep the disk tier from becoming smaller, so that the warning appears
@@ -76,8 +80,13 @@ pub(crate) struct StoreKeeper {
 }
 
 impl StoreKeeper {
-    pub(crate) fn new(store: Store) -> Self {
-        Self { store, has_warned: AtomicBool::new(false), has_warned_of_capacity: AtomicBool::new(false) }
+    pub(crate) fn new(store: Store, pool: Arc<Pool>) -> Self {
+        Self {
+            store,
+            pool,
+            has_warned: AtomicBool::new(false),
+            has_warned_of_capacity: AtomicBool::new(false),
+        }
     }
 }
 
@@ -108,19 +117,14 @@ impl RetentionTarget for StoreKeeper {
         self.store.retain(id, retention);
     }
 
-    fn set_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceShare>) -> bool {
-        // The first call comes after the pins, which must survive a smaller disk tier.
+    fn apply_capacity(&self) -> bool {
         let capacity = self.store.apply_capacity();
         if let Err(error) = &capacity
             && !self.has_warned_of_capacity.swap(true, Ordering::Relaxed)
         {
             tracing::warn!(%error, "--nvme-capacity is not effective yet");
         }
-        let limits = limits.iter().map(|(namespace, share)| {
-            let NamespaceShare { quota_bytes, floor_bytes } = *share;
-            (*namespace, NamespaceLimits { quota_bytes, floor_bytes })
-        });
-        self.store.set_namespace_limits(&limits.collect());
+        self.pool.notify_pins_applied();
         capacity.is_ok()
     }
 }
@@ -171,6 +175,7 @@ mod tests {
             (EvictionReason::NotWritten(priority), MissReason::Evicted),
             (EvictionReason::Unwritten(priority), MissReason::Evicted),
             (EvictionReason::LongerBlock(priority), MissReason::Evicted),
+            (EvictionReason::Moved, MissReason::Evicted),
             (EvictionReason::RetentionExpired, MissReason::Expired),
             (EvictionReason::Corrupt, MissReason::Corrupt),
             (EvictionReason::ExtentFailed, MissReason::Corrupt),

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hearth_cluster::Cluster;
 use hearth_cluster::assignment::NodeReplica;
-use hearth_fabric::{BlockStatus, PutItem, Transport};
+use hearth_fabric::{BlockStatus, PutAck, PutItem, Transport};
 use hearth_proto::limits::COPY_PAUSE_MS;
 use hearth_proto::{AckLevel, BlockId, Fingerprint, NodeId};
 use hearth_store::{BlockCopy, Store};
@@ -129,7 +129,7 @@ impl CopyJob {
         };
         let peer = self.peers.get(target, address);
         match send_copy(&peer, &self.cluster, task.id, copy, durable, deadline).await {
-            Ok(()) => SendResult::Stored,
+            Ok(_) => SendResult::Stored,
             Err(status) => {
                 tracing::debug!(
                     node = %target, block = %task.id.key, ?status,
@@ -157,7 +157,7 @@ pub(super) async fn send_copy(
     copy: &BlockCopy,
     durable: bool,
     deadline: Instant,
-) -> Result<(), BlockStatus> {
+) -> Result<PutAck, BlockStatus> {
     let item = PutItem {
         key: id.key,
         payload: Bytes::from_owner(copy.lease.clone()),
@@ -170,7 +170,7 @@ pub(super) async fn send_copy(
     let connection = peer.connect(cluster, deadline).await.ok_or(BlockStatus::Disconnected)?;
     let mut completions = connection.put(vec![item], deadline);
     match completions.next().await {
-        Some(completion) => completion.result.map(|_| ()),
+        Some(completion) => completion.result,
         None => Err(BlockStatus::Disconnected),
     }
 }

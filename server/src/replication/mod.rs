@@ -17,6 +17,7 @@ mod copy;
 mod counters;
 pub(crate) mod drain;
 mod new_blocks;
+pub(crate) mod pool;
 mod prefetch;
 mod queue;
 mod search;
@@ -33,7 +34,6 @@ use hearth_proto::limits::CONNECTION_BLOCKS_IN_FLIGHT_MAX;
 use hearth_proto::v1::NodeState;
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_store::Store;
-use tokio_util::sync::CancellationToken;
 
 use self::copy::{CopyJob, CopyOutcome};
 use self::queue::{COPY_QUEUE_MAX, CopyQueue, CopyTask, RecentCopies};
@@ -153,33 +153,27 @@ impl Replicator {
         }
     }
 
-    /// Runs until `stop` is cancelled, which aborts the copies in flight.
-    pub(crate) async fn run(mut self, stop: CancellationToken) {
-        let work = async {
-            let mut ticks = tokio::time::interval(Duration::from_millis(REPAIR_TICK_MS));
-            ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-            let new_blocks = Arc::clone(&self.parts.new_blocks);
-            loop {
-                let resume_at = self.start_copies(Instant::now());
-                tokio::select! {
-                    _ = ticks.tick() => {
-                        self.observe_cluster(Instant::now());
-                        self.report_queue(Instant::now());
-                    }
-                    (blocks, lost) = new_blocks.next() => {
-                        self.enqueue_new_blocks(blocks, lost, Instant::now());
-                    }
-                    Some(copied) = self.in_flight.next() => self.finish_copy(copied, Instant::now()),
-                    step = next_search_step(&mut self.search, &self.parts, &self.plan) => {
-                        self.handle_search_step(step, Instant::now());
-                    }
-                    () = sleep_until(resume_at) => {}
+    /// Runs until the future is dropped, which aborts the copies in flight.
+    pub(crate) async fn run(mut self) {
+        let mut ticks = tokio::time::interval(Duration::from_millis(REPAIR_TICK_MS));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let new_blocks = Arc::clone(&self.parts.new_blocks);
+        loop {
+            let resume_at = self.start_copies(Instant::now());
+            tokio::select! {
+                _ = ticks.tick() => {
+                    self.observe_cluster(Instant::now());
+                    self.report_queue(Instant::now());
                 }
+                (blocks, lost) = new_blocks.next() => {
+                    self.enqueue_new_blocks(blocks, lost, Instant::now());
+                }
+                Some(copied) = self.in_flight.next() => self.finish_copy(copied, Instant::now()),
+                step = next_search_step(&mut self.search, &self.parts, &self.plan) => {
+                    self.handle_search_step(step, Instant::now());
+                }
+                () = sleep_until(resume_at) => {}
             }
-        };
-        tokio::select! {
-            () = stop.cancelled() => {}
-            () = work => {}
         }
     }
 

@@ -112,7 +112,7 @@ impl Prefetcher {
         match send_copy(&peer, &self.cluster, *id, &copy, Tier::from(target.tier).is_durable(), deadline)
             .await
         {
-            Ok(()) => PrefetchOutcome::Ready,
+            Ok(_) => PrefetchOutcome::Ready,
             Err(BlockStatus::Full | BlockStatus::Overloaded) => PrefetchOutcome::Full,
             Err(_) => PrefetchOutcome::Failed,
         }

@@ -60,6 +60,10 @@ pub enum EvictionReason {
     Overwritten,
     /// The extent that contained the block was taken out of service after an I/O error.
     ExtentFailed,
+    /// It was moved to another node.
+    Moved,
+    /// It was an additional copy of a popular block, and was no longer read.
+    CopyUnused,
     /// A caller removed it.
     Removed,
 }
@@ -126,6 +130,8 @@ impl fmt::Display for EvictionReason {
             Self::Corrupt => f.write_str("record damaged"),
             Self::Overwritten => f.write_str("slot reused by another block before a crash"),
             Self::ExtentFailed => f.write_str("extent out of service after an I/O error"),
+            Self::Moved => f.write_str("moved to another node, which no longer has it"),
+            Self::CopyUnused => f.write_str("additional copy that was no longer read"),
             Self::Removed => f.write_str("removed by a caller"),
         }
     }

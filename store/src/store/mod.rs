@@ -2,6 +2,7 @@
 
 mod config;
 mod get;
+mod pool;
 mod put;
 pub(crate) mod recovery;
 mod replica;
@@ -18,7 +19,8 @@ use std::time::{Duration, Instant};
 pub use config::{NvmeConfig, SlabConfig, StoreConfig};
 pub use get::{GetOutcome, MissReason};
 use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Retention, Urgency};
-pub use put::{PutMeta, PutOutcome};
+pub use pool::{ColdBlock, LastTier};
+pub use put::{PutMeta, PutOrigin, PutOutcome};
 pub use recovery::RecoveryReport;
 use recovery::open::StoreThreads;
 pub use replica::{BlockCopy, EvictionRank};
@@ -228,7 +230,25 @@ impl Store {
         ack: AckLevel,
         deadline: Instant,
     ) -> Result<PutOutcome, PutError> {
-        put::put(self.core(), id, slot, meta, ack, deadline).await
+        self.put_with(id, slot, meta, ack, PutOrigin::Client, deadline).await
+    }
+
+    /// Like [`Store::put`], for blocks that another node sends.
+    ///
+    /// # Errors
+    /// The errors of [`Store::put`].
+    ///
+    /// *Cancel safe*, as [`Store::put`] is.
+    pub async fn put_with(
+        &self,
+        id: BlockId,
+        slot: SlotMut,
+        meta: PutMeta,
+        ack: AckLevel,
+        origin: PutOrigin,
+        deadline: Instant,
+    ) -> Result<PutOutcome, PutError> {
+        put::put(self.core(), id, slot, meta, ack, origin, deadline).await
     }
 
     /// Removes a block from every tier and waits until the removal is durable. Returns true if the block was
@@ -275,7 +295,7 @@ impl Store {
     /// # Errors
     /// [`PinError`]: no tier holds the block, or too many bytes are pinned in its tier or by its namespace.
     pub fn pin(&self, id: &BlockId, duration: Duration, quota_bytes: u64) -> Result<(), PinError> {
-        put::write_pinned(self.core(), id);
+        put::write_to_nvme(self.core(), id);
         self.core().pin(id, duration, quota_bytes)
     }
 

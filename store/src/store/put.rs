@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::{AckLevel, BlockId, Generation, Priority, Retention};
+use hearth_proto::{AckLevel, BlockId, Generation, Priority, Retention, v1};
 use tokio::sync::oneshot;
 
 use super::get::verify_recovered;
 use crate::arena::{HostBlock, SlotMut};
 use crate::error::PutError;
-use crate::eviction::{BlockRetention, QueuePosition, is_worth_writing};
+use crate::eviction::{BlockRetention, QueuePosition, Segment, is_worth_writing};
 use crate::index::{BlockVersion, DurabilityResult, LocalTier, NewBlock, NvmeReplica, Shard};
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{Footer, RecordTag};
@@ -26,6 +26,17 @@ pub struct PutMeta {
     pub retention: Retention,
     /// Position in its chain; children are deeper.
     pub depth: u32,
+}
+
+/// Why a block is put. It determines the tiers of a new block and its place in their eviction order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PutOrigin {
+    /// A client has computed the block, or it is a replica. The put counts as a use.
+    Client,
+    /// The block is moved from another node, and keeps the rank that it had there.
+    Move(v1::BlockRank),
+    /// The block is an additional copy of a popular block, which stays in memory.
+    PopularCopy,
 }
 
 /// The result of a successful put.
@@ -64,12 +75,23 @@ struct PutRequest {
     crc32: u32,
     retention: BlockRetention,
     ack: AckLevel,
+    origin: PutOrigin,
     now_us: u64,
 }
 
 impl PutRequest {
     /// The position at which the block enters the eviction queues of a tier.
     fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
+        if let PutOrigin::Move(rank) = &self.origin {
+            let position = QueuePosition::from_rank(rank, self.now_us);
+            // A moved block only passes through the arena on its way to NVMe.
+            let is_passing = tier == LocalTier::Host && core.nvme.is_some();
+            return if is_passing {
+                QueuePosition { segment: Segment::Demoted, ..position }
+            } else {
+                position
+            };
+        }
         let depth = u16::try_from(self.retention.depth).unwrap_or(u16::MAX);
         core.admit(&self.id, depth, tier, self.now_us)
     }
@@ -87,6 +109,7 @@ pub(super) async fn put(
     slot: SlotMut,
     meta: PutMeta,
     ack: AckLevel,
+    origin: PutOrigin,
     deadline: Instant,
 ) -> Result<PutOutcome, PutError> {
     check_put(core, &slot, &meta, ack)?;
@@ -97,7 +120,7 @@ pub(super) async fn put(
     let now_us = core.clock.now_us();
     let retention = BlockRetention::new(meta.retention, meta.depth, now_us);
     let payload_len = u32::try_from(slot.len()).expect("payloads are bounded by BLOCK_BYTES_MAX");
-    let request = PutRequest { id, payload_len, crc32: meta.crc32, retention, ack, now_us };
+    let request = PutRequest { id, payload_len, crc32: meta.crc32, retention, ack, origin, now_us };
     let existing = core.index.shard(&id).put_again(core, &request)?;
     let existing = match existing {
         Some(existing) => {
@@ -176,7 +199,10 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     core.report_delta(&request.id, LocalTier::Host, true, request.payload_len);
     core.counters.puts.add(1);
     core.counters.put_bytes.add(u64::from(request.payload_len));
-    if core.nvme.is_some() && !written {
+    if request.origin == PutOrigin::Client {
+        core.counters.client_put_bytes.add(u64::from(request.payload_len));
+    }
+    if core.nvme.is_some() && !written && request.origin != PutOrigin::PopularCopy {
         core.counters.nvme_rejected_blocks.add(1);
     }
     Ok(PublishResult::New(
@@ -184,8 +210,8 @@ fn publish(core: &Core, request: &PutRequest, block: &Arc<HostBlock>) -> Result<
     ))
 }
 
-/// Writes a block to NVMe that is only in the arena, so that a pin outlives the process.
-pub(super) fn write_pinned(core: &Arc<Core>, id: &BlockId) {
+/// Writes a block to NVMe that is only in the arena, for example so that a pin outlives the process.
+pub(super) fn write_to_nvme(core: &Arc<Core>, id: &BlockId) {
     let Some(nvme) = core.nvme.as_ref().filter(|_| !core.is_closed()) else { return };
     let block = {
         let mut shard = core.index.shard(id);
@@ -204,7 +230,8 @@ pub(super) fn write_pinned(core: &Arc<Core>, id: &BlockId) {
 
 /// True if a new block is to be written to NVMe.
 fn is_written_to_nvme(core: &Core, request: &PutRequest) -> bool {
-    core.nvme.is_some() && is_worth_writing(request.retention.priority, request.ack)
+    let is_temporary = request.origin == PutOrigin::PopularCopy && request.ack == AckLevel::Host;
+    core.nvme.is_some() && !is_temporary && is_worth_writing(request.retention.priority, request.ack)
 }
 
 /// Starts the write of a new block, and waits until it is durable if the caller requested that.

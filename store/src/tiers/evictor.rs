@@ -5,9 +5,10 @@
 //! no others can be.
 
 use std::collections::BTreeMap;
+use std::ops::ControlFlow;
 use std::sync::Mutex;
 
-use hearth_proto::NamespaceId;
+use hearth_proto::{NamespaceId, v1};
 
 use crate::arena::space::SpaceMap;
 use crate::eviction::{
@@ -28,9 +29,15 @@ pub(crate) trait EvictableBlocks: EvictionCandidates<EntryHandle> {
     /// is false, and then returns `None` too.
     fn value(&self, block: EntryHandle, may_wait: bool) -> Option<(NamespaceId, BlockValue)>;
 
+    /// The block as it is queued.
+    fn queued(&self, block: EntryHandle) -> QueuedBlock;
+
     /// Evicts a block that is queued in `evictor`. Returns false if the block is in use by now.
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool;
 }
+
+/// A block to evict, with its namespace and value.
+type Victim = (EntryHandle, (NamespaceId, BlockValue));
 
 /// The blocks of a tier that can be evicted, in order.
 #[derive(Default)]
@@ -108,6 +115,7 @@ impl Evictor {
             let Some(next) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) else {
                 return false;
             };
+            let next = self.copied_instead_of(next, now_us, blocks);
             if !blocks.evict(self, next, EvictionGoal::Quota) {
                 return false;
             }
@@ -115,10 +123,28 @@ impl Evictor {
         true
     }
 
-    /// The block that is evicted next; `None` if none can be evicted.
+    /// The block that is evicted next, or one with a remote replica instead; `None` if none can be evicted.
     fn next(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<EntryHandle> {
+        let victim = self.least_valuable(now_us, blocks)?;
+        Some(self.copied_instead_of(victim, now_us, blocks))
+    }
+
+    fn least_valuable(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Victim> {
         let groups = [EvictableNamespace::exceeds_quota, EvictableNamespace::exceeds_floor, |_: &_| true];
         groups.into_iter().find_map(|is_included| self.next_of(is_included, now_us, blocks))
+    }
+
+    fn copied_instead_of(
+        &mut self,
+        victim: Victim,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> EntryHandle {
+        let (block, (namespace, value)) = victim;
+        let queues = self.namespaces.get_mut(&namespace).map(|namespace| &mut namespace.queues);
+        queues
+            .and_then(|queues| queues.copied_instead_of(value, Tick::from_us(now_us), blocks))
+            .unwrap_or(block)
     }
 
     /// The least valuable first block of the namespaces for which `is_included` is true.
@@ -130,15 +156,14 @@ impl Evictor {
         is_included: fn(&EvictableNamespace) -> bool,
         now_us: u64,
         blocks: &impl EvictableBlocks,
-    ) -> Option<EntryHandle> {
+    ) -> Option<Victim> {
         loop {
             let included = self.namespaces.iter_mut().filter(|(_, namespace)| is_included(namespace));
-            let (id, namespace) = included.min_by_key(|(_, namespace)| namespace.front)?;
+            let (_, namespace) = included.min_by_key(|(_, namespace)| namespace.front)?;
             if namespace.front == Front::Busy {
                 return None;
             }
-            let (id, now) = (*id, Tick::from_us(now_us));
-            let next = namespace.queues.next(now, blocks);
+            let next = namespace.queues.next(Tick::from_us(now_us), blocks);
             let value = next.and_then(|next| blocks.value(next, true));
             let front = value.map_or(Front::Busy, |(_, value)| Front::Value(value));
             namespace.front = front;
@@ -146,11 +171,53 @@ impl Evictor {
             let mut included = self.namespaces.values().filter(|namespace| is_included(namespace));
             if front < Front::Busy && included.all(|other| front <= other.front) {
                 blocks.policy().set_oldest_protected(oldest_protected);
-                let (_, value) = value?;
-                let namespace = self.namespaces.get_mut(&id)?;
-                return namespace.queues.copied_instead_of(value, now, blocks).or(next);
+                return next.zip(value);
             }
         }
+    }
+
+    /// Calls `visit` with the least valuable blocks and their ranks, in the order of eviction, until it breaks or has seen
+    /// [`EVICTIONS_MAX`] of them. Evicts nothing.
+    pub(crate) fn preview(
+        &mut self,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+        mut visit: impl FnMut(EntryHandle, v1::BlockRank) -> ControlFlow<()>,
+    ) {
+        self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
+        // The order depends on the lengths of the queues and on the limits, so the blocks leave the queues for a moment.
+        let mut taken = Vec::new();
+        while taken.len() < EVICTIONS_MAX {
+            let Some((next, value)) = self.least_valuable(now_us, blocks) else { break };
+            let (is_below_floor, value) = self.rank(value);
+            if visit(next, value.to_rank(is_below_floor, now_us)).is_break() {
+                break;
+            }
+            let queued = blocks.queued(next);
+            self.remove(next, &queued);
+            taken.push((next, queued));
+        }
+        taken.iter().rev().for_each(|(block, queued)| self.insert(*block, queued));
+        // This also returns the policy to the real oldest block.
+        self.least_valuable(now_us, blocks);
+    }
+
+    /// The bytes of a namespace and the rank of its next victim.
+    pub(crate) fn namespace_space(
+        &mut self,
+        id: NamespaceId,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+    ) -> v1::NamespaceSpace {
+        let mut space = v1::NamespaceSpace { namespace_id: id.0, ..Default::default() };
+        if let Some(namespace) = self.namespaces.get_mut(&id) {
+            namespace.expire(now_us, blocks);
+            let next = namespace.queues.next(Tick::from_us(now_us), blocks);
+            let value = next.and_then(|next| blocks.value(next, true));
+            space.used_bytes = namespace.charged_bytes;
+            space.lowest = value.map(|(_, value)| value.to_rank(false, now_us));
+        }
+        space
     }
 
     /// Ranks a block for evictions out of order. The blocks of a namespace that is below its floor are last.

@@ -7,14 +7,14 @@ use super::nvme::write::WriterMessage;
 use super::{Core, NvmeTier, REUSE_HINT};
 use crate::error::PutError;
 use crate::eviction::EntryHandle;
-use crate::index::{BlockVersion, EvictionReason, LocalTier, NvmeReplica};
+use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
 use crate::sync::lock;
 
 impl Core {
     /// Removes a block from every tier and waits until the removal is durable, or until the index on disk has
     /// refused it. Returns true if the block was stored.
     pub(crate) async fn remove(&self, id: &BlockId) -> bool {
-        let forgotten = self.remove_from_tiers(id);
+        let forgotten = self.remove_from_tiers(id, EvictionReason::Removed, |_| true);
         let Some(nvme) = &self.nvme else { return forgotten.is_some() };
         let (done, wait) = oneshot::channel();
         let message = match forgotten {
@@ -31,13 +31,18 @@ impl Core {
         forgotten.is_some()
     }
 
-    /// Removes a block from every tier. Returns its version and the state of its NVMe replica, if it was
-    /// stored.
-    fn remove_from_tiers(&self, id: &BlockId) -> Option<(BlockVersion, NvmeReplica)> {
+    /// Removes a block from every tier if it is stored and `may_remove` accepts its entry. Returns its version and the
+    /// state of its NVMe replica.
+    pub(crate) fn remove_from_tiers(
+        &self,
+        id: &BlockId,
+        reason: EvictionReason,
+        may_remove: impl FnOnce(&IndexEntry) -> bool,
+    ) -> Option<(BlockVersion, NvmeReplica)> {
         let mut host_evictor = lock(&self.host_evictor);
         let mut nvme_evictor = self.nvme.as_ref().map(|nvme| lock(&nvme.evictor));
         let mut shard = self.index.shard(id);
-        let handle = shard.find(id)?;
+        let handle = shard.find(id).filter(|handle| may_remove(shard.entry(*handle)))?;
         let entry = shard.entry_mut(handle);
         let version = BlockVersion { id: *id, generation: entry.generation() };
         let (replica, payload_len) = (entry.nvme(), entry.payload_len());
@@ -55,7 +60,7 @@ impl Core {
         shard.complete_waiters(id, &Err(PutError::Removed));
         lock(&self.pins).remove(id);
         let tier = if detached.is_some() { Tier::Nvme } else { Tier::Host };
-        shard.remove_and_record(handle, tier, EvictionReason::Removed, self.clock.unix_ms());
+        shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
         drop(shard);
         if let (NvmeReplica::Pending, Some(nvme)) = (replica, &self.nvme) {
             // A write that still waits would keep the memory.

@@ -85,6 +85,10 @@ impl Counter {
         self.0.fetch_sub(count, Ordering::Relaxed);
     }
 
+    pub(crate) fn set(&self, count: u64) {
+        self.0.store(count, Ordering::Relaxed);
+    }
+
     pub(crate) fn value(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -110,6 +114,13 @@ pub(crate) struct StoreCounters {
     pub(crate) conflicts: Counter,
     pub(crate) nvme_dropped_writes: Counter,
     pub(crate) growth_failures: Counter,
+    pub(crate) client_put_bytes: Counter,
+    /// Evictions from the last tier for space, and the sum of the times since the last use of those blocks.
+    pub(crate) evictions_for_space: Counter,
+    pub(crate) evicted_idle_ms: Counter,
+    /// The time of the latest of them, and the bytes that the tier held then.
+    pub(crate) full_at_us: Counter,
+    pub(crate) full_bytes: Counter,
 }
 
 impl Core {

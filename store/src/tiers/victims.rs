@@ -8,7 +8,7 @@ use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::eviction::{
     BlockValue, CandidateState, EntryHandle, EvictionCandidates, EvictionGoal, LirsPolicy, PriorityLevel,
-    QueuePosition,
+    QueuePosition, QueuedBlock,
 };
 use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
 use crate::planted_bugs::PlantedBug;
@@ -70,13 +70,23 @@ impl EvictableBlocks for HostCandidates<'_> {
             .then(|| block_value(entry, LocalTier::Host, host.queue_position()))
     }
 
+    fn queued(&self, block: EntryHandle) -> QueuedBlock {
+        let shard = self.core.index.shard_of(block);
+        let host = shard.host(block).expect("a candidate of the arena tier is in the arena");
+        shard.entry(block).queued(LocalTier::Host, host.queue_position())
+    }
+
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool {
         let core = self.core;
         let shard = core.index.shard_of(block);
         if shard.host(block).is_none_or(|host| is_leased(host)) {
             return false;
         }
+        let used_at = shard.entry(block).used_at;
         let Some(host) = core.evict_host(evictor, shard, block, goal, self.now_us) else { return false };
+        if core.nvme.is_none() {
+            core.record_eviction(goal, used_at, self.now_us);
+        }
         if host.is_leased() {
             // Only with a planted bug: the slot is released now, and must not be released again with the
             // lease.
@@ -123,6 +133,12 @@ impl EvictableBlocks for NvmeCandidates<'_> {
         (is_stored && !entry.is_pinned()).then(|| block_value(entry, LocalTier::Nvme, entry.queue_position()))
     }
 
+    fn queued(&self, block: EntryHandle) -> QueuedBlock {
+        let shard = self.core.index.shard_of(block);
+        let entry = shard.entry(block);
+        entry.queued(LocalTier::Nvme, entry.queue_position())
+    }
+
     fn evict(&self, evictor: &mut Evictor, block: EntryHandle, goal: EvictionGoal) -> bool {
         let (core, nvme) = (self.core, self.nvme);
         let shard = core.index.shard_of(block);
@@ -132,7 +148,9 @@ impl EvictableBlocks for NvmeCandidates<'_> {
         }
         let version = BlockVersion { id: entry.id(), generation: entry.generation() };
         let reason = EvictionReason::of_eviction(entry, LocalTier::Nvme, goal, true, self.now_us);
+        let used_at = entry.used_at;
         let sector = core.unpublish_nvme(nvme, evictor, shard, block, reason);
+        core.record_eviction(goal, used_at, self.now_us);
         core.counters.evicted_nvme.add(1);
         core.release_nvme_slot(nvme, &version, sector);
         true

@@ -4,5 +4,6 @@ mod announcements;
 mod blocks;
 mod encryption;
 mod full_disk;
+mod pool;
 mod repeated_puts;
 mod replicas;

@@ -8,7 +8,7 @@ use super::fleet::Fleet;
 use super::hardware::Hardware;
 use super::routers::RouterKind;
 use super::summary::{RouterResult, TimeQuantiles, ideal_ttft_s, infinite_hit_percent};
-use crate::workloads::LIMITED_CACHE_PERCENT;
+use crate::measure::workloads::LIMITED_CACHE_PERCENT;
 
 /// Capacity of the host memory of a worker under memory pressure, in tokens.
 const PRESSED_HOST_TOKENS: u64 = 500_000;

@@ -5,7 +5,7 @@ use hearth_workload::{Figure, Goal};
 use super::cases::{SimulationCase, StorageSetup};
 use super::routers::RouterKind;
 use super::summary::RouterResult;
-use crate::workloads::HIT_LOSS_POINTS_MAX;
+use crate::measure::workloads::HIT_LOSS_POINTS_MAX;
 
 /// Goal for the median time to first token: round robin takes this many times longer.
 const TTFT_GOAL: f64 = 4.0;

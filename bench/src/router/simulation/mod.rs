@@ -23,7 +23,7 @@ use clap::Args;
 use hearth_workload::sessions::Workload;
 
 use crate::ReportArgs;
-use crate::workloads::WorkloadArgs;
+use crate::measure::workloads::WorkloadArgs;
 use cases::{CaseOptions, SimulationCase, StorageSetup};
 use hardware::Hardware;
 

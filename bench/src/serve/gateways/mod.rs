@@ -17,7 +17,7 @@ use self::sessions::{InfiniteCacheTokens, ScaledSessions};
 use super::engines::{EngineGroup, EngineOptions, Store};
 use crate::ReportArgs;
 use crate::measure::percentile;
-use crate::workloads::{HIT_LOSS_POINTS_MAX, LIMITED_CACHE_PERCENT, WorkloadArgs};
+use crate::measure::workloads::{HIT_LOSS_POINTS_MAX, LIMITED_CACHE_PERCENT, WorkloadArgs};
 
 const SMALL_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
 const ANSWER_TOKENS: usize = 4;

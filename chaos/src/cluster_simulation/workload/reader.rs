@@ -70,7 +70,7 @@ pub(super) async fn run(clients: Clients) {
 async fn look_up(caller: &mut Caller, machine: usize, fresh: Option<Fresh>) -> Option<ReadResult> {
     let keys: Vec<Bytes> = (0..BLOCKS).map(|number| block(number).key.0.to_vec().into()).collect();
     let freshness = fresh.map(|kind| v1::Freshness { kind: Some(kind) });
-    let request = Request::new(v1::LookupBlocksRequest { keys, freshness });
+    let request = Request::new(v1::LookupBlocksRequest { keys, freshness, ..Default::default() });
     let found = call_with_timeout(caller.nodes[machine].directory.lookup_blocks(request)).await?;
     found.applied.first().map(|of_group| ReadResult::Lookup(of_group.index))
 }

@@ -54,6 +54,7 @@ impl ClusterFacts {
             findings.extend([raft_finding(&statuses), self.version_finding(&statuses)]);
         }
         findings.extend(disk_error_finding(&statuses));
+        findings.extend(self.slow_node_finding(&statuses));
         findings.extend(self.replica_finding());
         findings.push(clock::skew_finding(&self.by_name(|facts| facts.clock_offset_seconds)));
         findings
@@ -114,6 +115,26 @@ impl ClusterFacts {
         } else {
             Finding::ok("versions", format!("the nodes and this program have version {OWN_VERSION}"))
         }
+    }
+
+    fn slow_node_finding(&self, statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
+        let slow = self.nodes.iter().filter_map(|NodeFacts { node, .. }| {
+            let is_reported = |pool: &v1::PoolStatus| pool.slow_node_ids.contains(&node.node_id);
+            let reporters =
+                statuses.iter().filter(|(_, status)| status.pool.as_ref().is_some_and(is_reported));
+            Some(format!(
+                "{} (reported by the clients of {})",
+                node.name,
+                list(reporters.map(|(name, _)| name.clone()))?
+            ))
+        });
+        let fix = "compare the nodes with `hearth fabric probe`, then check the link and the disks of the slow one. Clients avoid it \
+                   where they find another replica; `hearth node drain NAME` copies the other blocks";
+        Some(Finding::warning(
+            "slow-nodes",
+            format!("much slower than the other nodes: {}", list(slow)?),
+            fix,
+        ))
     }
 
     fn replica_finding(&self) -> Option<Finding> {
@@ -233,13 +254,21 @@ mod tests {
     #[test]
     fn each_fault_of_a_cluster_is_one_finding() {
         type Fault = fn(&mut ClusterFacts);
-        let faults: [(Fault, Level, &str); 13] = [
+        let faults: [(Fault, Level, &str); 14] = [
             (|_| {}, Level::Ok, "3 of 3 nodes are up"),
             (|c| c.nodes[1].status = Some(Err("refused".into())), Level::Error, "b at  (refused)"),
             (|c| c.nodes[1].node.set_state(NodeState::Down), Level::Error, "b (the leader declared it down)"),
             (|c| c.nodes.iter_mut().for_each(|node| node.status = None), Level::Skipped, "operator"),
             (|c| status(c, 2).groups[0].leader = 0, Level::Error, "no leader: group 0 on c"),
             (|c| status(c, 2).groups[0].stopped = "full".into(), Level::Error, "group 0 on c (full)"),
+            (
+                |c| {
+                    c.nodes[2].node.node_id = 3;
+                    status(c, 0).pool.get_or_insert_default().slow_node_ids = vec![3];
+                },
+                Level::Warning,
+                "c (reported by the clients of a)",
+            ),
             (|c| status(c, 0).groups[0].voters = vec![1], Level::Warning, "1 of 3 voters"),
             (|c| status(c, 0).version = "0.0.9".into(), Level::Warning, "0.0.9 on a; "),
             (|c| c.nodes[0].node.command_version = 1, Level::Warning, "command versions {1, 2}"),

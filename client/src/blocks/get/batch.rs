@@ -25,11 +25,13 @@ pub(super) struct PendingBlock {
     spare_buffer: Option<BlockBuf>,
     /// Node registrations that were asked for the block. A node that has registered again may be asked again.
     pub(super) tried: Vec<(NodeId, Incarnation)>,
-    /// Registrations whose RDMA transfer failed. They are asked over TCP once no other replica is left.
-    pub(super) lost_over_rdma: Vec<(NodeId, Incarnation)>,
+    /// Registrations whose RDMA transfer failed or that were too slow. They are asked again once no other replica is left.
+    pub(super) last_resorts: Vec<(NodeId, Incarnation)>,
     pub(super) reason: MissReason,
     /// The node has registered again since the lookup, so its location is outdated.
     pub(super) is_stale: bool,
+    /// The node no longer has the block, and may have moved it.
+    pub(super) has_left: bool,
 }
 
 /// The blocks that one round requests from one node.
@@ -37,9 +39,40 @@ pub(super) struct Batch {
     pub(super) peer: Arc<DataPeer>,
     pub(super) incarnation: Incarnation,
     pub(super) pending: Vec<PendingBlock>,
+    /// The other nodes that have the blocks; empty unless each block is on one of them.
+    pub(super) alternatives: Vec<Arc<DataPeer>>,
 }
 
 impl Batch {
+    pub(super) fn new(peer: Arc<DataPeer>, incarnation: Incarnation) -> Self {
+        Self { peer, incarnation, pending: Vec::new(), alternatives: Vec::new() }
+    }
+
+    /// Adds a block, which the nodes `others` have too.
+    pub(super) fn push<'a>(&mut self, block: PendingBlock, others: impl Iterator<Item = &'a Arc<DataPeer>>) {
+        let mut others = others.peekable();
+        if others.peek().is_none() || self.alternatives.is_empty() && !self.pending.is_empty() {
+            self.alternatives.clear();
+        } else {
+            for other in others {
+                if !self.alternatives.iter().any(|known| known.node == other.node) {
+                    self.alternatives.push(Arc::clone(other));
+                }
+            }
+        }
+        self.pending.push(block);
+    }
+
+    /// A batch of the same node with other blocks.
+    fn with_blocks(&self, pending: Vec<PendingBlock>) -> Self {
+        Self {
+            peer: Arc::clone(&self.peer),
+            incarnation: self.incarnation,
+            pending,
+            alternatives: self.alternatives.clone(),
+        }
+    }
+
     pub(super) fn transfer_spec(&self) -> TransferSpec {
         let bytes = self.pending.iter().map(|block| block.capacity as u64).sum();
         let first = || self.pending.first().and_then(|block| block.buffer.as_ref());
@@ -48,35 +81,29 @@ impl Batch {
 
     /// Splits the batch into parts for parallel transfers over several RDMA devices, if the node has them and
     /// the batch is large enough.
-    pub(super) fn stripes(self) -> impl Iterator<Item = Self> {
+    pub(super) fn stripes(mut self) -> impl Iterator<Item = Self> {
         let stripes = self.peer.stripes(self.transfer_spec());
-        let Self { peer, incarnation, pending } = self;
-        distribute(pending, stripes).into_iter().map(move |pending| Self {
-            peer: Arc::clone(&peer),
-            incarnation,
-            pending,
-        })
+        distribute(std::mem::take(&mut self.pending), stripes)
+            .into_iter()
+            .map(move |part| self.with_blocks(part))
     }
 
     /// Marks blocks as missed that were not requested, because the deadline passed or a transfer failed.
     pub(super) fn into_skipped(mut self) -> Vec<PendingBlock> {
         for block in &mut self.pending {
             block.reason = MissReason::Deadline;
-            block.record_rdma_loss(self.peer.node, self.incarnation);
+            block.keep_last_resort(self.peer.node, self.incarnation);
         }
         self.pending
     }
 
     /// Splits the batch into portions that are requested a few at a time. Over RDMA, a portion is limited by
     /// the receive memory for blocks whose buffers have none.
-    pub(super) fn portions(self) -> impl Iterator<Item = Self> {
-        let Self { peer, incarnation, pending } = self;
-        let receive_bytes_max = if peer.uses_rdma() { PORTION_BYTES } else { usize::MAX };
-        portions(pending, receive_bytes_max).into_iter().map(move |pending| Self {
-            peer: Arc::clone(&peer),
-            incarnation,
-            pending,
-        })
+    pub(super) fn portions(mut self) -> impl Iterator<Item = Self> {
+        let receive_bytes_max = if self.peer.uses_rdma() { PORTION_BYTES } else { usize::MAX };
+        portions(std::mem::take(&mut self.pending), receive_bytes_max)
+            .into_iter()
+            .map(move |part| self.with_blocks(part))
     }
 }
 
@@ -105,9 +132,10 @@ impl PendingBlock {
             spare_buffer: buffer.replacement(),
             buffer: Some(buffer),
             tried: Vec::new(),
-            lost_over_rdma: Vec::new(),
+            last_resorts: Vec::new(),
             reason: MissReason::NotStored,
             is_stale: false,
+            has_left: false,
         }
     }
 
@@ -120,6 +148,7 @@ impl PendingBlock {
         self.reason = reason_of(status);
         self.buffer = Some(buffer).filter(|buffer| buffer.capacity() >= self.capacity);
         self.is_stale = status == BlockStatus::Stale;
+        self.has_left = status == BlockStatus::Miss;
     }
 
     /// Whether the transfer failed, as opposed to the node reporting a miss.
@@ -127,20 +156,32 @@ impl PendingBlock {
         matches!(self.reason, MissReason::Deadline | MissReason::Unreachable)
     }
 
-    /// Remembers a registration whose RDMA transfer failed, so that the block can be requested over TCP.
-    pub(super) fn record_rdma_loss(&mut self, node: NodeId, incarnation: Incarnation) {
+    /// Remembers a registration whose transfer was lost over RDMA or abandoned, so that it can be asked again.
+    pub(super) fn keep_last_resort(&mut self, node: NodeId, incarnation: Incarnation) {
         if self.is_lost() {
-            self.lost_over_rdma.push((node, incarnation));
+            self.last_resorts.push((node, incarnation));
         }
     }
 
-    pub(super) fn has_tried(&self, replica: &Replica) -> bool {
+    /// Returns the replicas that may be asked next, each node with its fastest tier.
+    pub(super) fn take_candidates(&mut self, replicas: &[Replica]) -> Vec<Replica> {
+        let mut candidates: Vec<Replica> = replicas.iter().filter(|r| !self.has_tried(r)).copied().collect();
+        if candidates.is_empty() {
+            let last_resorts = std::mem::take(&mut self.last_resorts);
+            candidates.extend(replicas.iter().filter(|r| last_resorts.contains(&(r.node, r.incarnation))));
+        }
+        candidates.sort_by_key(|replica| (replica.node, replica.tier));
+        candidates.dedup_by_key(|replica| replica.node);
+        candidates
+    }
+
+    fn has_tried(&self, replica: &Replica) -> bool {
         self.tried.contains(&(replica.node, replica.incarnation))
     }
 
     /// Whether no replica is left to try.
     pub(super) fn is_exhausted(&self, replicas: &BTreeMap<usize, Vec<Replica>>) -> bool {
-        self.lost_over_rdma.is_empty() && replicas[&self.index].iter().all(|r| self.has_tried(r))
+        self.last_resorts.is_empty() && replicas[&self.index].iter().all(|r| self.has_tried(r))
     }
 
     pub(super) fn report_miss(self, done: &mut impl FnMut(usize, GetResult)) {

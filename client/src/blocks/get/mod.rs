@@ -1,9 +1,10 @@
 //! Reads blocks from the nodes that store them.
 //!
 //! A get runs in rounds. A block that fails on one node is requested from another replica while the deadline
-//! allows, and is reported as a miss after that.
+//! allows, and is reported as a miss after that. A transfer that is much slower than another replica ends early.
 
 mod batch;
+mod sources;
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -15,17 +16,17 @@ use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use hearth_fabric::{BlockBuf, GetItem, Transport, TransportKind};
 use hearth_proto::limits::BLOCK_BYTES_MAX;
-use hearth_proto::{BlockKey, Incarnation, NodeId, Tier, TraceParent, Urgency};
+use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use crate::blocks::lookup::{LookupResult, Replica};
 use crate::chain::Chain;
 use crate::error::RequestError;
 use crate::health::{CallOutcome, LateBlock, had_time_to_answer};
-use crate::nodes::DataPeer;
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
 use crate::trace;
 use batch::{Batch, PendingBlock};
+use sources::{MeasuredTransfer, PROGRESS_INTERVAL, RoundPlan};
 
 /// Maximum number of portions of one RDMA get that are in flight at a time.
 const PORTIONS_IN_FLIGHT: usize = 2;
@@ -155,7 +156,8 @@ impl ClientState {
             pending.iter().map(|block| (block.index, lookup.replicas[block.index].clone())).collect();
         for attempt in 0..CALL_ATTEMPTS_MAX {
             let last = attempt + 1 == CALL_ATTEMPTS_MAX;
-            let (batches, unavailable) = self.group_by_node(&replicas, pending);
+            let RoundPlan { batches, unavailable, probes } = self.plan_round(&replicas, pending);
+            probes.into_iter().for_each(|probe| self.spawn_probe(lookup.chain.keys(), probe));
             unavailable.into_iter().for_each(|block| block.report_miss(&mut done));
             if batches.is_empty() {
                 return Ok(());
@@ -172,56 +174,6 @@ impl ClientState {
         }
         pending.into_iter().for_each(|block| block.report_miss(&mut done));
         Ok(())
-    }
-
-    /// Groups blocks by the node to ask next. The second list has the blocks without a reachable replica.
-    fn group_by_node(
-        &self,
-        replicas: &BTreeMap<usize, Vec<Replica>>,
-        pending: Vec<PendingBlock>,
-    ) -> (Vec<Batch>, Vec<PendingBlock>) {
-        let now = Instant::now();
-        let local_node = self.topology.local_node();
-        let mut peers: BTreeMap<NodeId, Option<Arc<DataPeer>>> = BTreeMap::new();
-        let mut batches: BTreeMap<(NodeId, Incarnation), Batch> = BTreeMap::new();
-        let mut unavailable = Vec::new();
-        for mut block in pending {
-            let mut candidates: Vec<Replica> =
-                replicas[&block.index].iter().filter(|r| !block.has_tried(r)).copied().collect();
-            if candidates.is_empty() {
-                let lost = std::mem::take(&mut block.lost_over_rdma);
-                let is_lost = |r: &&Replica| lost.contains(&(r.node, r.incarnation));
-                candidates = replicas[&block.index].iter().filter(is_lost).copied().collect();
-            }
-            candidates.sort_by_key(|r| (r.tier, Some(r.node) != local_node, r.node));
-            let reachable = candidates.iter().find_map(|r| {
-                let peer = peers
-                    .entry(r.node)
-                    .or_insert_with(|| self.topology.data_peer(r.node).filter(|peer| peer.admits(now)));
-                peer.clone().map(|peer| (r, peer))
-            });
-            match reachable {
-                Some((replica, peer)) => {
-                    block.tried.push((replica.node, replica.incarnation));
-                    batches
-                        .entry((replica.node, replica.incarnation))
-                        .or_insert_with(|| Batch {
-                            peer,
-                            incarnation: replica.incarnation,
-                            pending: Vec::new(),
-                        })
-                        .pending
-                        .push(block);
-                }
-                None => {
-                    if !candidates.is_empty() {
-                        block.reason = MissReason::Unreachable;
-                    }
-                    unavailable.push(block);
-                }
-            }
-        }
-        (batches.into_values().collect(), unavailable)
     }
 
     /// Requests all batches of a round in parallel, and returns the blocks that are still missing.
@@ -283,7 +235,7 @@ impl ClientState {
         results: &UnboundedSender<(usize, Hit)>,
     ) -> Vec<PendingBlock> {
         let spec = batch.transfer_spec();
-        let Batch { peer, incarnation, mut pending } = batch;
+        let Batch { peer, incarnation, mut pending, alternatives } = batch;
         let RoundOptions { urgency, until, is_last, trace } = round;
         let Some(connection) = peer.connection(&self.config, spec, until).await else {
             pending.iter_mut().for_each(|block| block.reason = MissReason::Unreachable);
@@ -301,6 +253,7 @@ impl ClientState {
             block.reason = MissReason::Deadline;
             GetItem { key: keys[block.index], buffer: block.take_buffer() }
         };
+        let mut measured = MeasuredTransfer::begin(&peer, &pending);
         let items = pending.iter_mut().map(ask).collect();
         let started = Instant::now();
         let mut completions = connection.with_trace(trace).get(items, incarnation, urgency, until);
@@ -311,6 +264,8 @@ impl ClientState {
         let can_use_tcp =
             transport == TransportKind::Rdma && !is_last && had_time_to_answer(started, started + timeout);
         let mut idle_timer = pin!(tokio::time::sleep(timeout));
+        let mut progress_timer = pin!(tokio::time::sleep(PROGRESS_INTERVAL));
+        let mut is_abandoned = false;
         loop {
             let completion = tokio::select! {
                 biased;
@@ -318,6 +273,11 @@ impl ClientState {
                 () = &mut idle_timer, if can_use_tcp => {
                     outcome = CallOutcome::Timeout;
                     None
+                }
+                () = &mut progress_timer, if !is_last && !alternatives.is_empty() => {
+                    progress_timer.as_mut().reset(tokio::time::Instant::now() + PROGRESS_INTERVAL);
+                    is_abandoned = measured.is_straggling(&alternatives);
+                    if is_abandoned { None } else { continue }
                 }
             };
             let Some(completion) = completion else { break };
@@ -327,6 +287,7 @@ impl ClientState {
                     outcome = CallOutcome::Answered;
                     transfer.record_block(got.tier, got.len);
                     if let Some(block) = slot.take() {
+                        measured.record_block(got.len);
                         let hit =
                             Hit { buffer: completion.buffer, tier: got.tier, node: peer.node, transport };
                         // The receiver is polled together with this future, so it still exists.
@@ -352,10 +313,16 @@ impl ClientState {
                 reason = first.reason.as_str(), "a node did not deliver blocks"
             );
         }
+        measured.end(is_abandoned || outcome == CallOutcome::Timeout);
+        if is_abandoned {
+            // The node is slow, which is no failure.
+            left.iter_mut().for_each(|block| block.keep_last_resort(peer.node, incarnation));
+            return left;
+        }
         if transport == TransportKind::Rdma {
             // The connection may have closed after it delivered some blocks.
             outcome = if connection.is_closed() { CallOutcome::Disconnected } else { outcome };
-            left.iter_mut().for_each(|block| block.record_rdma_loss(peer.node, incarnation));
+            left.iter_mut().for_each(|block| block.keep_last_resort(peer.node, incarnation));
         }
         peer.record_call(connection.endpoint(), outcome, started, until);
         match left.first() {
@@ -373,7 +340,7 @@ impl ClientState {
         left
     }
 
-    /// Repeats the lookup for blocks whose node has registered again since the first one. The answer only
+    /// Repeats the lookup for blocks whose node has registered again or may have moved them. The answer only
     /// adds to the known replicas, so that a failed lookup loses none that are still untried.
     async fn refresh_stale(
         self: &Arc<Self>,
@@ -382,10 +349,13 @@ impl ClientState {
         replicas: &mut BTreeMap<usize, Vec<Replica>>,
         deadline: Instant,
     ) {
-        let stale: Vec<usize> = pending
-            .iter_mut()
-            .filter_map(|block| std::mem::take(&mut block.is_stale).then_some(block.index))
-            .collect();
+        let may_move = self.topology.has_several_nodes();
+        let outdated = |block: &mut PendingBlock| {
+            let may_have_moved =
+                std::mem::take(&mut block.has_left) && may_move && block.is_exhausted(replicas);
+            (std::mem::take(&mut block.is_stale) || may_have_moved).then_some(block.index)
+        };
+        let stale: Vec<usize> = pending.iter_mut().filter_map(outdated).collect();
         if stale.is_empty() {
             return;
         }
@@ -404,7 +374,7 @@ impl ClientState {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::v1;
+    use hearth_proto::{Incarnation, v1};
 
     use super::*;
     use crate::config::ClientConfig;
@@ -429,18 +399,17 @@ mod tests {
         let replica = |id| Replica { node: NodeId(id), incarnation: INCARNATION, tier: Tier::Host };
         let replicas = BTreeMap::from([(0, vec![replica(1), replica(2)])]);
 
-        let (nodes, mut pending) = nodes_of(
-            state.group_by_node(&replicas, vec![PendingBlock::new(0, BlockBuf::with_capacity(1))]).0,
-        );
-        assert_eq!(nodes, [NodeId(1)]);
-        pending[0].lost_over_rdma.push((NodeId(1), INCARNATION));
+        let block = PendingBlock::new(0, BlockBuf::with_capacity(1));
+        let (nodes, mut pending) = nodes_of(state.plan_round(&replicas, vec![block]).batches);
+        let [first] = nodes[..] else { panic!("one node is asked: {nodes:?}") };
+        pending[0].last_resorts.push((first, INCARNATION));
         let mut asked_nodes = Vec::new();
         for _ in 0..2 {
-            let (nodes, left) = nodes_of(state.group_by_node(&replicas, pending).0);
+            let (nodes, left) = nodes_of(state.plan_round(&replicas, pending).batches);
             (asked_nodes, pending) = ([asked_nodes, nodes].concat(), left);
         }
-        assert_eq!(asked_nodes, [NodeId(2), NodeId(1)]);
-        let (batches, unavailable) = state.group_by_node(&replicas, pending);
+        assert_eq!(asked_nodes, [NodeId(3 - first.0), first]);
+        let RoundPlan { batches, unavailable, .. } = state.plan_round(&replicas, pending);
         assert_eq!((batches.len(), unavailable.len()), (0, 1));
     }
 }

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures::StreamExt;
 use hearth_cluster::Cluster;
+use hearth_pool::PoolSummary;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
@@ -83,12 +84,15 @@ impl ClusterView {
             let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
             json!({ "remaining_s": remaining.as_secs(), "problem": tls.problem() })
         });
+        let pool =
+            PoolSummary::of(lock(&self.answers).values().flatten().filter_map(|status| status.pool.as_ref()));
         json!({
             "id": self.cluster.cluster_id().to_string(),
             "node_id": self.cluster.node_id().0,
             "node_name": self.cluster.name(),
             "nodes": self.members().iter().map(|node| self.describe(node)).collect::<Value>(),
             "groups": self.cluster.groups().into_iter().map(group).collect::<Value>(),
+            "pool": pool,
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "certificate": certificate,
             "progress": lock(&self.progress).clone(),

@@ -75,6 +75,8 @@ pub(crate) fn miss_reason(reason: EvictionReason) -> MissReason {
         | EvictionReason::Unwritten(_)
         | EvictionReason::LongerBlock(_)
         | EvictionReason::QuotaExceeded(_)
+        | EvictionReason::Moved
+        | EvictionReason::CopyUnused
         | EvictionReason::CapacityReduced(_) => MissReason::Evicted,
         EvictionReason::RetentionExpired => MissReason::Expired,
         EvictionReason::Corrupt | EvictionReason::ExtentFailed => MissReason::Corrupt,

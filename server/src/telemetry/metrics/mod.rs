@@ -16,19 +16,26 @@ use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 use self::faults::FaultHistory;
 use crate::replication::ReplicationCounters;
+use crate::replication::pool::{self, Pool};
 
 /// Sources of the exported metrics.
 pub(crate) struct NodeMetrics {
     store: Store,
     cluster: Cluster,
     replication: Arc<ReplicationCounters>,
+    pool: Arc<Pool>,
     budgets: Mutex<Vec<(&'static str, MemoryBudget)>>,
     faults: Mutex<FaultHistory>,
 }
 
 impl NodeMetrics {
-    pub(crate) fn new(store: Store, cluster: Cluster, replication: Arc<ReplicationCounters>) -> Self {
-        Self { store, cluster, replication, budgets: Mutex::default(), faults: Mutex::default() }
+    pub(crate) fn new(
+        store: Store,
+        cluster: Cluster,
+        replication: Arc<ReplicationCounters>,
+        pool: Arc<Pool>,
+    ) -> Self {
+        Self { store, cluster, replication, pool, budgets: Mutex::default(), faults: Mutex::default() }
     }
 
     /// Exports the usage of budgets under their names.
@@ -46,6 +53,7 @@ impl NodeMetrics {
     pub(crate) fn refresh(&self) {
         self.refresh_store();
         self.refresh_replication();
+        self.pool.refresh_metrics();
         self.refresh_budgets();
         self.observe_faults();
         transfers::GET_MISSES.refresh();
@@ -129,6 +137,7 @@ pub(crate) fn describe_metrics() {
     latency::describe_metrics();
     lookups::describe_metrics();
     transfers::describe_metrics();
+    pool::describe_metrics();
     describe_store();
     describe_cluster();
     describe_gauge!("hearth_ready", "1 if this node is ready, as /readyz reports it, otherwise 0");

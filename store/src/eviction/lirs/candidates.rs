@@ -1,6 +1,8 @@
 //! The information that the eviction queues need about their candidates.
 
-use super::{QueuePosition, Tick};
+use hearth_proto::v1::{BlockRank, EvictionQueue};
+
+use super::{QueuePosition, Segment, Tick};
 use crate::eviction::PriorityLevel;
 
 /// The value of a block for the space that it takes. The lowest value is evicted first.
@@ -10,6 +12,32 @@ use crate::eviction::PriorityLevel;
 pub(crate) struct BlockValue {
     pub(crate) level: PriorityLevel,
     pub(crate) queue_position: QueuePosition,
+}
+
+impl BlockValue {
+    /// The value in the form that other nodes understand.
+    pub(crate) fn to_rank(self, is_below_floor: bool, now_us: u64) -> BlockRank {
+        let QueuePosition { segment, queued_at } = self.queue_position;
+        let queue = match segment {
+            Segment::Demoted => EvictionQueue::Demoted,
+            Segment::Probation => EvictionQueue::Probation,
+            Segment::Protected => EvictionQueue::Protected,
+        };
+        let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
+        BlockRank { is_below_floor, priority: self.level.value().into(), queue: queue.into(), idle_ms }
+    }
+}
+
+impl QueuePosition {
+    /// The position of a block that had this rank on another node.
+    pub(crate) fn from_rank(rank: &BlockRank, now_us: u64) -> Self {
+        let segment = match rank.queue() {
+            EvictionQueue::Demoted => Segment::Demoted,
+            EvictionQueue::Probation => Segment::Probation,
+            EvictionQueue::Protected => Segment::Protected,
+        };
+        Self { segment, queued_at: Tick::from_us(now_us.saturating_sub(rank.idle_ms.saturating_mul(1_000))) }
+    }
 }
 
 /// The current state of a candidate.

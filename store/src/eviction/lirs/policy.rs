@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::miniature::MiniatureCaches;
-use super::requests::{ChainLink, RecentRequests, RequestState};
+use super::requests::{ChainLink, PUT_GAP_TICKS, RecentRequests, RequestState, USE_GAP_TICKS};
 use super::{QueuePosition, Segment, Tick};
 
 /// Minimum and maximum number of remembered puts, 8 bytes each. Only the first new block of a request needs
@@ -50,7 +50,8 @@ impl LirsPolicy {
         queue_position: QueuePosition,
         now: Tick,
     ) -> Tick {
-        let began_at = self.requests.state_after(link, now).map_or(now, |request| request.began_at);
+        let began_at =
+            self.requests.state_after(link, USE_GAP_TICKS, now).map_or(now, |request| request.began_at);
         self.requests.record(link, RequestState { began_at, returns_soon: None }, now);
         self.simulate_use(hash, began_at, depth);
         let QueuePosition { segment, queued_at } = queue_position;
@@ -61,7 +62,7 @@ impl LirsPolicy {
     /// Records the put of a new block. Returns the position by which to insert it into the queues, whose
     /// `queued_at` is also the last use.
     pub fn record_put(&self, hash: u64, link: ChainLink, depth: u16, now: Tick) -> QueuePosition {
-        let request = self.requests.state_after(link, now);
+        let request = self.requests.state_after(link, PUT_GAP_TICKS, now);
         let began_at = request.map_or(now, |request| request.began_at);
         let decided = request.and_then(|request| request.returns_soon);
         let returns_soon = decided.unwrap_or_else(|| self.returns_soon(hash, began_at));

@@ -9,9 +9,12 @@ use super::Tick;
 
 /// Number of remembered uses, 8 bytes each.
 const USES: usize = 1 << 14;
-/// Maximum time between two uses of one request, in ticks: 10 seconds, in which an engine computes thousands
-/// of tokens.
-const GAP_TICKS_MAX: u32 = 153;
+/// Maximum time between a put and the block before it in one request, in ticks: 10 seconds, in which an engine computes
+/// thousands of tokens.
+pub(super) const PUT_GAP_TICKS: u32 = 153;
+/// That time for a stored block, which needs no computation: one second. A store that has only the later part of a chain
+/// would otherwise often take it for the continuation of an earlier request.
+pub(super) const USE_GAP_TICKS: u32 = 15;
 
 /// Names a block and the one before it in its chain. Equal blocks have equal names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,13 +63,13 @@ impl RecentRequests {
     }
 
     /// The state of the request that used the previous block; `None` if a new request begins.
-    pub(super) fn state_after(&self, link: ChainLink, now: Tick) -> Option<RequestState> {
+    pub(super) fn state_after(&self, link: ChainLink, gap_ticks: u32, now: Tick) -> Option<RequestState> {
         let (at, tag) = place(link.previous?);
         let word = self.0[at].load(Ordering::Relaxed);
         let (began_at, duration) = ((word >> 32) as u32, (word >> 16) as u16);
         let idle_ticks = now.0.checked_sub(began_at)?.saturating_sub(duration.into());
         let returns_soon = (word >> 15 & 1 == 1).then_some(word >> 14 & 1 == 1);
-        (word & 0x3fff == tag && idle_ticks <= GAP_TICKS_MAX)
+        (word & 0x3fff == tag && idle_ticks <= gap_ticks)
             .then_some(RequestState { began_at: Tick(began_at), returns_soon })
     }
 }

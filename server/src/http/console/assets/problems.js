@@ -99,7 +99,7 @@ function readiness({ not_ready: reason, cluster }) {
   };
 }
 
-function nodeProblems({ nodes }) {
+function nodeProblems({ nodes, pool }) {
   // One problem covers all affected nodes, so that the failure of a rack does not fill the page.
   const rule = (isAffected, describe) => {
     const affected = nodes.filter(isAffected);
@@ -129,6 +129,15 @@ function nodeProblems({ nodes }) {
         detail: `${address}: ${error}. The totals below lack these numbers.`,
         fix: "Check that hearthd runs there, and that this node can reach the address.",
         command: "hearth doctor",
+      }),
+    ),
+    rule(
+      ({ id, state }) => state !== "down" && pool.slow_node_ids.includes(id),
+      (subject) => ({
+        title: subject("is much slower than the others", "are much slower than the others"),
+        detail: "Engines measured this within the last minute. They read from other replicas where those exist.",
+        fix: "Compare the speed of the nodes, then check the link and the disks of the slow one.",
+        command: "hearth fabric probe",
       }),
     ),
     rule(

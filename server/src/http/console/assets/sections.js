@@ -44,10 +44,10 @@ export function sections(status, history, rates, nowMs) {
   return [
     isUnused && !status.not_ready && firstSteps(cluster),
     overview(cluster, rates),
-    hitRate(history, nowMs),
-    throughput(history, nowMs),
     nodes(cluster, rates),
     transfers(cluster),
+    hitRate(history, nowMs),
+    throughput(history, nowMs),
     hasRouting ? models(status) : withoutRouting(),
     misses(router, history),
     hasRouting && [prefixes(router), sessions(router)],
@@ -71,7 +71,7 @@ function firstSteps({ nodes, node_id, certificate }) {
   );
 }
 
-function overview({ nodes }, rates) {
+function overview({ nodes, pool }, rates) {
   const answers = nodes.flatMap(({ status }) => status ?? []);
   const tile = (id, title, figure, unit, bar, detail) =>
     element(
@@ -113,6 +113,38 @@ function overview({ nodes }, rates) {
     element(
       "dl.tiles",
       {},
+      tile(
+        "capacity",
+        "Capacity",
+        bytes(pool.used_bytes),
+        `of ${bytes(pool.capacity_bytes)}`,
+        meter(pool.used_bytes / pool.capacity_bytes),
+        `${percent(pool.used_bytes / pool.capacity_bytes)} used`,
+      ),
+      tile(
+        "cluster-hit-rate",
+        "Hit rate",
+        percent(pool.hit_rate),
+        "",
+        meter(pool.hit_rate ?? 0),
+        pool.hit_rate === null ? "No recent lookups" : "Of the blocks in recent lookups",
+      ),
+      tile(
+        "eviction-age",
+        "Eviction age",
+        duration(pool.eviction_age_s),
+        "",
+        null,
+        pool.eviction_age_s === null ? "No recent evictions" : "From the last use of a block to its eviction",
+      ),
+      tile(
+        "moved",
+        "Moved between nodes",
+        bytes(pool.moved_bytes),
+        "",
+        null,
+        `${plural(pool.avoidable_evictions, "block")} evicted because moves were too slow`,
+      ),
       tile("serving", "Nodes", count(answers.length), `of ${count(nodes.length)} responding`, stateBar, stateCounts),
       tier("host", "Memory"),
       tier("nvme", "NVMe"),

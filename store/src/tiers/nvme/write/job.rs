@@ -28,7 +28,7 @@ pub(crate) struct WriteJob {
 impl WriteJob {
     pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>) -> Self {
         let version = BlockVersion { id, generation: block.generation() };
-        let number = lock(&nvme.pending_writes).begin(version);
+        let number = lock(&nvme.pending_writes).begin(version, block.slot().record_len() as u64);
         Self { id, block, record: None, attempts: 0, number, has_begun: false }
     }
 
@@ -75,7 +75,7 @@ impl WriteJob {
 
     /// Ends the job: the block is durable, or the index no longer expects the write.
     pub(crate) fn end(self, nvme: &NvmeTier) {
-        lock(&nvme.pending_writes).end(self.number);
+        lock(&nvme.pending_writes).end(self.number, self.record_bytes());
         if self.has_begun {
             lock(&nvme.write_queue).end(self.record_bytes());
         }

@@ -9,6 +9,7 @@ use crate::index::BlockVersion;
 pub(crate) struct PendingWrites {
     next_number: u64,
     blocks: BTreeMap<u64, PendingWrite>,
+    record_bytes: u64,
 }
 
 struct PendingWrite {
@@ -19,7 +20,8 @@ struct PendingWrite {
 
 impl PendingWrites {
     /// Adds a write and returns its number.
-    pub(super) fn begin(&mut self, version: BlockVersion) -> u64 {
+    pub(super) fn begin(&mut self, version: BlockVersion, record_bytes: u64) -> u64 {
+        self.record_bytes += record_bytes;
         let number = self.next_number;
         self.next_number += 1;
         self.blocks.insert(number, PendingWrite { version, preallocated_sector: None });
@@ -31,13 +33,19 @@ impl PendingWrites {
             preallocated_sector;
     }
 
-    pub(super) fn end(&mut self, number: u64) {
+    pub(super) fn end(&mut self, number: u64, record_bytes: u64) {
+        self.record_bytes -= record_bytes;
         let known = self.blocks.remove(&number);
         assert!(known.is_some(), "a write ends once");
     }
 
     pub(crate) fn len(&self) -> usize {
         self.blocks.len()
+    }
+
+    /// The bytes of all their records without compression.
+    pub(crate) fn record_bytes(&self) -> u64 {
+        self.record_bytes
     }
 
     /// The number of the next write.

@@ -1,20 +1,20 @@
-//! A separate network for a cluster, in which links can be cut: each node is in its own network namespace, and a bridge
+//! A separate network for a cluster, in which links can be cut and limited: each node is in its own network namespace, and a bridge
 //! connects them. Dropping the network removes everything.
 
 use std::net::Ipv4Addr;
 use std::process::Command;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use anyhow::{Context, ensure};
-use hearth_tests::NodeNetwork;
-use rand::Rng;
-use rand_chacha::ChaCha8Rng;
+
+use crate::node::NodeNetwork;
 
 /// The nftables table in each namespace that drops packets.
 const TABLE: &str = "hearth";
 
 /// The bridge and the links of the nodes.
 #[derive(Debug)]
-pub(super) struct Network {
+pub struct Network {
     bridge: String,
     /// The network devices at the bridge's end of each link.
     links: Vec<String>,
@@ -48,8 +48,10 @@ impl Network {
     ///
     /// # Errors
     /// The process is not root, or the command `ip` or `bridge` is missing.
-    pub(super) fn new(count: usize) -> anyhow::Result<Self> {
-        let id = std::process::id();
+    pub fn new(count: usize) -> anyhow::Result<Self> {
+        // Networks of one process that exist at the same time need different names and addresses.
+        static CREATED: AtomicU32 = AtomicU32::new(0);
+        let id = std::process::id() * 8 + CREATED.fetch_add(1, Ordering::Relaxed) % 8;
         let subnet = |host: u8| Ipv4Addr::new(10, 20 + (id % 200) as u8, (id / 200 % 250) as u8, host);
         let bridge = format!("hcb{id}");
         let mut network =
@@ -76,51 +78,43 @@ impl Network {
         Ok(network)
     }
 
-    pub(super) fn nodes(&self) -> &[NodeNetwork] {
+    /// The namespace and the address of each node.
+    pub fn nodes(&self) -> &[NodeNetwork] {
         &self.nodes
     }
 
-    /// Creates a random partition, preferably at `node`: the node, some of its links in one or both directions, or all
-    /// links. Clients still reach all nodes except one that is cut off as a whole.
-    pub(super) fn inject_fault(&self, node: usize, rng: &mut ChaCha8Rng) -> anyhow::Result<&'static str> {
-        let others: Vec<usize> = (0..self.nodes.len()).filter(|other| *other != node).collect();
-        let other = others[rng.random_range(0..others.len())];
-        let kinds = if self.can_drop_packets { 6 } else { 3 };
-        match rng.random_range(0..kinds) {
-            0 => {
-                run_command("ip", &["link", "set", &self.links[node], "down"])?;
-                Ok("cut off a node")
-            }
-            1 => {
-                self.isolate(&(0..self.links.len()).collect::<Vec<_>>())?;
-                Ok("cut all links")
-            }
-            2 if self.can_drop_packets => {
-                self.drop_packets(node, other)?;
-                self.drop_packets(other, node)?;
-                Ok("cut a link")
-            }
-            2 => {
-                self.isolate(&[node, other])?;
-                Ok("cut a link")
-            }
-            3 => {
-                self.drop_packets(node, other)?;
-                Ok("cut a link one way")
-            }
-            4 => {
-                others.iter().try_for_each(|other| self.drop_packets(node, *other))?;
-                Ok("cut all links to a node")
-            }
-            _ => {
-                others.iter().try_for_each(|other| self.drop_packets(*other, node))?;
-                Ok("cut all links from a node")
-            }
-        }
+    /// Whether [`Self::drop_packets`] works on this machine.
+    pub fn can_drop_packets(&self) -> bool {
+        self.can_drop_packets
     }
 
-    /// Restores all links.
-    pub(super) fn heal(&self) -> anyhow::Result<()> {
+    /// Cuts the link of a node, also for clients.
+    ///
+    /// # Errors
+    /// The command `ip` fails.
+    pub fn cut_off(&self, node: usize) -> anyhow::Result<()> {
+        run_command("ip", &["link", "set", &self.links[node], "down"])
+    }
+
+    /// Limits what a node sends. The queue before the link holds 20 ms.
+    ///
+    /// # Errors
+    /// The command `tc` or the kernel's token bucket filter is missing.
+    pub fn limit_rate(&self, node: usize, bytes_per_second: u64) -> anyhow::Result<()> {
+        let (rate, burst) =
+            (format!("{bytes_per_second}bps"), (bytes_per_second / 250).max(16 << 10).to_string());
+        let filter = ["root", "tbf", "rate", &rate, "burst", &burst, "latency", "20ms"];
+        run_command(
+            "tc",
+            &[&["-n", &self.nodes[node].namespace, "qdisc", "replace", "dev", "eth0"][..], &filter].concat(),
+        )
+    }
+
+    /// Restores all links that were cut.
+    ///
+    /// # Errors
+    /// The command `ip`, `bridge` or `nft` fails.
+    pub fn heal(&self) -> anyhow::Result<()> {
         for link in &self.links {
             run_command("bridge", &["link", "set", "dev", link, "isolated", "off"])?;
             run_command("ip", &["link", "set", link, "up"])?;
@@ -134,7 +128,10 @@ impl Network {
     }
 
     /// Drops all traffic between these nodes.
-    fn isolate(&self, nodes: &[usize]) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// The command `bridge` fails.
+    pub fn isolate(&self, nodes: &[usize]) -> anyhow::Result<()> {
         nodes.iter().try_for_each(|node| {
             run_command("bridge", &["link", "set", "dev", &self.links[*node], "isolated", "on"])
         })
@@ -147,7 +144,10 @@ impl Network {
     }
 
     /// Drops the packets from one node to another, also on open connections.
-    fn drop_packets(&self, at: usize, from: usize) -> anyhow::Result<()> {
+    ///
+    /// # Errors
+    /// The command `nft` fails.
+    pub fn drop_packets(&self, at: usize, from: usize) -> anyhow::Result<()> {
         let from = self.nodes[from].address.to_string();
         self.nft(at, &["add", "rule", "inet", TABLE, "arriving", "ip", "saddr", &from, "drop"])
     }

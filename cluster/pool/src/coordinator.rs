@@ -1,0 +1,125 @@
+//! The view of the whole pool on one node, from which it answers the reports of the others.
+//!
+//! Nothing here is replicated: a new coordinator has the complete view after one report of each node.
+
+use std::collections::BTreeMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::time::Duration;
+
+use hearth_proto::v1::{self, NamespaceSpace, NodeSpace};
+
+use crate::member::{has_free_space, target_order};
+use crate::shares::share_of;
+
+/// Interval at which each node reports.
+pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
+/// Time after which a node without a further report is left out.
+const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// Number of targets in an answer, and thus of the nodes that one node calls.
+const TARGETS_MAX: usize = 8;
+
+/// The latest report of each node. Times count from an origin that the caller chooses.
+#[derive(Debug, Default)]
+pub struct PoolCoordinator {
+    reports: BTreeMap<u64, SpaceReport>,
+}
+
+#[derive(Debug)]
+struct SpaceReport {
+    space: NodeSpace,
+    namespaces: BTreeMap<u32, NamespaceSpace>,
+    at: Duration,
+}
+
+impl PoolCoordinator {
+    /// Records a report and answers it. `limits` are the namespaces with a quota or a floor.
+    ///
+    /// Takes time in proportion to the number of nodes, for the targets and for each of these namespaces.
+    pub fn report(
+        &mut self,
+        request: v1::ReportSpaceRequest,
+        limits: &[v1::NamespaceSpec],
+        now: Duration,
+    ) -> v1::ReportSpaceResponse {
+        let space = request.space.unwrap_or_default();
+        let node_id = space.node_id;
+        self.reports.retain(|_, report| now.saturating_sub(report.at) < REPORT_LIFETIME);
+        let targets = self.targets(&space, &request.unreachable_node_ids, now);
+        let namespaces = request.namespaces.into_iter().map(|space| (space.namespace_id, space)).collect();
+        self.reports.insert(node_id, SpaceReport { space, namespaces, at: now });
+        let share = |spec: &v1::NamespaceSpec| {
+            let space_of =
+                |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied().unwrap_or_default();
+            share_of(node_id, spec, self.reports.iter().map(|(id, report)| (*id, space_of(report))).collect())
+        };
+        v1::ReportSpaceResponse { targets, shares: limits.iter().map(share).collect() }
+    }
+
+    /// Draws the targets for a node from the better half of the others. If all nodes received the very best ones, they
+    /// would overload those.
+    fn targets(&self, caller: &NodeSpace, unreachable: &[u64], now: Duration) -> Vec<NodeSpace> {
+        let accepts = |node: &&NodeSpace| {
+            node.node_id != caller.node_id && node.capacity_bytes > 0 && !unreachable.contains(&node.node_id)
+        };
+        let mut nodes: Vec<&NodeSpace> =
+            self.reports.values().map(|report| &report.space).filter(accepts).collect();
+        // The zone is left out here, or a large zone would hide the space of the others.
+        nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
+        nodes.truncate(TARGETS_MAX.max(nodes.len() / 2));
+        if nodes.len() > TARGETS_MAX {
+            // The best node is always included, so that a single node with old blocks is found.
+            nodes[1..].sort_by_cached_key(|node| {
+                let mut draw = DefaultHasher::new();
+                (caller.node_id, node.node_id, now.as_secs()).hash(&mut draw);
+                (!has_free_space(node), node.zone != caller.zone, draw.finish())
+            });
+        }
+        nodes.into_iter().take(TARGETS_MAX).cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+    use crate::member::tests::node;
+
+    fn targets(
+        coordinator: &mut PoolCoordinator,
+        space: NodeSpace,
+        unreachable: &[u64],
+        at_s: u64,
+    ) -> Vec<u64> {
+        let request = v1::ReportSpaceRequest {
+            space: Some(space),
+            unreachable_node_ids: unreachable.to_vec(),
+            ..Default::default()
+        };
+        let answer = coordinator.report(request, &[], Duration::from_secs(at_s));
+        answer.targets.iter().map(|target| target.node_id).collect()
+    }
+
+    #[test]
+    fn silent_unreachable_and_closed_nodes_are_no_targets() {
+        let mut coordinator = PoolCoordinator::default();
+        targets(&mut coordinator, node(2, 900, 0), &[], 0);
+        targets(&mut coordinator, node(3, 900, 0), &[], 4);
+        targets(&mut coordinator, NodeSpace { capacity_bytes: 0, ..node(4, 900, 0) }, &[], 4);
+        targets(&mut coordinator, node(5, 0, 9), &[], 4);
+        assert_eq!(targets(&mut coordinator, node(1, 0, 0), &[], 4), [2, 3, 5]);
+        assert_eq!(targets(&mut coordinator, node(1, 0, 0), &[3], 5), [5]);
+    }
+
+    #[test]
+    fn the_nodes_of_a_large_cluster_get_few_and_different_targets() {
+        let mut coordinator = PoolCoordinator::default();
+        let mut round =
+            || (0..200).map(|id| targets(&mut coordinator, node(id, 0, id), &[], 0)).collect::<Vec<_>>();
+        round();
+        let answers = round();
+        assert!(answers[..199].iter().all(|targets| targets.len() == TARGETS_MAX && targets[0] == 199));
+        let all: BTreeSet<u64> = answers.into_iter().flatten().collect();
+        assert!(all.len() > 90 && all.first() >= Some(&100), "{all:?}");
+    }
+}

@@ -1,0 +1,300 @@
+//! The decisions of one node: how much space it keeps free, and where its blocks and puts go when it lacks space.
+//!
+//! *Invariant*: a node moves no more bytes than were put on it. Blocks therefore cannot move in circles, and a cluster
+//! without puts moves nothing.
+
+use std::time::Duration;
+
+use hearth_proto::v1::{self, BlockRank, NodeSpace, PutOverflow};
+
+use crate::decaying_sum::DecayingSum;
+use crate::rank::{eviction_order, is_clearly_below};
+
+/// A node with writers keeps up to 1/N of its capacity free, where N is this value.
+const HEADROOM_DIVISOR: u64 = 32;
+/// Limit of that headroom: the blocks of a prompt of 128,000 tokens of a large model.
+const HEADROOM_BYTES_MAX: u64 = 64 << 30;
+/// The headroom is no larger than the recent puts, so a node without writers offers all of its space.
+const PUT_HALF_LIFE: Duration = Duration::from_secs(30);
+/// Half-life of the puts from which the turnover of a node follows. It covers many sessions, whose bursts even out.
+const TURNOVER_HALF_LIFE: Duration = Duration::from_secs(3_600);
+/// A node is busier than another if its turnover is higher by this factor.
+const BUSIER_FACTOR: f64 = 1.5;
+/// Unless a node is busier than its target, the age of its blocks counts this many times. The ages of equally busy nodes
+/// fluctuate around each other, and a move would soon be followed by one in the other direction.
+const EQUAL_LOAD_AGE_FACTOR: u64 = 5;
+/// A put may displace up to 1/N of a target whose next victim is less valuable, where N is this value.
+const DISPLACED_DIVISOR: u64 = 4;
+/// Limit for the blocks of one move, which lasts a few seconds then.
+const PIECE_BYTES_MAX: u64 = 4 << 30;
+/// Memory below which a node without a disk cannot hold a few blocks of the largest size.
+const VOTER_BYTES: u64 = 256 << 20;
+
+/// The last tier of a node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TierSpace {
+    /// Its size.
+    pub capacity_bytes: u64,
+    /// What can be put without an eviction.
+    pub free_bytes: u64,
+}
+
+/// The state of one node in the pool. Times count from an origin that the caller chooses.
+#[derive(Debug)]
+pub struct PoolMember {
+    zone: String,
+    recent_put_bytes: DecayingSum,
+    /// The puts of a longer time, divided by the capacity.
+    turnover: f64,
+    long_term_put_bytes: DecayingSum,
+    /// Bytes that were put and not yet matched by moves.
+    movable_bytes: u64,
+    targets: Vec<NodeSpace>,
+}
+
+impl PoolMember {
+    /// A node in `zone` that knows no others yet.
+    pub fn new(zone: String) -> Self {
+        Self {
+            zone,
+            recent_put_bytes: DecayingSum::new(PUT_HALF_LIFE),
+            turnover: 0.0,
+            long_term_put_bytes: DecayingSum::new(TURNOVER_HALF_LIFE),
+            movable_bytes: 0,
+            targets: Vec::new(),
+        }
+    }
+
+    /// The zone of this node.
+    pub fn zone(&self) -> &str {
+        &self.zone
+    }
+
+    /// Records new blocks of clients and new replicas, but not those that were moved here.
+    pub fn record_puts(&mut self, bytes: u64, space: TierSpace, now: Duration) {
+        self.long_term_put_bytes.add(bytes, now);
+        self.turnover = self.long_term_put_bytes.value(now) / space.capacity_bytes.max(1) as f64;
+        self.recent_put_bytes.add(bytes, now);
+        self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(4 * HEADROOM_BYTES_MAX);
+    }
+
+    /// Records blocks that were copied to another node for a move.
+    pub fn record_move(&mut self, bytes: u64) {
+        self.movable_bytes = self.movable_bytes.saturating_sub(bytes);
+    }
+
+    /// Replaces the targets with the answer of the coordinator.
+    pub fn set_targets(&mut self, targets: Vec<NodeSpace>) {
+        self.targets = targets;
+    }
+
+    /// Replaces what is known about a target with its own answer. Without an answer, the target is dropped.
+    pub fn update_target(&mut self, node_id: u64, answer: Option<NodeSpace>) {
+        let Some(at) = self.targets.iter().position(|target| target.node_id == node_id) else { return };
+        match answer.filter(|answer| answer.capacity_bytes > 0 && answer.node_id == node_id) {
+            Some(answer) => self.targets[at] = answer,
+            None => drop(self.targets.remove(at)),
+        }
+    }
+
+    /// The free space that other nodes may fill. It excludes twice the headroom, so that their blocks cause no moves here.
+    pub fn offered_bytes(&self, space: TierSpace, now: Duration) -> u64 {
+        space.free_bytes.saturating_sub(2 * self.headroom_bytes(space, now))
+    }
+
+    /// How often the puts of about the last hour would have filled the node.
+    pub fn turnover(&self) -> f64 {
+        self.turnover
+    }
+
+    /// The payload bytes that the next move should have; zero if the node has enough space or no target.
+    pub fn bytes_to_move(&self, space: TierSpace, now: Duration) -> u64 {
+        let headroom_bytes = self.headroom_bytes(space, now);
+        if space.free_bytes >= headroom_bytes || self.targets.is_empty() {
+            return 0;
+        }
+        // Half of the headroom is added, so that moves are long and rare.
+        (headroom_bytes * 3 / 2 - space.free_bytes).min(PIECE_BYTES_MAX).min(self.movable_bytes)
+    }
+
+    /// The best node for blocks from this rank on, among those for which `is_allowed` is true.
+    pub fn target_for(
+        &self,
+        rank: &BlockRank,
+        is_allowed: impl Fn(&NodeSpace) -> bool,
+    ) -> Option<&NodeSpace> {
+        let usable =
+            self.targets.iter().filter(|target| self.usable_bytes(target, rank) > 0 && is_allowed(target));
+        usable.min_by_key(|target| target_order(target, &self.zone))
+    }
+
+    /// Assigns the part of a put that would cause evictions here to other nodes. `lowest` is the rank of the next victim.
+    pub fn overflow(
+        &mut self,
+        put_bytes: u64,
+        space: TierSpace,
+        lowest: &BlockRank,
+        is_allowed: impl Fn(&NodeSpace) -> bool,
+        now: Duration,
+    ) -> Vec<PutOverflow> {
+        let mut left_bytes = self.excess_bytes(put_bytes, space, now);
+        let mut parts: Vec<PutOverflow> = Vec::new();
+        while left_bytes > 0 {
+            let is_unused = |target: &NodeSpace| {
+                is_allowed(target) && parts.iter().all(|part| part.node_id != target.node_id)
+            };
+            let Some(target) = self.target_for(lowest, is_unused) else { break };
+            let (node_id, bytes) = (target.node_id, self.usable_bytes(target, lowest).min(left_bytes));
+            let target = self.targets.iter_mut().find(|target| target.node_id == node_id);
+            target.into_iter().for_each(|target| target.free_bytes = target.free_bytes.saturating_sub(bytes));
+            parts.push(PutOverflow { node_id, bytes });
+            left_bytes -= bytes;
+        }
+        parts
+    }
+
+    /// The bytes of a put that the node has no space for. A quarter of the headroom stays free for concurrent puts.
+    pub fn excess_bytes(&self, put_bytes: u64, space: TierSpace, now: Duration) -> u64 {
+        let reserved_bytes = self.headroom_bytes(space, now) / 4;
+        put_bytes.saturating_sub(space.free_bytes.saturating_sub(reserved_bytes))
+    }
+
+    /// Estimates how many bytes of blocks with this rank a target can take. Free space is used up first, because other nodes
+    /// may have some too. Of a full node only the next victim is known, and the blocks after it are assumed to be similar.
+    pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
+        let factor = if self.turnover > BUSIER_FACTOR * target.turnover { 1 } else { EQUAL_LOAD_AGE_FACTOR };
+        let rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(factor), ..*rank };
+        match target.lowest {
+            _ if has_free_space(target) => target.free_bytes,
+            Some(lowest) if is_clearly_below(&lowest, &rank) => target.capacity_bytes / DISPLACED_DIVISOR,
+            _ => 0,
+        }
+    }
+
+    fn headroom_bytes(&self, space: TierSpace, now: Duration) -> u64 {
+        (space.capacity_bytes / HEADROOM_DIVISOR)
+            .min(HEADROOM_BYTES_MAX)
+            .min(self.recent_put_bytes.value(now) as u64)
+    }
+}
+
+/// Whether a node has more free space than the gaps between its records.
+pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
+    node.free_bytes > (node.capacity_bytes / 64).min(HEADROOM_BYTES_MAX / 64)
+}
+
+/// Sorts targets, the best first: those with free space, then those in `zone`, then the least valuable blocks.
+pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> impl Ord + use<> {
+    let is_full = !has_free_space(target);
+    let victim = target.lowest.as_ref().filter(|_| is_full).map(eviction_order);
+    (is_full, target.zone != zone, victim, std::cmp::Reverse(target.free_bytes))
+}
+
+/// Whether a node exists only to vote: it has no disk, and its memory is tiny beside the largest node, whose memory and
+/// disks have `largest_bytes`. Clients and other nodes avoid storing blocks there.
+pub fn is_only_voter(node: &v1::Node, largest_bytes: u64) -> bool {
+    let bytes = node.host_capacity_bytes;
+    let is_tiny =
+        bytes < VOTER_BYTES && bytes < largest_bytes || bytes < 4 * VOTER_BYTES && bytes < largest_bytes / 16;
+    node.nvme_capacity_bytes == 0 && is_tiny
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+    use crate::rank::tests::idle;
+
+    const NOW: Duration = Duration::ZERO;
+
+    pub(crate) fn node(node_id: u64, free_bytes: u64, idle_s: u64) -> NodeSpace {
+        NodeSpace {
+            node_id,
+            capacity_bytes: 3_200,
+            free_bytes,
+            lowest: Some(idle(idle_s)),
+            ..NodeSpace::default()
+        }
+    }
+
+    fn space(free_bytes: u64) -> TierSpace {
+        TierSpace { capacity_bytes: 3_200, free_bytes }
+    }
+
+    fn writer(targets: Vec<NodeSpace>) -> PoolMember {
+        let mut member = PoolMember::new(String::new());
+        member.record_puts(1_000, space(0), NOW);
+        member.set_targets(targets);
+        member
+    }
+
+    #[test]
+    fn only_a_node_with_writers_keeps_space_free() {
+        let member = writer(vec![node(2, 800, 0)]);
+        assert_eq!([100, 99].map(|free| member.bytes_to_move(space(free), NOW)), [0, 51]);
+        assert_eq!(member.offered_bytes(space(500), NOW), 300);
+        let later = Duration::from_secs(3_600);
+        assert_eq!(
+            (member.bytes_to_move(space(0), later), member.offered_bytes(space(500), later)),
+            (0, 500)
+        );
+    }
+
+    #[test]
+    fn a_node_moves_no_more_than_was_put() {
+        let mut member = writer(vec![node(2, 800, 0)]);
+        member.record_move(990);
+        assert_eq!(member.bytes_to_move(space(0), NOW), 10);
+    }
+
+    #[test]
+    fn free_space_precedes_the_own_zone_and_that_the_oldest_blocks() {
+        let far = |node| NodeSpace { zone: "far".into(), ..node };
+        let mut member = writer(vec![
+            node(2, 0, 101),
+            node(3, 0, 300),
+            node(4, 0, 400),
+            far(node(5, 0, 900)),
+            far(node(6, 90, 0)),
+        ]);
+        let mut order = Vec::new();
+        while let Some(node_id) = member.target_for(&idle(100), |_| true).map(|target| target.node_id) {
+            order.push(node_id);
+            member.update_target(node_id, None);
+        }
+        assert_eq!(order, [6, 4, 3, 5]);
+    }
+
+    #[test]
+    fn equally_busy_nodes_move_blocks_only_if_their_ages_differ_much() {
+        let has_target = |turnover, idle_s| {
+            let member = writer(vec![NodeSpace { turnover, ..node(2, 0, idle_s) }]);
+            member.target_for(&idle(100), |_| true).is_some()
+        };
+        assert_eq!([has_target(0.1, 200), has_target(0.3, 200), has_target(0.3, 700)], [true, false, true]);
+    }
+
+    #[test]
+    fn a_put_overflows_only_with_what_does_not_fit() {
+        let mut member = writer(vec![node(2, 300, 0), node(3, 200, 0), node(4, 0, 100)]);
+        let mut overflow = |bytes, free| -> Vec<_> {
+            let parts = member.overflow(bytes, space(free), &idle(100), |_| true, NOW);
+            parts.iter().map(|part| (part.node_id, part.bytes)).collect()
+        };
+        assert_eq!(overflow(100, 125), []);
+        assert_eq!(overflow(500, 125), [(2, 300), (3, 100)]);
+        assert_eq!(overflow(500, 0), [(3, 100)], "the space is assigned once");
+    }
+
+    #[test]
+    fn a_node_with_little_memory_and_no_disk_only_votes() {
+        let is_voter = |host_mib: u64, nvme_mib: u64, largest_mib: u64| {
+            let (host_capacity_bytes, nvme_capacity_bytes) = (host_mib << 20, nvme_mib << 20);
+            is_only_voter(
+                &v1::Node { host_capacity_bytes, nvme_capacity_bytes, ..Default::default() },
+                largest_mib << 20,
+            )
+        };
+        assert!(is_voter(128, 0, 384) && is_voter(512, 0, 1 << 20));
+        assert!(!is_voter(128, 0, 128) && !is_voter(128, 128, 1 << 20) && !is_voter(1 << 20, 0, 30 << 20));
+    }
+}

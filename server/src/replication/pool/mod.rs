@@ -1,0 +1,263 @@
+//! This node's part in the pool of all stores. [`hearth_pool`] has the decisions; this module connects them to the store
+//! and the network.
+//!
+//! `reports` informs the coordinator and applies the limits of namespaces. `mover` moves cold blocks away, and `incoming`
+//! reserves space for those of other nodes. `popular` keeps copies of blocks that are read often. `service` answers the
+//! calls of other nodes, and `usage` has the figures for operators.
+
+mod incoming;
+mod mover;
+mod popular;
+mod reports;
+mod service;
+mod usage;
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use hearth_cluster::{Cluster, RateLimiter};
+use hearth_pool::{PoolCoordinator, PoolMember, TierSpace, is_only_voter};
+use hearth_proto::v1::pool_client::PoolClient;
+use hearth_proto::{BlockId, NamespaceId, Priority, v1};
+use hearth_server_common::peers::open_channel;
+use hearth_store::{NamespaceLimits, PutOrigin, Store};
+use tokio::runtime::Handle;
+use tokio::sync::Notify;
+use tonic::transport::Channel;
+
+use self::incoming::IncomingMoves;
+use self::popular::PopularCopies;
+pub(crate) use self::service::PoolService;
+use self::usage::PoolUsage;
+pub(crate) use self::usage::describe_metrics;
+use super::RATE_BURST;
+use crate::peers::BlockPeers;
+
+/// Time limit of a call that transfers no blocks.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Number of gRPC channels above which all are closed. A node calls few others at a time, but they change.
+const CHANNELS_MAX: usize = 32;
+/// Largest number of blocks in one call.
+const CALL_BLOCKS_MAX: usize = 1_024;
+
+/// The state of the pool on this node.
+pub(crate) struct Pool {
+    cluster: Cluster,
+    store: Store,
+    /// Whether this node moves, accepts and copies blocks. The limits of namespaces apply in any case.
+    is_enabled: bool,
+    /// The origin of the times of the pure code.
+    started_at: Instant,
+    /// The member, and the bytes of the store's puts that it knows of.
+    member: Mutex<(PoolMember, u64)>,
+    /// Used while this node leads the control group.
+    coordinator: Mutex<PoolCoordinator>,
+    /// The limits that the store has.
+    limits: Mutex<BTreeMap<NamespaceId, NamespaceLimits>>,
+    /// Set once the store has its pins. Before, a quota could evict pinned blocks.
+    has_pins: AtomicBool,
+    /// Targets that did not answer, with the time of the failure.
+    unreachable: Mutex<BTreeMap<u64, Instant>>,
+    incoming: Mutex<IncomingMoves>,
+    popular: PopularCopies,
+    usage: PoolUsage,
+    /// Limits moves and the copies of popular blocks together.
+    rate_limiter: Mutex<RateLimiter>,
+    /// Number of blocks that clients have read over the network.
+    remote_reads: AtomicU64,
+    /// Wakes the mover.
+    changed: Notify,
+    channels: Mutex<BTreeMap<String, Channel>>,
+    peers: BlockPeers,
+    /// The threads that transfer blocks.
+    data_threads: Handle,
+}
+
+impl Pool {
+    /// With `move_bytes_per_second` of zero, the store of this node stays a separate cache.
+    pub(crate) fn new(
+        cluster: Cluster,
+        store: Store,
+        zone: String,
+        move_bytes_per_second: u64,
+        data_threads: Handle,
+    ) -> Arc<Self> {
+        let started_at = Instant::now();
+        Arc::new(Self {
+            cluster,
+            store,
+            is_enabled: move_bytes_per_second > 0,
+            started_at,
+            member: Mutex::new((PoolMember::new(zone), 0)),
+            coordinator: Mutex::default(),
+            limits: Mutex::default(),
+            has_pins: AtomicBool::new(false),
+            unreachable: Mutex::default(),
+            incoming: Mutex::default(),
+            popular: PopularCopies::new(),
+            usage: PoolUsage::default(),
+            rate_limiter: Mutex::new(RateLimiter::new(move_bytes_per_second, RATE_BURST, started_at)),
+            remote_reads: AtomicU64::new(0),
+            changed: Notify::new(),
+            channels: Mutex::default(),
+            peers: BlockPeers::default(),
+            data_threads,
+        })
+    }
+
+    /// Reports, moves blocks and maintains the copies of popular blocks, until the future is dropped.
+    pub(crate) async fn run(self: Arc<Self>) {
+        tokio::join!(
+            self.send_reports(),
+            self.move_cold_blocks(),
+            self.request_copies(),
+            self.review_copies()
+        );
+    }
+
+    /// Records that the store has new blocks.
+    pub(crate) fn notify_stored(&self) {
+        self.changed.notify_one();
+    }
+
+    /// Records that the store has received the pins of the cluster.
+    pub(crate) fn notify_pins_applied(&self) {
+        self.has_pins.store(true, Ordering::Relaxed);
+    }
+
+    /// Records that a client has read a block over the network.
+    pub(crate) fn record_remote_read(&self, id: &BlockId) {
+        self.remote_reads.fetch_add(1, Ordering::Relaxed);
+        self.popular.record_read(id);
+    }
+
+    /// Returns why another node sends a copy of a block.
+    pub(crate) fn origin_of_copy(&self, id: &BlockId) -> PutOrigin {
+        match lock(&self.incoming).record_arrival(id, Instant::now()) {
+            Some(rank) => PutOrigin::Move(rank),
+            None if self.popular.is_requested(id) => PutOrigin::PopularCopy,
+            None => PutOrigin::Client,
+        }
+    }
+
+    /// Returns the nodes for the part of a put that would evict blocks here. Empty if the put fits, or if no other node
+    /// has less valuable blocks.
+    pub(crate) fn overflow(&self, put_bytes: u64) -> Vec<v1::PutOverflow> {
+        if self.with_member(|member, space, now| member.excess_bytes(put_bytes, space, now)) == 0 {
+            return Vec::new();
+        }
+        let new_block = v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() };
+        let lowest = self.lowest_rank().unwrap_or(new_block);
+        // The put may have to be durable.
+        let is_allowed = |target: &v1::NodeSpace| target.is_durable || !self.store.has_nvme();
+        let parts = self
+            .with_member(|member, space, now| member.overflow(put_bytes, space, &lowest, is_allowed, now));
+        self.usage.overflow_bytes.add(parts.iter().map(|part| part.bytes).sum());
+        parts
+    }
+
+    /// Calls `decide` with the member, the current space of the store, and the time.
+    fn with_member<T>(&self, decide: impl FnOnce(&mut PoolMember, TierSpace, Duration) -> T) -> T {
+        let (member, known_bytes) = &mut *lock(&self.member);
+        let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
+        let space = TierSpace { capacity_bytes: tier.capacity_bytes, free_bytes: tier.free_bytes };
+        member.record_puts(tier.put_bytes - std::mem::replace(known_bytes, tier.put_bytes), space, now);
+        decide(member, space, now)
+    }
+
+    fn lowest_rank(&self) -> Option<v1::BlockRank> {
+        self.store.coldest(0).first().map(|block| block.rank)
+    }
+
+    /// Describes this node to others.
+    fn node_space(&self) -> v1::NodeSpace {
+        let (nodes, node_id) = (self.cluster.nodes(), self.cluster.node_id().0);
+        let serving = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
+        let largest_bytes =
+            serving().map(|node| node.host_capacity_bytes.saturating_add(node.nvme_capacity_bytes)).max();
+        let accepts_blocks = |node: &&v1::Node| {
+            node.node_id == node_id
+                && self.is_enabled
+                && !is_only_voter(node, largest_bytes.unwrap_or_default())
+        };
+        let Some(own) = serving().find(accepts_blocks) else {
+            return v1::NodeSpace { node_id, ..Default::default() };
+        };
+        let (capacity_bytes, free_bytes, turnover) = self.with_member(|member, space, now| {
+            (space.capacity_bytes, member.offered_bytes(space, now), member.turnover())
+        });
+        let reserved_bytes = lock(&self.incoming).reserved_bytes(Instant::now());
+        v1::NodeSpace {
+            node_id,
+            zone: own.zone.clone(),
+            control_address: own.control_address.clone(),
+            data_address: own.data_address.clone(),
+            is_durable: self.store.has_nvme(),
+            capacity_bytes,
+            free_bytes: free_bytes.saturating_sub(reserved_bytes),
+            lowest: self.lowest_rank(),
+            turnover,
+        }
+    }
+
+    /// Waits until the rate limit allows a transfer, and counts its bytes.
+    async fn pace(&self, bytes: u64) {
+        let wait = {
+            let (mut limiter, now) = (lock(&self.rate_limiter), Instant::now());
+            let wait = limiter.wait(now);
+            limiter.consume(bytes, now);
+            wait
+        };
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+    }
+
+    /// Calls the pool service of another node. Returns `None` if that fails or takes longer than `timeout`.
+    async fn call<Q, A, F>(
+        &self,
+        address: &str,
+        message: Q,
+        timeout: Duration,
+        method: impl FnOnce(PoolClient<Channel>, tonic::Request<Q>) -> F,
+    ) -> Option<A>
+    where
+        F: Future<Output = Result<tonic::Response<A>, tonic::Status>>,
+    {
+        let mut request = tonic::Request::new(message);
+        request.set_timeout(timeout);
+        let answer =
+            tokio::time::timeout(timeout, method(PoolClient::new(self.channel(address)?), request)).await;
+        let answer = answer.unwrap_or_else(|_| Err(tonic::Status::deadline_exceeded("no answer in time")));
+        answer
+            .inspect_err(|status| tracing::debug!(address, %status, "a call of the pool failed"))
+            .ok()
+            .map(tonic::Response::into_inner)
+    }
+
+    fn channel(&self, address: &str) -> Option<Channel> {
+        let mut channels = lock(&self.channels);
+        if !channels.contains_key(address) {
+            if channels.len() >= CHANNELS_MAX {
+                channels.clear();
+                self.peers.retain(&[]);
+            }
+            channels.insert(address.to_owned(), open_channel(&self.cluster, address, CALL_TIMEOUT)?);
+        }
+        channels.get(address).cloned()
+    }
+
+    fn cluster_id(&self) -> bytes::Bytes {
+        self.cluster.cluster_id().0.to_vec().into()
+    }
+}
+
+fn block_identity(id: &BlockId) -> v1::BlockIdentity {
+    v1::BlockIdentity { namespace_id: id.namespace.0, key: id.key.0.to_vec().into() }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

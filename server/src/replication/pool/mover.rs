@@ -1,0 +1,223 @@
+//! Moves the coldest blocks of this node to others while it lacks free space, one piece at a time.
+//!
+//! Reads have priority: the disk serves the reads of a move last, and the mover pauses after each transfer during which
+//! clients have read from this node over the network.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use hearth_cluster::assignment::NodeReplica;
+use hearth_pool::{MoveSource, Release, move_blocks};
+use hearth_proto::{BlockId, NodeId, v1};
+use hearth_server_common::run_blocking;
+use hearth_store::{ColdBlock, EvictionReason};
+
+use super::{CALL_TIMEOUT, Pool, block_identity, lock};
+use crate::replication::copy::send_copy;
+
+/// Payload bytes and blocks that are in flight at a time. They occupy the arenas of both nodes.
+const WINDOW_BYTES_MAX: u64 = 64 << 20;
+const WINDOW_BLOCKS_MAX: usize = 64;
+/// Time limit for the blocks of one window.
+const WINDOW_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pause for reads lasts this many times as long as the transfer before it.
+const YIELD_FACTOR: u32 = 3;
+/// Longest wait for the directory to list the copies, and the interval at which it is checked.
+const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
+const LISTING_INTERVAL: Duration = Duration::from_millis(10);
+/// Time for the other nodes to apply the same changes of the directory. A heartbeat of Raft brings them.
+const LISTING_GRACE: Duration = Duration::from_millis(100);
+/// Pause after an attempt that has freed no space, so that a full pool costs little.
+const IDLE_PAUSE: Duration = Duration::from_millis(50);
+
+/// One move, with its target.
+struct Move<'a> {
+    pool: &'a Pool,
+    target: v1::NodeSpace,
+    /// The latest space of the target, if it has accepted blocks and answered every call.
+    answer: Option<v1::NodeSpace>,
+    has_failed: bool,
+}
+
+impl Pool {
+    pub(super) async fn move_cold_blocks(self: &Arc<Self>) {
+        loop {
+            self.changed.notified().await;
+            while let bytes @ 1.. = self.with_member(|member, space, now| member.bytes_to_move(space, now)) {
+                let pool = Arc::clone(self);
+                let Some((target, piece)) = run_blocking(move || pool.choose_piece(bytes)).await else {
+                    tokio::time::sleep(IDLE_PAUSE).await;
+                    break;
+                };
+                self.move_piece(target, piece).await;
+            }
+        }
+    }
+
+    /// Chooses the next blocks and their target. Releases those among them that other nodes have too.
+    fn choose_piece(&self, bytes: u64) -> Option<(v1::NodeSpace, Vec<ColdBlock>)> {
+        let lowest = self.lowest_rank()?;
+        self.with_member(|member, _, _| member.target_for(&lowest, |_| true).map(drop))?;
+        let (mut piece, policy) = (self.store.coldest(bytes), self.cluster.replication_policy());
+        let (own, mut holders) = (self.cluster.node_id(), Vec::new());
+        self.cluster.for_each_block_copies(&ids_of(&piece), |_, copies| {
+            let is_equivalent =
+                |copy: &&NodeReplica| copy.node != own && (copy.nvme || !self.store.has_nvme());
+            holders.push(copies.iter().filter(is_equivalent).map(|copy| copy.node).collect::<Vec<_>>());
+        });
+        // The nodes with the lowest ids keep their copies. Otherwise two nodes could each rely on the copy of the other.
+        let mut keepers = holders.iter().map(|nodes| nodes.iter().filter(|node| **node < own).count());
+        piece.retain(|block| {
+            let is_surplus = keepers.next() >= Some(policy.replicas_of(block.id.namespace));
+            !(is_surplus && self.store.release_moved(block))
+        });
+        // Replicas are in different zones, and stay so if each moves within its own.
+        let is_replicated = |block: &ColdBlock| policy.replicas_of(block.id.namespace) > 1;
+        let first = *piece.first()?;
+        let (target, is_near, mut usable_bytes) = self.with_member(|member, _, _| {
+            let is_near = |target: &v1::NodeSpace| target.zone == member.zone();
+            let target =
+                member.target_for(&first.rank, |target| is_near(target) || !is_replicated(&first))?;
+            Some((target.clone(), is_near(target), member.usable_bytes(target, &first.rank)))
+        })?;
+        piece.retain(|block| is_near || !is_replicated(block));
+        let fits = |block: &&ColdBlock| {
+            usable_bytes.checked_sub(block.payload_len.into()).map(|left| usable_bytes = left).is_some()
+        };
+        piece.truncate(piece.iter().take_while(fits).count().max(1));
+        Some((target, piece))
+    }
+
+    async fn move_piece(&self, target: v1::NodeSpace, piece: Vec<ColdBlock>) {
+        let mut source = Move { pool: self, target, answer: None, has_failed: false };
+        let released = move_blocks(&mut source, piece).await;
+        let Move { target: v1::NodeSpace { node_id, .. }, answer, has_failed, .. } = source;
+        tracing::debug!(node = node_id, blocks = released.len(), has_failed, "moved blocks to another node");
+        if has_failed {
+            lock(&self.unreachable).insert(node_id, Instant::now());
+        }
+        // A target that has taken nothing is dropped until the next report, so the loop ends.
+        let answer = answer.filter(|_| !has_failed && !released.is_empty());
+        self.with_member(|member, _, _| member.update_target(node_id, answer));
+    }
+}
+
+impl Move<'_> {
+    async fn copy_block(
+        &self,
+        block: &ColdBlock,
+        deadline: Instant,
+    ) -> Result<Option<bool>, hearth_fabric::BlockStatus> {
+        let Pool { store, cluster, peers, .. } = self.pool;
+        let Ok(Some(copy)) = store.read_copy(&block.id, deadline).await else { return Ok(None) };
+        let peer = peers.get(NodeId(self.target.node_id), &self.target.data_address);
+        let ack = send_copy(&peer, cluster, block.id, &copy, self.target.is_durable, deadline).await?;
+        self.pool.usage.moved_bytes.add(block.payload_len.into());
+        Ok(Some(ack.existed))
+    }
+}
+
+impl MoveSource for Move<'_> {
+    type Block = ColdBlock;
+
+    async fn offer(&mut self, blocks: &[ColdBlock]) -> Option<Vec<bool>> {
+        let offered = |block: &ColdBlock| v1::OfferedBlock {
+            id: Some(block_identity(&block.id)),
+            payload_len: block.payload_len,
+            rank: Some(block.rank),
+        };
+        let (pool, address) = (self.pool, &self.target.control_address);
+        let offer = v1::OfferBlocksRequest {
+            cluster_id: pool.cluster_id(),
+            node_id: pool.cluster.node_id().0,
+            blocks: blocks.iter().map(offered).collect(),
+        };
+        let answer = pool
+            .call(address, offer, CALL_TIMEOUT, async |mut client, offer| client.offer_blocks(offer).await)
+            .await;
+        // Another node may have the address by now.
+        let is_target = |space: &v1::NodeSpace| space.node_id == self.target.node_id;
+        let answer = answer.filter(|answer| answer.space.as_ref().is_some_and(is_target));
+        self.has_failed = answer.is_none();
+        let accepted = answer?.accepted;
+        Some((0..).take(blocks.len()).map(|position| accepted.binary_search(&position).is_ok()).collect())
+    }
+
+    async fn copy(&mut self, mut blocks: &[ColdBlock]) -> Vec<Option<bool>> {
+        let (pool, mut results) = (self.pool, Vec::new());
+        let window_bytes_max = WINDOW_BYTES_MAX.min(pool.store.arena().1.len() as u64 / 16);
+        while !blocks.is_empty() && !self.has_failed {
+            let mut bytes = 0;
+            let fits = |block: &&ColdBlock| {
+                let fits = bytes < window_bytes_max;
+                bytes += if fits { u64::from(block.payload_len) } else { 0 };
+                fits
+            };
+            let (window, rest) =
+                blocks.split_at(blocks.iter().take(WINDOW_BLOCKS_MAX).take_while(fits).count());
+            pool.pace(bytes).await;
+            pool.with_member(|member, _, _| member.record_move(bytes));
+            let (started_at, reads) = (Instant::now(), pool.remote_reads.load(Ordering::Relaxed));
+            let copies =
+                join_all(window.iter().map(|block| self.copy_block(block, started_at + WINDOW_TIMEOUT)))
+                    .await;
+            self.has_failed = copies.iter().any(Result::is_err);
+            results.extend(copies.into_iter().map(|copy| copy.ok().flatten()));
+            if pool.remote_reads.load(Ordering::Relaxed) != reads && !self.has_failed {
+                tokio::time::sleep(started_at.elapsed() * YIELD_FACTOR).await;
+            }
+            blocks = rest;
+        }
+        results.resize(results.len() + blocks.len(), None);
+        results
+    }
+
+    async fn await_listing(&mut self, blocks: &[ColdBlock]) -> Vec<bool> {
+        let (ids, until) = (ids_of(blocks), Instant::now() + LISTING_TIMEOUT);
+        let is_on_target =
+            |copy: &NodeReplica| copy.node.0 == self.target.node_id && (copy.nvme || !self.target.is_durable);
+        loop {
+            let mut is_listed = Vec::with_capacity(ids.len());
+            self.pool
+                .cluster
+                .for_each_block_copies(&ids, |_, copies| is_listed.push(copies.iter().any(is_on_target)));
+            if !is_listed.contains(&false) || Instant::now() >= until {
+                tokio::time::sleep(LISTING_GRACE).await;
+                return is_listed;
+            }
+            tokio::time::sleep(LISTING_INTERVAL).await;
+        }
+    }
+
+    fn release(&mut self, block: &ColdBlock) -> Release {
+        match self.pool.store.release_moved(block) {
+            true => Release::Released,
+            false if self.pool.store.contains(&block.id).any() => Release::Kept,
+            false => Release::Missing,
+        }
+    }
+
+    fn is_removed(&self, block: &ColdBlock) -> bool {
+        let record = self.pool.store.eviction_records(&[block.id]).pop().flatten();
+        record.is_some_and(|record| record.reason == EvictionReason::Removed)
+    }
+
+    async fn finish(&mut self, withdrawn: &[ColdBlock]) {
+        let (pool, address) = (self.pool, &self.target.control_address);
+        let finish = v1::FinishMoveRequest {
+            cluster_id: pool.cluster_id(),
+            node_id: pool.cluster.node_id().0,
+            withdrawn: withdrawn.iter().map(|block| block_identity(&block.id)).collect(),
+        };
+        let answer = pool
+            .call(address, finish, CALL_TIMEOUT, async |mut client, finish| client.finish_move(finish).await)
+            .await;
+        self.answer = answer.and_then(|answer| answer.space);
+    }
+}
+
+fn ids_of(blocks: &[ColdBlock]) -> Vec<BlockId> {
+    blocks.iter().map(|block| block.id).collect()
+}

@@ -1,0 +1,101 @@
+//! Reports of this node's space to the coordinator, whose answers contain the targets and the limits of namespaces.
+//!
+//! Without a coordinator the node keeps its last limits and moves nothing, because the directory could not list a move.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use hearth_pool::REPORT_INTERVAL;
+use hearth_proto::{GroupId, NamespaceId, v1};
+use hearth_server_common::run_blocking;
+use hearth_store::NamespaceLimits;
+
+use super::{CALL_TIMEOUT, Pool, lock};
+
+/// Time for which a target that did not answer is left out.
+const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
+
+impl Pool {
+    pub(super) async fn send_reports(self: &Arc<Self>) {
+        let mut ticks = tokio::time::interval(REPORT_INTERVAL);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticks.tick().await;
+            let pool = Arc::clone(self);
+            let report = run_blocking(move || pool.build_report()).await;
+            let v1::ReportSpaceResponse { targets, shares } =
+                self.send_report(report).await.unwrap_or_default();
+            let pool = Arc::clone(self);
+            run_blocking(move || {
+                pool.record_evictions();
+                pool.with_member(|member, _, _| {
+                    member.set_targets(if pool.is_enabled { targets } else { Vec::new() })
+                });
+                pool.apply_shares(&shares);
+            })
+            .await;
+            self.changed.notify_one();
+        }
+    }
+
+    /// Answers a report as the coordinator.
+    pub(super) fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
+        let limited = self.limited_namespaces();
+        lock(&self.coordinator).report(report, &limited, self.started_at.elapsed())
+    }
+
+    fn build_report(&self) -> v1::ReportSpaceRequest {
+        let unreachable_node_ids = {
+            let mut unreachable = lock(&self.unreachable);
+            unreachable.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
+            unreachable.keys().copied().collect()
+        };
+        let space_of = |spec: &v1::NamespaceSpec| self.store.namespace_space(NamespaceId(spec.namespace_id));
+        v1::ReportSpaceRequest {
+            cluster_id: self.cluster_id(),
+            space: Some(self.node_space()),
+            namespaces: self.limited_namespaces().iter().map(space_of).collect(),
+            unreachable_node_ids,
+        }
+    }
+
+    async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
+        let leader = self.cluster.groups().iter().find(|group| group.group_id == GroupId::CONTROL.0)?.leader;
+        if leader == self.cluster.node_id().0 {
+            return Some(self.coordinate(report));
+        }
+        let address = self.cluster.nodes().into_iter().find(|node| node.node_id == leader)?.control_address;
+        self.call(&address, report, CALL_TIMEOUT, async |mut client, request| {
+            client.report_space(request).await
+        })
+        .await
+    }
+
+    /// Gives the store its limits. A namespace without a share keeps its last one, or has the limits of the whole cluster.
+    fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
+        let known = lock(&self.limits).clone();
+        let limits_of = |spec: v1::NamespaceSpec| {
+            let id = NamespaceId(spec.namespace_id);
+            let share = shares.iter().find(|share| share.namespace_id == id.0);
+            let share = share.map(|share| NamespaceLimits {
+                quota_bytes: share.quota_bytes,
+                floor_bytes: share.floor_bytes,
+            });
+            let quota_bytes = Some(spec.quota_bytes).filter(|bytes| *bytes > 0);
+            let whole = NamespaceLimits { quota_bytes, floor_bytes: spec.floor_bytes };
+            (id, share.or(known.get(&id).copied()).unwrap_or(whole))
+        };
+        let limits: BTreeMap<_, _> = self.limited_namespaces().into_iter().map(limits_of).collect();
+        if limits != known && self.has_pins.load(Ordering::Relaxed) {
+            self.store.set_namespace_limits(&limits);
+            *lock(&self.limits) = limits;
+        }
+    }
+
+    fn limited_namespaces(&self) -> Vec<v1::NamespaceSpec> {
+        let specs = self.cluster.namespaces().into_iter().filter_map(|namespace| namespace.spec);
+        specs.filter(|spec| spec.quota_bytes.max(spec.floor_bytes) > 0).collect()
+    }
+}

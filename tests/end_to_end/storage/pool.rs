@@ -1,0 +1,180 @@
+//! Tests of the pool: several nodes have the capacity, the quotas and the bandwidth of one cache.
+
+use std::collections::BTreeSet;
+use std::ops::Range;
+use std::time::Duration;
+
+use hearth_client::{BlockBuf, Client, ClientConfig, GetOptions, GetResult};
+use hearth_proto::{AckLevel, v1};
+use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
+
+use crate::support::{hearth_ok, wait_until, wait_visible};
+
+const MIB: usize = 1 << 20;
+/// Blocks of a chain, one MiB each.
+const BLOCKS: usize = 4;
+
+/// Starts nodes with these capacities of memory and disk, in MiB.
+async fn start(capacities: &[(usize, usize)]) -> TestCluster {
+    let node = |index: usize| NodeOptions {
+        host_capacity: format!("{}MiB", capacities[index].0),
+        nvme_capacity: format!("{}MiB", capacities[index].1),
+        ..NodeOptions::default()
+    };
+    let cluster =
+        TestCluster::start_each(ClusterOptions { nodes: capacities.len(), ..Default::default() }, node).await;
+    // Nodes learn of each other's space with their second report, and nothing else shows that.
+    tokio::time::sleep(Duration::from_millis(1_500)).await;
+    cluster.expect("the nodes start")
+}
+
+async fn put_chains(client: &Client, seeds: Range<u64>, ack: AckLevel) {
+    for seed in seeds {
+        put_all(client, &chain(seed, BLOCKS), MIB, ack).await.expect("stored");
+    }
+}
+
+/// Counts the blocks that a lookup finds, which is no use of them.
+async fn count_stored(client: &Client, seeds: Range<u64>) -> usize {
+    let mut count = 0;
+    for seed in seeds {
+        count += client
+            .lookup(&chain(seed, BLOCKS), None)
+            .await
+            .replicas()
+            .iter()
+            .filter(|found| !found.is_empty())
+            .count();
+    }
+    count
+}
+
+async fn status(cluster: &TestCluster, index: usize) -> (v1::StoreStatus, v1::PoolStatus) {
+    let status = cluster.status(index).await.expect("the node answers");
+    (status.store.unwrap_or_default(), status.pool.unwrap_or_default())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_writer_uses_the_capacity_of_all_nodes() {
+    for (capacities, ack) in [([(128, 128); 4], AckLevel::Durable), ([(128, 0); 4], AckLevel::Host)] {
+        let cluster = start(&capacities).await;
+        let client = cluster.client(0).await.expect("the node answers");
+        put_chains(&client, 0..20, ack).await;
+        assert_eq!(status(&cluster, 0).await.0.puts, 80, "puts stay on the own node while it has space");
+        let early_lookup = client.lookup(&chain(0, BLOCKS), None).await;
+        put_chains(&client, 20..80, ack).await;
+        wait_until("all 320 blocks are stored", async || count_stored(&client, 0..80).await == 320).await;
+
+        let home = cluster.node_id(0).await.expect("the node has an id");
+        wait_until("the oldest chain has moved", async || {
+            let lookup = client.lookup(&chain(0, BLOCKS), None).await;
+            lookup.replicas().iter().flatten().all(|replica| replica.node.0 != home)
+        })
+        .await;
+        let buffers = (0..BLOCKS).map(|index| (index, BlockBuf::with_capacity(MIB))).collect();
+        let is_hit = |_, result| {
+            assert!(matches!(result, GetResult::Hit(_)), "a lookup from before the move: {result:?}")
+        };
+        client.get(&early_lookup, buffers, GetOptions::default(), is_hit).await.expect("valid");
+        for seed in 0..80 {
+            let got =
+                get_all(&client, &chain(seed, BLOCKS), MIB, TIMEOUT).await.expect("all bytes are correct");
+            assert_eq!(got.misses, [], "chain {seed}");
+        }
+        let cache =
+            &hearth_ok(&cluster.nodes[1].control_address(), &["status", "-o", "json"]).json()["cache"];
+        assert_eq!(cache["capacity_bytes"], 512 * MIB, "{cache}");
+        assert!(
+            cache["moved_bytes"].as_u64() <= Some(320 * MIB as u64) && cache["hit_rate"].is_f64(),
+            "{cache}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_blocks_replace_the_oldest_of_the_cluster_but_no_pinned_ones() {
+    let cluster = start(&[(128, 128); 3]).await;
+    let clients =
+        [cluster.client(0).await, cluster.client(1).await].map(|client| client.expect("the node answers"));
+    put_chains(&clients[1], 0..88, AckLevel::Durable).await;
+    clients[1].pin([1; 16], &chain(0, BLOCKS), Duration::from_secs(600), None).await.expect("pinned");
+    // The old blocks have to be clearly older than the new ones will be at their move.
+    tokio::time::sleep(Duration::from_secs(3)).await;
+    put_chains(&clients[0], 100..164, AckLevel::Durable).await;
+    let new = count_stored(&clients[0], 100..164).await;
+    assert!(new > 192, "{new} of 256 new blocks are stored, and one node holds 127");
+    assert_eq!(count_stored(&clients[0], 0..1).await, BLOCKS, "INV-PIN");
+    let age = || {
+        hearth_ok(&cluster.nodes[0].control_address(), &["status", "-o", "json"]).json()["cache"]["eviction_age_s"].as_f64()
+    };
+    wait_until("the status has the eviction age", async || age() > Some(1.0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quota_applies_to_the_whole_cluster() {
+    let cluster = start(&[(128, 128); 3]).await;
+    let clients =
+        [cluster.client(0).await, cluster.client(1).await].map(|client| client.expect("the node answers"));
+    let spec = v1::NamespaceSpec {
+        name: "default".into(),
+        quota_bytes: 96 << 20,
+        default_priority: 35,
+        ..Default::default()
+    };
+    clients[0].put_namespace(spec).await.expect("the cluster has a leader");
+    put_chains(&clients[0], 0..40, AckLevel::Durable).await;
+    wait_until("one node holds the whole quota", async || {
+        (88..=96).contains(&count_stored(&clients[0], 0..40).await)
+    })
+    .await;
+
+    // A writer on another node takes the quota over, because its blocks are newer.
+    let mut seeds = 100..;
+    wait_until("the new blocks have half of the quota", async || {
+        let seed = seeds.next().expect("the range has no end");
+        put_chains(&clients[1], seed..seed + 1, AckLevel::Durable).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        status(&cluster, 1).await.0.nvme_blocks >= 48
+    })
+    .await;
+    wait_until("the quota holds", async || {
+        status(&cluster, 0).await.0.nvme_blocks + status(&cluster, 1).await.0.nvme_blocks <= 96
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn voters_receive_no_blocks_and_readers_get_copies_of_popular_ones() {
+    let cluster = start(&[(128, 0), (128, 128), (128, 128)]).await;
+    let popular = chain(1, BLOCKS);
+    let stored_on =
+        put_all(&cluster.client(0).await.expect("the node answers"), &popular, MIB, AckLevel::Host).await;
+    let ids = [cluster.node_id(1).await, cluster.node_id(2).await].map(|id| id.expect("the node has an id"));
+    let holder = stored_on.expect("stored").first().and_then(|node| ids.iter().position(|id| *id == node.0));
+    let other = 2 - holder.expect("the voter's client has put the blocks on another node");
+
+    // Shared memory would reach the node with the blocks too.
+    let config =
+        ClientConfig { socket_dir: None, deadline: TIMEOUT, ..ClientConfig::new(cluster.seeds(other)) };
+    let reader = Client::connect(config).await.expect("the node answers");
+    wait_visible(&reader, &popular).await;
+    for _ in 0..8 {
+        reader.lookup(&popular, None).await;
+    }
+    assert_eq!(status(&cluster, other).await.0.puts, 0, "lookups alone do not make blocks popular");
+    wait_until("the reader's own node serves all blocks", async || {
+        let results = reader.get_chain(&popular, MIB, GetOptions::default()).await;
+        let node_of = |result: &GetResult| if let GetResult::Hit(hit) = result { hit.node.0 } else { 0 };
+        results.iter().map(node_of).collect::<BTreeSet<_>>() == BTreeSet::from([ids[other - 1]])
+    })
+    .await;
+    wait_until("the copies are counted", async || {
+        status(&cluster, other).await.1.popular_copy_bytes == (BLOCKS * MIB) as u64
+    })
+    .await;
+    assert_eq!(status(&cluster, other).await.0.nvme_blocks, 0, "copies take nothing from the capacity");
+    wait_until("the copies have cooled down", async || status(&cluster, other).await.0.host_blocks == 0)
+        .await;
+    assert_eq!((count_stored(&reader, 1..2).await, status(&cluster, 0).await.0.puts), (BLOCKS, 0));
+}
