@@ -96,14 +96,14 @@ impl Network {
         run_command("ip", &["link", "set", &self.links[node], "down"])
     }
 
-    /// Limits what a node sends. The queue before the link holds 20 ms.
+    /// Limits what a node sends. The queue before the link holds 100 ms.
     ///
     /// # Errors
     /// The command `tc` or the kernel's token bucket filter is missing.
     pub fn limit_rate(&self, node: usize, bytes_per_second: u64) -> anyhow::Result<()> {
         let (rate, burst) =
             (format!("{bytes_per_second}bps"), (bytes_per_second / 250).max(16 << 10).to_string());
-        let filter = ["root", "tbf", "rate", &rate, "burst", &burst, "latency", "20ms"];
+        let filter = ["root", "tbf", "rate", &rate, "burst", &burst, "latency", "100ms"];
         run_command(
             "tc",
             &[&["-n", &self.nodes[node].namespace, "qdisc", "replace", "dev", "eth0"][..], &filter].concat(),

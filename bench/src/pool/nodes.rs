@@ -4,7 +4,7 @@
 
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use futures::future::try_join_all;
 use hearth_client::{Chain, Client, ClientConfig, PutBlock, PutOptions, PutResult};
 use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
@@ -143,8 +143,11 @@ async fn read_popular_chain(is_pooled: bool) -> anyhow::Result<(f64, f64)> {
     };
     read_all(3 * ADAPTATION).await?.into_iter().try_for_each(|reads| reads.map(drop))?;
     let (before, started) = (nodes.served_blocks().await?, Instant::now());
-    let reads: usize =
-        read_all(MEASUREMENT).await?.into_iter().map(|reads| Ok(reads?.len())).sum::<anyhow::Result<_>>()?;
+    let reads: usize = read_all(MEASUREMENT)
+        .await?
+        .into_iter()
+        .map(|reads| Ok(reads?.iter().filter(|ms| ms.is_finite()).count()))
+        .sum::<anyhow::Result<_>>()?;
     let rate = (reads * READ_CHAIN_BLOCKS * READ_BLOCK_BYTES) as f64 / started.elapsed().as_secs_f64();
     let served: Vec<f64> = nodes
         .served_blocks()
@@ -193,14 +196,13 @@ pub(super) async fn measure_slow_replica() -> anyhow::Result<Vec<Figure>> {
     ])
 }
 
-/// Reads and verifies a chain again and again. Returns the milliseconds of each read.
+/// Reads and verifies a chain again and again. Returns the milliseconds of each read; one with a miss takes forever.
 async fn read_for(client: Client, chain: Chain, duration: Duration) -> anyhow::Result<Vec<f64>> {
     let (until, mut times_ms) = (Instant::now() + duration, Vec::new());
     while Instant::now() < until {
         let started = Instant::now();
         let misses = get_all(&client, &chain, READ_BLOCK_BYTES, TIMEOUT).await?.misses;
-        ensure!(misses.is_empty(), "blocks of a stored chain are missing: {misses:?}");
-        times_ms.push(started.elapsed().as_secs_f64() * 1e3);
+        times_ms.push(if misses.is_empty() { started.elapsed().as_secs_f64() * 1e3 } else { f64::INFINITY });
     }
     Ok(times_ms)
 }

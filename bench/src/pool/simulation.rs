@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use hearth_pool::{PoolCoordinator, PoolMember, REPORT_INTERVAL, TierSpace, accept_blocks};
-use hearth_proto::{Retention, v1};
+use hearth_proto::{NamespaceId, Retention, v1};
 use hearth_store::model::TierModel;
 
 use super::{ClusterShape, ReplayResult};
@@ -81,7 +81,13 @@ impl SimulatedPool<'_> {
         let new_blocks = chain.iter().filter(|block| !self.holds(**block)).count() as u64;
         let node = &mut self.nodes[home];
         let lowest = node.coldest(1, now_us).first().map_or_else(Default::default, |(_, rank)| *rank);
-        let overflow = node.member.overflow(new_blocks * BLOCK_BYTES, node.space(), &lowest, |_| true, now);
+        let overflow = node.member.overflow(
+            (NamespaceId::DEFAULT, new_blocks * BLOCK_BYTES),
+            node.space(),
+            &lowest,
+            |_| true,
+            now,
+        );
         let elsewhere: Vec<usize> = overflow
             .iter()
             .flat_map(|part| std::iter::repeat_n(part.node_id as usize, (part.bytes / BLOCK_BYTES) as usize))

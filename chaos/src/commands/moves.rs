@@ -8,7 +8,7 @@ use hearth_chaos::moves::{MovesOptions, run};
 use hearth_tests::{PartitionSupport, detect_partition_support};
 
 /// Kills, pauses, fills and partitions nodes while one of them moves its blocks to the others. No byte may be wrong, and
-/// no durable or pinned block may be lost on its way. Partitions need root.
+/// no durable or pinned block may be lost by a move. Partitions need root.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MovesArguments {
     /// First seed. Each run uses the next one.

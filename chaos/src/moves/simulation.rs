@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 
 use futures::FutureExt;
-use hearth_pool::{MoveSource, Release, accept_blocks, move_blocks};
+use hearth_pool::{MoveSource, ReleaseOutcome, accept_blocks, move_blocks};
 use hearth_proto::v1::BlockRank;
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -40,7 +40,7 @@ struct SimulatedBlock {
 struct World {
     rng: ChaCha8Rng,
     blocks: [SimulatedBlock; BLOCKS],
-    /// For each node, the changes that are on their way to the directory: the block, and whether it is stored.
+    /// For each node, the changes that the directory has not applied yet: the block, and whether it is stored.
     reports: [VecDeque<(usize, bool)>; 2],
     violation: Option<String>,
 }
@@ -176,19 +176,19 @@ impl MoveSource for World {
         is_listed
     }
 
-    fn release(&mut self, &number: &usize) -> Release {
+    fn release(&mut self, &number: &usize) -> ReleaseOutcome {
         let block = self.blocks[number];
         if block.copies[SOURCE] == Copy::Absent {
-            return Release::Missing;
+            return ReleaseOutcome::Missing;
         }
         if block.is_used {
-            return Release::Kept;
+            return ReleaseOutcome::Kept;
         }
         self.set_copy(number, SOURCE, Copy::Absent);
         // Block 0 may have an outdated entry, whose removal hides the new copy for a moment.
         let is_found = block.is_listed[TARGET] || block.destroyed > 0 || number == 0;
         self.require(is_found, "a lookup finds no copy", number);
-        Release::Released
+        ReleaseOutcome::Released
     }
 
     fn is_removed(&self, number: &usize) -> bool {

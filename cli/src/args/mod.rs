@@ -71,7 +71,7 @@ pub(crate) enum OutputFormat {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows the cache usage of every node and the state of the Raft groups.
+    /// Shows the capacity, hit rate and eviction age of the cache, then every node and the Raft groups.
     #[command(after_help = "Example:\n  hearth --addr 10.0.0.1:7400 status")]
     Status,
     /// Lists the nodes, their state, incarnation and addresses.

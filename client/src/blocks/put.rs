@@ -169,11 +169,15 @@ impl ClientState {
         let until = attempt_deadline(put.deadline, SEARCH_TIME_DIVISOR).min(Instant::now() + SEARCH_TIME_MAX);
         let keys = put.blocks.iter().map(|block| put.chain.keys()[block.index]).collect();
         let bytes = put.blocks.iter().map(|block| block.payload.len() as u64).sum();
-        let Some(lookup) = with_trace(put.trace, self.lookup_for_put(keys, bytes, until)).await else {
+        let Some(mut lookup) = with_trace(put.trace, self.lookup_for_put(keys, bytes, until)).await else {
             return;
         };
         let found = with_trace(put.trace, self.find_stored(&lookup, targets, until)).await;
         put.complete_stored(&found, targets, unstored, done).await;
+        if !lookup.overflow.is_empty() {
+            let slow_nodes = self.topology.slow_nodes(Instant::now());
+            lookup.overflow.retain(|part| !slow_nodes.contains(&part.node_id));
+        }
         // Only the first target knows its own space.
         if !lookup.overflow.is_empty()
             && lookup.source().map(|source| source.node) == targets.first().map(|peer| peer.node)
@@ -274,11 +278,15 @@ impl PutCall<'_> {
             let count = unstored.iter().rev().take_while(is_needed).count();
             parts.push((peer, unstored.split_off(unstored.len() - count)));
         }
-        parts.push((&targets[0], std::mem::take(unstored)));
         // A block is useless without those before it, so the start of the chain is sent first.
+        if !unstored.is_empty() && targets[0].admits(Instant::now()) {
+            self.send(&targets[0], unstored, CALL_ATTEMPTS_MAX as usize, done).await;
+        }
+        // Half of the time remains for the first target, which stores every block by evicting others.
+        let limited = Self { deadline: attempt_deadline(self.deadline, 2), ..*self };
         for (peer, mut blocks) in parts.into_iter().rev() {
-            if !blocks.is_empty() && Instant::now() < self.deadline && peer.admits(Instant::now()) {
-                self.send(peer, &mut blocks, CALL_ATTEMPTS_MAX as usize, done).await;
+            if !blocks.is_empty() && Instant::now() < limited.deadline && peer.admits(Instant::now()) {
+                limited.send(peer, &mut blocks, 2, done).await;
             }
             unstored.extend(blocks);
         }

@@ -85,6 +85,11 @@ impl ConnectionPool {
         rails.min(worth).max(1)
     }
 
+    /// Whether calls use shared memory.
+    pub(crate) fn uses_shm(&self) -> bool {
+        self.connections.iter().any(|pooled| pooled.endpoint == TransportEndpoint::Shm)
+    }
+
     /// Whether calls use RDMA.
     pub(crate) fn uses_rdma(&self) -> bool {
         self.connections.iter().any(|pooled| matches!(pooled.endpoint, TransportEndpoint::Rdma(_)))

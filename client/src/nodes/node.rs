@@ -179,6 +179,11 @@ impl DataPeer {
         TransferSpec { bytes, locality: if is_needed { locality() } else { Locality::default() } }
     }
 
+    /// Whether calls use shared memory now.
+    pub(crate) fn uses_shm(&self) -> bool {
+        lock(&self.connections).uses_shm()
+    }
+
     /// Whether calls use RDMA now.
     pub(crate) fn uses_rdma(&self) -> bool {
         lock(&self.connections).uses_rdma()

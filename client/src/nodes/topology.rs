@@ -1,6 +1,7 @@
 //! The nodes that a client knows: the configured seeds, and those reported in responses.
 
 use std::collections::BTreeMap;
+use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -27,7 +28,7 @@ pub(crate) struct Topology {
     tls: Option<Tls>,
     known: RwLock<KnownNodes>,
     /// Begins at a random value, so that clients prefer different replicas among equal ones.
-    draws: AtomicUsize,
+    rotations: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -35,7 +36,7 @@ struct KnownNodes {
     nodes: BTreeMap<NodeId, KnownNode>,
     /// The node at the first seed address: the caller's own, preferred for puts.
     local_node: Option<NodeId>,
-    /// Whether that node may run on this host.
+    /// Whether that node has an address of this host.
     is_local_on_host: bool,
     refreshed_at: Option<Instant>,
 }
@@ -61,7 +62,7 @@ impl Topology {
             seeds,
             tls,
             known: RwLock::default(),
-            draws: AtomicUsize::new(uuid::Uuid::new_v4().as_bytes()[0].into()),
+            rotations: AtomicUsize::new(uuid::Uuid::new_v4().as_bytes()[0].into()),
         }
     }
 
@@ -112,7 +113,12 @@ impl Topology {
         if self.seeds.first().is_some_and(|seed| seed.address == answered_by.address) {
             let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
             if known.local_node.replace(node) != Some(node) {
-                known.is_local_on_host = may_be_own_address(&answered_by.address);
+                let advertised = known.nodes.get(&node).map(|node| &node.data_peer.address);
+                let is_on_host = advertised
+                    .into_iter()
+                    .chain([&answered_by.address])
+                    .any(|address| is_own_address(address));
+                known.is_local_on_host = is_on_host;
             }
         }
     }
@@ -159,8 +165,8 @@ impl Topology {
     }
 
     /// Returns another number with each call.
-    pub(crate) fn next_draw(&self) -> usize {
-        self.draws.fetch_add(1, Ordering::Relaxed)
+    pub(crate) fn next_rotation(&self) -> usize {
+        self.rotations.fetch_add(1, Ordering::Relaxed)
     }
 
     /// The other hosts that deliver blocks much more slowly than the fastest host of their zone.
@@ -220,8 +226,10 @@ impl Topology {
 impl KnownNodes {
     fn distance(&self, node: NodeId) -> Distance {
         let zone_of = |node: NodeId| self.nodes.get(&node).map(|node| &node.description.zone);
+        // A client in a container has other addresses than the node of its host.
+        let shares_memory = || self.nodes.get(&node).is_some_and(|node| node.data_peer.uses_shm());
         match self.local_node {
-            Some(local) if local == node && self.is_local_on_host => Distance::OwnHost,
+            Some(local) if local == node && (self.is_local_on_host || shares_memory()) => Distance::OwnHost,
             Some(local) if zone_of(local) != zone_of(node) => Distance::OtherZone,
             _ => Distance::OwnZone,
         }
@@ -237,14 +245,16 @@ impl KnownNodes {
     }
 }
 
-/// Returns false only for an IP address that this host does not have. Clients on hosts without a node often share their first
+/// Whether `HOST:PORT` has an IP address or the name of this host. Clients on hosts without a node often share their first
 /// seed, and must not all prefer it. A name is not resolved, because that could block.
-fn may_be_own_address(address: &str) -> bool {
-    let bind = |address: SocketAddr| UdpSocket::bind((address.ip(), 0));
-    !address
-        .parse()
-        .map(bind)
-        .is_ok_and(|bound| bound.is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable))
+fn is_own_address(address: &str) -> bool {
+    if let Ok(address) = address.parse::<SocketAddr>() {
+        return !UdpSocket::bind((address.ip(), 0))
+            .is_err_and(|error| error.kind() == ErrorKind::AddrNotAvailable);
+    }
+    let own_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let label = address.split([':', '.']).next();
+    label == Some("localhost") || label == own_name.trim().split('.').next()
 }
 
 impl KnownNode {

@@ -1,5 +1,6 @@
 //! A node that responds in time, but whose blocks arrive too late.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use hearth_client::{Client, ClientConfig, GetOptions, GetResult, Outage, StoreBreaker};
@@ -61,4 +62,36 @@ async fn the_breaker_stays_open_while_blocks_are_late() {
     proxy.set_byte_delay(Duration::ZERO);
     in_time(async { while !get_block(&breaker).await {} }).await;
     assert_eq!(breaker.outage(), None);
+}
+
+#[tokio::test]
+async fn a_long_read_uses_all_replicas_and_avoids_one_while_it_is_slow() {
+    const BLOCKS: u32 = 16;
+    let nodes = [Node::start(2).await, Node::start(3).await];
+    let proxy = FaultProxy::start(&nodes[1].address).await;
+    let (router, address) = Router::start(CLUSTER).await;
+    let records = nodes.each_ref().map(|node| node.node_record(&address));
+    router.set_nodes(vec![
+        records[0].clone(),
+        v1::Node { data_address: proxy.address.clone(), ..records[1].clone() },
+    ]);
+    router.set_replicas(nodes.iter().map(|node| node.replica(INCARNATION)).collect());
+    nodes.iter().for_each(|node| (0..BLOCKS).for_each(|n| node.service.store(key(n), payload(n, LEN))));
+    let client = Client::connect(ClientConfig::new([address])).await.expect("the router answers");
+    // The timeout would allow the slow node to deliver its share.
+    let read = async || -> BTreeSet<u64> {
+        let got =
+            client.get_chain(&chain(BLOCKS), LEN, GetOptions::with_timeout(Duration::from_secs(60))).await;
+        let node_of = |result: &GetResult| {
+            if let GetResult::Hit(hit) = result { hit.node.0 } else { panic!("{result:?}") }
+        };
+        got.iter().map(node_of).collect()
+    };
+    in_time(async { while read().await != BTreeSet::from([2, 3]) {} }).await;
+    proxy.set_byte_delay(SLOW_BYTE_DELAY);
+    for _ in 0..5 {
+        assert_eq!(read().await, BTreeSet::from([2]));
+    }
+    proxy.set_byte_delay(Duration::ZERO);
+    in_time(async { while !read().await.contains(&3) {} }).await;
 }

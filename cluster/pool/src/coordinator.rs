@@ -9,12 +9,16 @@ use std::time::Duration;
 use hearth_proto::v1::{self, NamespaceSpace, NodeSpace};
 
 use crate::member::{has_free_space, target_order};
-use crate::shares::share_of;
+use crate::shares::divide_limits;
 
 /// Interval at which each node reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a node without a further report is left out.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
+/// Up to this number of nodes, the shares of namespaces are computed for each report. Each further node lets them become
+/// older by [`SHARES_AGE_PER_NODE`], so that the work per second does not grow with the cluster.
+const SMALL_CLUSTER_NODES: usize = 16;
+const SHARES_AGE_PER_NODE: Duration = Duration::from_millis(1);
 /// Number of targets in an answer, and thus of the nodes that one node calls.
 const TARGETS_MAX: usize = 8;
 
@@ -22,6 +26,9 @@ const TARGETS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct PoolCoordinator {
     reports: BTreeMap<u64, SpaceReport>,
+    /// The shares of each node in the limits of namespaces, and the time at which they were computed.
+    shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
+    divided_at: Duration,
 }
 
 #[derive(Debug)]
@@ -33,8 +40,6 @@ struct SpaceReport {
 
 impl PoolCoordinator {
     /// Records a report and answers it. `limits` are the namespaces with a quota or a floor.
-    ///
-    /// Takes time in proportion to the number of nodes, for the targets and for each of these namespaces.
     pub fn report(
         &mut self,
         request: v1::ReportSpaceRequest,
@@ -47,12 +52,24 @@ impl PoolCoordinator {
         let targets = self.targets(&space, &request.unreachable_node_ids, now);
         let namespaces = request.namespaces.into_iter().map(|space| (space.namespace_id, space)).collect();
         self.reports.insert(node_id, SpaceReport { space, namespaces, at: now });
-        let share = |spec: &v1::NamespaceSpec| {
+        let age_max = SHARES_AGE_PER_NODE * self.reports.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
+        if now.saturating_sub(self.divided_at) >= age_max {
+            self.divide_limits(limits);
+            self.divided_at = now;
+        }
+        v1::ReportSpaceResponse { targets, shares: self.shares.get(&node_id).cloned().unwrap_or_default() }
+    }
+
+    fn divide_limits(&mut self, limits: &[v1::NamespaceSpec]) {
+        self.shares.clear();
+        for spec in limits {
             let space_of =
                 |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied().unwrap_or_default();
-            share_of(node_id, spec, self.reports.iter().map(|(id, report)| (*id, space_of(report))).collect())
-        };
-        v1::ReportSpaceResponse { targets, shares: limits.iter().map(share).collect() }
+            let nodes = self.reports.iter().map(|(id, report)| (*id, space_of(report))).collect();
+            divide_limits(spec, nodes)
+                .into_iter()
+                .for_each(|(id, share)| self.shares.entry(id).or_default().push(share));
+        }
     }
 
     /// Draws the targets for a node from the better half of the others. If all nodes received the very best ones, they

@@ -36,4 +36,4 @@ pub use decaying_sum::DecayingSum;
 pub use member::{PoolMember, TierSpace, is_only_voter};
 pub use rank::{accept_blocks, is_clearly_below};
 pub use summary::PoolSummary;
-pub use transfer::{MoveSource, Release, move_blocks};
+pub use transfer::{MoveSource, ReleaseOutcome, move_blocks};

@@ -3,8 +3,10 @@
 //! *Invariant*: a node moves no more bytes than were put on it. Blocks therefore cannot move in circles, and a cluster
 //! without puts moves nothing.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hearth_proto::NamespaceId;
 use hearth_proto::v1::{self, BlockRank, NodeSpace, PutOverflow};
 
 use crate::decaying_sum::DecayingSum;
@@ -50,6 +52,9 @@ pub struct PoolMember {
     /// Bytes that were put and not yet matched by moves.
     movable_bytes: u64,
     targets: Vec<NodeSpace>,
+    /// What has overflowed to each target since its space is known. Each namespace has its own count, because a lookup
+    /// only claims a put, and must not take the targets from others (INV-TENANT).
+    overflow_bytes: BTreeMap<(NamespaceId, u64), u64>,
 }
 
 impl PoolMember {
@@ -62,6 +67,7 @@ impl PoolMember {
             long_term_put_bytes: DecayingSum::new(TURNOVER_HALF_LIFE),
             movable_bytes: 0,
             targets: Vec::new(),
+            overflow_bytes: BTreeMap::new(),
         }
     }
 
@@ -86,6 +92,7 @@ impl PoolMember {
     /// Replaces the targets with the answer of the coordinator.
     pub fn set_targets(&mut self, targets: Vec<NodeSpace>) {
         self.targets = targets;
+        self.overflow_bytes.clear();
     }
 
     /// Replaces what is known about a target with its own answer. Without an answer, the target is dropped.
@@ -131,32 +138,35 @@ impl PoolMember {
     /// Assigns the part of a put that would cause evictions here to other nodes. `lowest` is the rank of the next victim.
     pub fn overflow(
         &mut self,
-        put_bytes: u64,
+        (namespace, put_bytes): (NamespaceId, u64),
         space: TierSpace,
         lowest: &BlockRank,
         is_allowed: impl Fn(&NodeSpace) -> bool,
         now: Duration,
     ) -> Vec<PutOverflow> {
-        let mut left_bytes = self.excess_bytes(put_bytes, space, now);
-        let mut parts: Vec<PutOverflow> = Vec::new();
-        while left_bytes > 0 {
-            let is_unused = |target: &NodeSpace| {
-                is_allowed(target) && parts.iter().all(|part| part.node_id != target.node_id)
-            };
-            let Some(target) = self.target_for(lowest, is_unused) else { break };
-            let (node_id, bytes) = (target.node_id, self.usable_bytes(target, lowest).min(left_bytes));
-            let target = self.targets.iter_mut().find(|target| target.node_id == node_id);
-            target.into_iter().for_each(|target| target.free_bytes = target.free_bytes.saturating_sub(bytes));
-            parts.push(PutOverflow { node_id, bytes });
-            left_bytes -= bytes;
+        // A quarter of the headroom stays free for concurrent puts.
+        let fitting_bytes = space.free_bytes.saturating_sub(self.headroom_bytes(space, now) / 4);
+        let (mut left_bytes, mut parts) = (put_bytes.saturating_sub(fitting_bytes), Vec::new());
+        if left_bytes == 0 {
+            return parts;
+        }
+        let assigned = |node_id| self.overflow_bytes.get(&(namespace, node_id)).copied().unwrap_or(0);
+        let remaining = |target: &NodeSpace| NodeSpace {
+            free_bytes: target.free_bytes.saturating_sub(assigned(target.node_id)),
+            ..target.clone()
+        };
+        let mut targets: Vec<NodeSpace> =
+            self.targets.iter().filter(|target| is_allowed(target)).map(remaining).collect();
+        targets.sort_by_cached_key(|target| target_order(target, &self.zone));
+        for target in targets {
+            let bytes = self.usable_bytes(&target, lowest).min(left_bytes);
+            if bytes > 0 {
+                *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
+                parts.push(PutOverflow { node_id: target.node_id, bytes });
+                left_bytes -= bytes;
+            }
         }
         parts
-    }
-
-    /// The bytes of a put that the node has no space for. A quarter of the headroom stays free for concurrent puts.
-    pub fn excess_bytes(&self, put_bytes: u64, space: TierSpace, now: Duration) -> u64 {
-        let reserved_bytes = self.headroom_bytes(space, now) / 4;
-        put_bytes.saturating_sub(space.free_bytes.saturating_sub(reserved_bytes))
     }
 
     /// Estimates how many bytes of blocks with this rank a target can take. Free space is used up first, because other nodes
@@ -277,12 +287,18 @@ pub(crate) mod tests {
     fn a_put_overflows_only_with_what_does_not_fit() {
         let mut member = writer(vec![node(2, 300, 0), node(3, 200, 0), node(4, 0, 100)]);
         let mut overflow = |bytes, free| -> Vec<_> {
-            let parts = member.overflow(bytes, space(free), &idle(100), |_| true, NOW);
+            let parts =
+                member.overflow((NamespaceId::DEFAULT, bytes), space(free), &idle(100), |_| true, NOW);
             parts.iter().map(|part| (part.node_id, part.bytes)).collect()
         };
         assert_eq!(overflow(100, 125), []);
         assert_eq!(overflow(500, 125), [(2, 300), (3, 100)]);
         assert_eq!(overflow(500, 0), [(3, 100)], "the space is assigned once");
+        assert_eq!(
+            member.overflow((NamespaceId(7), 300), space(0), &idle(100), |_| true, NOW).len(),
+            1,
+            "INV-TENANT"
+        );
     }
 
     #[test]

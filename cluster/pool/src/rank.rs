@@ -9,7 +9,7 @@ use crate::planted_bugs::PlantedBug;
 /// A block is clearly older than another if it has been idle longer by this percentage. A lower value moves more bytes,
 /// and a higher one lets the ages at which nodes evict differ more.
 const OLDER_PERCENT: u64 = 25;
-/// The smallest difference of idle times that counts. Ranks are rounded to 66 ms, and age on their way.
+/// The smallest difference of idle times that counts. Ranks are rounded to 66 ms, and age during a call.
 const OLDER_MS_MIN: u64 = 500;
 
 /// Whether it is worth a transfer to evict the block `victim` on one node instead of `block` on another.

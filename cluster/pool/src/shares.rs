@@ -14,39 +14,34 @@ const UNUSED_DIVISOR: u64 = 32;
 /// of each node is known.
 const STEP_DIVISOR: u64 = 4;
 
-/// The limits that the node `node_id` applies. `nodes` has what each node stores of the namespace.
-pub(crate) fn share_of(
-    node_id: u64,
+/// The limits that each node applies, by its id. `nodes` has what each node stores of the namespace.
+pub(crate) fn divide_limits(
     spec: &NamespaceSpec,
     mut nodes: Vec<(u64, NamespaceSpace)>,
-) -> NamespaceShare {
+) -> Vec<(u64, NamespaceShare)> {
     let total = nodes.iter().fold(0, |total: u64, (_, space)| total.saturating_add(space.used_bytes));
-    let own = nodes.iter().find(|(id, _)| *id == node_id).map_or(0, |(_, space)| space.used_bytes);
     let part =
         |bytes: u64, used: u64| (u128::from(bytes) * u128::from(used) / u128::from(total.max(1))) as u64;
-    let floor_bytes =
-        spec.floor_bytes.checked_sub(total).map_or_else(|| part(spec.floor_bytes, own), |free| own + free);
-    let mut share = NamespaceShare { namespace_id: spec.namespace_id, quota_bytes: None, floor_bytes };
-    if spec.quota_bytes == 0 {
-        return share;
-    }
-    share.quota_bytes = Some(own + spec.quota_bytes.saturating_sub(total));
-    if total == own && nodes.len() == 1 {
-        return NamespaceShare { quota_bytes: Some(spec.quota_bytes), ..share };
-    }
-    let excess = total.saturating_sub(spec.quota_bytes - spec.quota_bytes / UNUSED_DIVISOR);
-    nodes.retain(|(_, space)| space.lowest.is_some());
-    nodes.sort_by_cached_key(|(_, space)| space.lowest.as_ref().map(eviction_order));
+    let unused_bytes = if nodes.len() > 1 { spec.quota_bytes / UNUSED_DIVISOR } else { 0 };
+    let excess = total.saturating_sub(spec.quota_bytes - unused_bytes);
     let mut left = excess;
-    for (id, NamespaceSpace { used_bytes, .. }) in nodes {
-        let step = (used_bytes / STEP_DIVISOR).max(part(excess, used_bytes) + 1);
-        let evicted = left.min(step).min(used_bytes);
-        if id == node_id && evicted > 0 {
-            share.quota_bytes = Some(own - evicted);
-        }
+    nodes.sort_by_cached_key(|(_, space)| space.lowest.as_ref().map(eviction_order));
+    let share = |(id, NamespaceSpace { used_bytes, lowest, .. })| {
+        let step = (used_bytes / STEP_DIVISOR).max(part(excess, used_bytes).saturating_add(1));
+        let evicted = lowest.map_or(0, |_| left.min(step).min(used_bytes));
         left -= evicted;
-    }
-    share
+        let quota_bytes = if evicted > 0 {
+            used_bytes - evicted
+        } else {
+            used_bytes + spec.quota_bytes.saturating_sub(total)
+        };
+        let unused_floor = spec.floor_bytes.checked_sub(total);
+        let floor_bytes =
+            unused_floor.map_or_else(|| part(spec.floor_bytes, used_bytes), |unused| used_bytes + unused);
+        let quota_bytes = (spec.quota_bytes > 0).then_some(quota_bytes);
+        (id, NamespaceShare { namespace_id: spec.namespace_id, quota_bytes, floor_bytes })
+    };
+    nodes.into_iter().map(share).collect()
 }
 
 #[cfg(test)]
@@ -62,13 +57,9 @@ mod tests {
             used_bytes,
             lowest: (used_bytes > 0).then(|| idle(idle_s)),
         };
-        let nodes: Vec<_> = (0..).zip(nodes.iter().map(space)).collect();
-        let share = |(id, _): &(u64, _)| share_of(*id, &spec, nodes.clone());
-        nodes
-            .iter()
-            .map(share)
-            .map(|share| (share.quota_bytes.unwrap_or(u64::MAX), share.floor_bytes))
-            .collect()
+        let mut shares = divide_limits(&spec, (0..).zip(nodes.iter().map(space)).collect());
+        shares.sort_by_key(|(id, _)| *id);
+        shares.iter().map(|(_, share)| (share.quota_bytes.unwrap_or(u64::MAX), share.floor_bytes)).collect()
     }
 
     #[test]

@@ -8,7 +8,7 @@ use crate::planted_bugs::PlantedBug;
 
 /// What became of a block on the source when it was to be released.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
+pub enum ReleaseOutcome {
     /// The block is released.
     Released,
     /// The block was used or pinned during the move, and stays.
@@ -33,7 +33,7 @@ pub trait MoveSource {
     async fn await_listing(&mut self, blocks: &[Self::Block]) -> Vec<bool>;
 
     /// Removes a block from the source, unless it has changed since it was chosen.
-    fn release(&mut self, block: &Self::Block) -> Release;
+    fn release(&mut self, block: &Self::Block) -> ReleaseOutcome;
 
     /// Whether a client has removed the block from the source.
     fn is_removed(&self, block: &Self::Block) -> bool;
@@ -64,11 +64,11 @@ pub async fn move_blocks<S: MoveSource>(source: &mut S, blocks: Vec<S::Block>) -
     let (mut released, mut withdrawn) = (Vec::new(), Vec::new());
     for block in select(copied, is_listed) {
         match source.release(&block) {
-            Release::Released => released.push(block),
+            ReleaseOutcome::Released => released.push(block),
             // The copy has an outdated rank, or outdated bytes if a client has replaced the block.
-            Release::Kept => withdrawn.push(block),
-            Release::Missing if PlantedBug::LastCopyWithdrawn.is_on() => withdrawn.push(block),
-            Release::Missing => {}
+            ReleaseOutcome::Kept => withdrawn.push(block),
+            ReleaseOutcome::Missing if PlantedBug::LastCopyWithdrawn.is_on() => withdrawn.push(block),
+            ReleaseOutcome::Missing => {}
         }
     }
     // The client did not know of the copy, which may exist even without an acknowledgement.

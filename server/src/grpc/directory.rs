@@ -85,7 +85,7 @@ impl Directory for DirectoryService {
         if precedes_put {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
             let block_bytes = (request.put_bytes / keys.len() as u64).min(BLOCK_BYTES_MAX as u64);
-            overflow = self.pool.overflow(block_bytes * new_blocks);
+            overflow = self.pool.overflow(namespace, block_bytes * new_blocks);
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
             let outcome = self.outcome(namespace, &keys, &blocks);

@@ -311,7 +311,6 @@ impl Node {
             Err(error) => return Err(error.into()),
         };
         data_dir.record_metadata()?;
-        store.set_remote_replicas(Arc::new(DirectoryCopies(cluster.clone())));
         let replication = ReplicationParts {
             new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
             counters: Arc::default(),
@@ -324,6 +323,8 @@ impl Node {
             ),
             grace: Duration::from_millis(config.repair_grace_ms),
         };
+        let pool = Arc::downgrade(&replication.pool);
+        store.set_remote_replicas(Arc::new(DirectoryCopies { cluster: cluster.clone(), pool }));
         health.set_open(&store, &cluster, &replication.counters, &replication.pool);
         access.set_cluster(&cluster);
         let mut node = Self {

@@ -5,8 +5,8 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, RetentionTarget};
@@ -96,7 +96,7 @@ impl RetentionTarget for StoreKeeper {
     }
 
     fn pin(&self, id: &BlockId, duration: Option<Duration>, quota_bytes: u64) {
-        let Some(duration) = duration else {
+        let Some(duration) = duration.filter(|_| !self.pool.is_popular_copy(id)) else {
             self.store.unpin(id);
             return;
         };
@@ -130,12 +130,16 @@ impl RetentionTarget for StoreKeeper {
 }
 
 /// The directory as the eviction policy's source for durable replicas on other nodes. Replicas on draining
-/// nodes do not count.
-pub(crate) struct DirectoryCopies(pub(crate) Cluster);
+/// nodes do not count, nor do those on the source of a move.
+pub(crate) struct DirectoryCopies {
+    pub(crate) cluster: Cluster,
+    /// Weak, because the pool owns the store, which owns this adapter.
+    pub(crate) pool: Weak<Pool>,
+}
 
 impl RemoteReplicas for DirectoryCopies {
     fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
-        self.0.is_durable_elsewhere(id)
+        self.cluster.is_durable_elsewhere(id) && self.pool.upgrade().is_none_or(|pool| !pool.is_moving_in(id))
     }
 }
 

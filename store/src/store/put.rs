@@ -84,7 +84,7 @@ impl PutRequest {
     fn queue_position(&self, core: &Core, tier: LocalTier) -> QueuePosition {
         if let PutOrigin::Move(rank) = &self.origin {
             let position = QueuePosition::from_rank(rank, self.now_us);
-            // A moved block only passes through the arena on its way to NVMe.
+            // A moved block is in the arena only until it is on NVMe.
             let is_passing = tier == LocalTier::Host && core.nvme.is_some();
             return if is_passing {
                 QueuePosition { segment: Segment::Demoted, ..position }

@@ -1,7 +1,9 @@
 //! Tests of copies between nodes: they do not change eviction ranks and do not stay in memory.
 
-use hearth_proto::{AckLevel, Priority, Retention, Tier};
-use hearth_store::Tiers;
+use std::time::Duration;
+
+use hearth_proto::{AckLevel, BlockId, Priority, Retention, Tier, v1};
+use hearth_store::{PutMeta, PutOrigin, Store, Tiers};
 use tempfile::tempdir;
 
 use crate::common::*;
@@ -103,5 +105,58 @@ async fn eviction_rank_orders_by_priority_then_last_use() {
     let [first, second] = [1, 2].map(|n| store.eviction_rank(&id(n)).unwrap());
     assert!(first > second && second.priority == retention(20).priority);
     assert!(store.eviction_rank(&id(3)).is_none());
+    store.close().await;
+}
+
+/// Longer than a tick of the eviction policy.
+const TICK: Duration = Duration::from_millis(70);
+
+fn coldest(store: &Store) -> Vec<BlockId> {
+    store.coldest(u64::MAX).iter().map(|block| block.id).collect()
+}
+
+#[tokio::test]
+async fn only_blocks_that_are_unchanged_since_their_choice_are_released() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    for n in 1..=4 {
+        put(&store, n, AckLevel::Durable).await;
+        tokio::time::sleep(TICK).await;
+    }
+    let chosen = store.coldest(u64::MAX);
+    assert_eq!(coldest(&store), [1, 2, 3, 4].map(id), "listing the blocks does not change their order");
+    assert_eq!(store.coldest(BLOCK_BYTES as u64 + 1).len(), 2);
+    drop(hit(&store, 2).await);
+    store.pin(&id(3), Duration::from_secs(600), u64::MAX).unwrap();
+    store.remove(&id(4)).await;
+    put(&store, 4, AckLevel::Durable).await;
+    assert_eq!(
+        chosen.iter().map(|block| store.release_moved(block)).collect::<Vec<_>>(),
+        [true, false, false, false]
+    );
+    assert!(!store.contains(&id(1)).any() && !coldest(&store).contains(&id(3)));
+    store.close().await;
+}
+
+#[tokio::test]
+async fn a_moved_block_keeps_its_rank_and_a_popular_copy_stays_in_memory() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 4);
+    put(&store, 1, AckLevel::Durable).await;
+    let rank = v1::BlockRank { priority: 35, idle_ms: 3_600_000, ..Default::default() };
+    for (n, origin, ack) in
+        [(2, PutOrigin::Move(rank), AckLevel::Durable), (3, PutOrigin::PopularCopy, AckLevel::Host)]
+    {
+        let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
+        slot.copy_from_slice(&payload(n, BLOCK_BYTES));
+        let meta = PutMeta { crc32: crc32fast::hash(&slot), retention: Retention::default(), depth: 0 };
+        store.put_with(id(n), slot, meta, ack, origin, soon()).await.unwrap();
+    }
+    store.flush().await;
+    assert_eq!(coldest(&store), [2, 1].map(id));
+    assert!(store.coldest(0)[0].rank.idle_ms >= rank.idle_ms);
+    assert_eq!((store.contains(&id(3)), store.last_tier().put_bytes), (HOST, BLOCK_BYTES as u64));
+    [1, 3].iter().for_each(|n| store.release_popular_copy(&id(*n)));
+    assert_eq!([1, 3].map(|n| store.contains(&id(n))), [BOTH, Tiers::default()]);
     store.close().await;
 }

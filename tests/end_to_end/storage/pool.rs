@@ -124,10 +124,14 @@ async fn a_quota_applies_to_the_whole_cluster() {
     };
     clients[0].put_namespace(spec).await.expect("the cluster has a leader");
     put_chains(&clients[0], 0..40, AckLevel::Durable).await;
-    wait_until("one node holds the whole quota", async || {
-        (88..=96).contains(&count_stored(&clients[0], 0..40).await)
-    })
-    .await;
+    let on_disks = async || {
+        let mut blocks = 0;
+        for index in 0..3 {
+            blocks += status(&cluster, index).await.0.nvme_blocks;
+        }
+        blocks
+    };
+    wait_until("one writer has the whole quota", async || (88..=96).contains(&on_disks().await)).await;
 
     // A writer on another node takes the quota over, because its blocks are newer.
     let mut seeds = 100..;
@@ -138,10 +142,7 @@ async fn a_quota_applies_to_the_whole_cluster() {
         status(&cluster, 1).await.0.nvme_blocks >= 48
     })
     .await;
-    wait_until("the quota holds", async || {
-        status(&cluster, 0).await.0.nvme_blocks + status(&cluster, 1).await.0.nvme_blocks <= 96
-    })
-    .await;
+    wait_until("the quota holds", async || on_disks().await <= 96).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -26,7 +26,7 @@ use crate::health::{CallOutcome, LateBlock, had_time_to_answer};
 use crate::rpc::{CALL_ATTEMPTS_MAX, ClientState, attempt_deadline};
 use crate::trace;
 use batch::{Batch, PendingBlock};
-use sources::{MeasuredTransfer, PROGRESS_INTERVAL, RoundPlan};
+use sources::{CONNECT_TIMEOUT_WITH_ALTERNATIVES, MeasuredTransfer, PROGRESS_INTERVAL, RoundPlan};
 
 /// Maximum number of portions of one RDMA get that are in flight at a time.
 const PORTIONS_IN_FLIGHT: usize = 2;
@@ -237,7 +237,13 @@ impl ClientState {
         let spec = batch.transfer_spec();
         let Batch { peer, incarnation, mut pending, alternatives } = batch;
         let RoundOptions { urgency, until, is_last, trace } = round;
-        let Some(connection) = peer.connection(&self.config, spec, until).await else {
+        let has_alternatives = !is_last && !alternatives.is_empty();
+        let connect_by = if has_alternatives {
+            until.min(Instant::now() + CONNECT_TIMEOUT_WITH_ALTERNATIVES)
+        } else {
+            until
+        };
+        let Some(connection) = peer.connection(&self.config, spec, connect_by).await else {
             pending.iter_mut().for_each(|block| block.reason = MissReason::Unreachable);
             return pending;
         };
@@ -274,7 +280,7 @@ impl ClientState {
                     outcome = CallOutcome::Timeout;
                     None
                 }
-                () = &mut progress_timer, if !is_last && !alternatives.is_empty() => {
+                () = &mut progress_timer, if has_alternatives => {
                     progress_timer.as_mut().reset(tokio::time::Instant::now() + PROGRESS_INTERVAL);
                     is_abandoned = measured.is_straggling(&alternatives);
                     if is_abandoned { None } else { continue }

@@ -17,6 +17,8 @@ use crate::rpc::ClientState;
 
 /// Interval at which a transfer is compared with the rates of other replicas.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(50);
+/// Time limit for connecting to a node while another one has the blocks too.
+pub(super) const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_millis(250);
 /// Consecutive checks that a transfer must fail before it is abandoned. One can fail because this process was paused.
 const FAILED_CHECKS_MAX: u32 = 2;
 /// Payload of a probe. A smaller one would pass a limited link in one burst.
@@ -58,15 +60,15 @@ impl ClientState {
         let (now, mut known, mut plan) = (Instant::now(), RoundSources::new(), RoundPlan::default());
         let (mut batches, mut probes) = (BTreeMap::new(), BTreeMap::new());
         let mut is_probed: BTreeMap<NodeId, bool> = BTreeMap::new();
-        let draw = self.topology.next_draw();
+        let rotation = self.topology.next_rotation();
         for mut block in pending {
             let mut candidates = block.take_candidates(&replicas[&block.index]);
             let has_candidates = !candidates.is_empty();
             candidates.retain(|replica| {
                 known.entry(replica.node).or_insert_with(|| self.read_source(replica.node, now)).is_some()
             });
-            let rotation = draw % candidates.len().max(1);
-            candidates.rotate_left(rotation);
+            let first = rotation % candidates.len().max(1);
+            candidates.rotate_left(first);
             let state_of =
                 |replica: &Replica| known[&replica.node].as_ref().expect("unreachable nodes were removed");
             let source_of =

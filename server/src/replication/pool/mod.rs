@@ -1,12 +1,12 @@
 //! This node's part in the pool of all stores. [`hearth_pool`] has the decisions; this module connects them to the store
 //! and the network.
 //!
-//! `reports` informs the coordinator and applies the limits of namespaces. `mover` moves cold blocks away, and `incoming`
+//! `reports` informs the coordinator and applies the limits of namespaces. `outgoing` moves cold blocks away, and `incoming`
 //! reserves space for those of other nodes. `popular` keeps copies of blocks that are read often. `service` answers the
 //! calls of other nodes, and `usage` has the figures for operators.
 
 mod incoming;
-mod mover;
+mod outgoing;
 mod popular;
 mod reports;
 mod service;
@@ -58,6 +58,8 @@ pub(crate) struct Pool {
     limits: Mutex<BTreeMap<NamespaceId, NamespaceLimits>>,
     /// Set once the store has its pins. Before, a quota could evict pinned blocks.
     has_pins: AtomicBool,
+    /// The rank of the next victim when the store was last asked. Lookups use it, so that they never wait for an eviction.
+    known_lowest: Mutex<Option<v1::BlockRank>>,
     /// Targets that did not answer, with the time of the failure.
     unreachable: Mutex<BTreeMap<u64, Instant>>,
     incoming: Mutex<IncomingMoves>,
@@ -67,7 +69,7 @@ pub(crate) struct Pool {
     rate_limiter: Mutex<RateLimiter>,
     /// Number of blocks that clients have read over the network.
     remote_reads: AtomicU64,
-    /// Wakes the mover.
+    /// Wakes the task that moves blocks.
     changed: Notify,
     channels: Mutex<BTreeMap<String, Channel>>,
     peers: BlockPeers,
@@ -94,6 +96,7 @@ impl Pool {
             coordinator: Mutex::default(),
             limits: Mutex::default(),
             has_pins: AtomicBool::new(false),
+            known_lowest: Mutex::default(),
             unreachable: Mutex::default(),
             incoming: Mutex::default(),
             popular: PopularCopies::new(),
@@ -144,16 +147,14 @@ impl Pool {
 
     /// Returns the nodes for the part of a put that would evict blocks here. Empty if the put fits, or if no other node
     /// has less valuable blocks.
-    pub(crate) fn overflow(&self, put_bytes: u64) -> Vec<v1::PutOverflow> {
-        if self.with_member(|member, space, now| member.excess_bytes(put_bytes, space, now)) == 0 {
-            return Vec::new();
-        }
+    pub(crate) fn overflow(&self, namespace: NamespaceId, put_bytes: u64) -> Vec<v1::PutOverflow> {
         let new_block = v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() };
-        let lowest = self.lowest_rank().unwrap_or(new_block);
+        let lowest = lock(&self.known_lowest).unwrap_or(new_block);
         // The put may have to be durable.
         let is_allowed = |target: &v1::NodeSpace| target.is_durable || !self.store.has_nvme();
-        let parts = self
-            .with_member(|member, space, now| member.overflow(put_bytes, space, &lowest, is_allowed, now));
+        let parts = self.with_member(|member, space, now| {
+            member.overflow((namespace, put_bytes), space, &lowest, is_allowed, now)
+        });
         self.usage.overflow_bytes.add(parts.iter().map(|part| part.bytes).sum());
         parts
     }
@@ -168,7 +169,9 @@ impl Pool {
     }
 
     fn lowest_rank(&self) -> Option<v1::BlockRank> {
-        self.store.coldest(0).first().map(|block| block.rank)
+        let lowest = self.store.coldest(0).first().map(|block| block.rank);
+        *lock(&self.known_lowest) = lowest;
+        lowest
     }
 
     /// Describes this node to others.

@@ -1,8 +1,8 @@
 //! Additional copies of popular blocks, in the memory of the nodes whose clients read them.
 //!
 //! A node requests a copy when its clients look up a remote block repeatedly. The node with the block sends it only if the
-//! block is in fact read often, so copies cost less traffic than they save. They are not written to disk and so take
-//! nothing from the pool's capacity. A copy is removed when it is no longer looked up, unless it has become the last one.
+//! block is in fact read often, so copies cost less traffic than they save. They are not written to
+//! disk. A copy is removed when it is no longer looked up, unless it has become the last one.
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
+use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, v1};
 use hearth_server_common::run_blocking;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
@@ -29,8 +30,9 @@ const COUNTERS: usize = 1 << 18;
 const COOL_DOWN: Duration = Duration::from_secs(30);
 /// Interval at which the copies are reviewed, and their uses are passed to the nodes with the original blocks.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
-/// Copies may displace 1/N of the arena, where N is this value. Beyond that they take only free memory.
-const ARENA_DIVISOR: u64 = 4;
+/// Copies may displace 1/N of the arena, where N is the first value, or the second one if the arena is the last tier.
+/// Beyond that they take only free memory.
+const ARENA_DIVISORS: (u64, u64) = (4, 32);
 /// Time limit of one request for copies. The next lookups request the rest.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Requests that a node serves at a time. Further ones are refused, and find the new copies later.
@@ -40,8 +42,8 @@ const IN_FLIGHT_MAX: usize = 4;
 
 /// The copies on this node, and the counters that decide about them.
 pub(super) struct PopularCopies {
-    reads: BlockCounters,
-    lookups: BlockCounters,
+    reads: PopularityCounters,
+    lookups: PopularityCounters,
     /// The time of the last lookup of each copy.
     copies: Mutex<FxHashMap<BlockId, Instant>>,
     /// The next request. A later lookup replaces it.
@@ -53,13 +55,13 @@ pub(super) struct PopularCopies {
 }
 
 /// Approximate counts of blocks. Blocks may share a counter, which costs at most a needless copy.
-struct BlockCounters(Box<[AtomicU8]>);
+struct PopularityCounters(Box<[AtomicU8]>);
 
 impl PopularCopies {
     pub(super) fn new() -> Self {
         Self {
-            reads: BlockCounters::new(),
-            lookups: BlockCounters::new(),
+            reads: PopularityCounters::new(),
+            lookups: PopularityCounters::new(),
             copies: Mutex::default(),
             wanted: Mutex::default(),
             has_wanted: Notify::new(),
@@ -91,12 +93,12 @@ impl Pool {
             let id = BlockId { namespace, key };
             match replicas.first() {
                 Some(first) if first.node_id == own => {
-                    drop(copies.get_mut(&id).map(|used_at| *used_at = now))
+                    copies.entry(id).and_modify(|used_at| *used_at = now);
                 }
                 Some(_) if self.is_enabled && popular.lookups.increment(&id) >= LOOKUPS_MIN => {
                     // Any replica may be asked, so that new copies serve further ones.
-                    let draw = self.started_at.elapsed().subsec_micros() as usize;
-                    let source = *source.get_or_insert_with(|| replicas[draw % replicas.len()].node_id);
+                    let choice = self.started_at.elapsed().subsec_micros() as usize;
+                    let source = *source.get_or_insert_with(|| replicas[choice % replicas.len()].node_id);
                     if wanted.len() < CALL_BLOCKS_MAX
                         && replicas.iter().any(|replica| replica.node_id == source)
                     {
@@ -111,6 +113,12 @@ impl Pool {
             *lock(&popular.wanted) = Some((NodeId(source), wanted));
             popular.has_wanted.notify_one();
         }
+    }
+
+    /// Whether a block is only an additional copy here. It is not pinned, or a pinned prompt would stay on every host.
+    pub(crate) fn is_popular_copy(&self, id: &BlockId) -> bool {
+        let is_copy = self.popular.is_requested(id) || lock(&self.popular.copies).contains_key(id);
+        is_copy && !self.store.contains(id).nvme
     }
 
     /// The payload bytes of the copies on this node.
@@ -131,11 +139,11 @@ impl Pool {
             }
             *lock(&self.popular.requested) = ids.iter().copied().collect();
             self.send_request(source, &ids, bytes_max, REQUEST_TIMEOUT).await;
-            lock(&self.popular.requested).clear();
             let arrived =
                 ids.into_iter().filter(|id| self.store.contains(id).any()).map(|id| (id, Instant::now()));
             let arrived: Vec<_> = arrived.collect();
             lock(&self.popular.copies).extend(arrived);
+            lock(&self.popular.requested).clear();
         }
     }
 
@@ -146,7 +154,7 @@ impl Pool {
         }
         let stats = self.store.stats();
         let free_bytes = stats.host_capacity_bytes.saturating_sub(stats.host_used_bytes);
-        (stats.host_capacity_bytes / ARENA_DIVISOR)
+        (stats.host_capacity_bytes / if self.store.has_nvme() { ARENA_DIVISORS.0 } else { ARENA_DIVISORS.1 })
             .saturating_sub(self.popular_copy_bytes())
             .max(free_bytes / 2)
     }
@@ -213,9 +221,9 @@ impl Pool {
                 pool.remove_cold_copies()
             });
             // The copies receive the reads, so the original blocks would otherwise appear unused and be evicted.
-            for (holder, ids) in used.await {
+            for (node, ids) in used.await {
                 for ids in ids.chunks(CALL_BLOCKS_MAX) {
-                    self.send_request(holder, ids, 0, CALL_TIMEOUT).await;
+                    self.send_request(node, ids, 0, CALL_TIMEOUT).await;
                 }
             }
         }
@@ -227,30 +235,36 @@ impl Pool {
         let (ids, used_at): (Vec<BlockId>, Vec<Instant>) = lock(&self.popular.copies).iter().unzip();
         let (own, policy) = (self.cluster.node_id(), self.cluster.replication_policy());
         let mut used: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
+        let mut ordinary = Vec::new();
         self.cluster.for_each_block_copies(&ids, |at, copies| {
             let (id, here) = (&ids[at], self.store.contains(&ids[at]));
             let others = || copies.iter().filter(|copy| copy.node != own);
             // In a cluster without disks, the copy may count as a replica.
             let needed = if self.store.has_nvme() { 1 } else { policy.replicas_of(id.namespace) };
-            if here.nvme || !here.host || others().count() < needed {
+            // Of several copies in memory without an original on disk, the node with the lowest id writes its own.
+            let counts = |copy: &&NodeReplica| copy.nvme || copy.node < own || !self.store.has_nvme();
+            if here.nvme || !here.host || others().filter(counts).count() < needed {
                 self.store.write_to_nvme(id);
+                ordinary.push(*id);
             } else if used_at[at].elapsed() >= COOL_DOWN {
                 self.store.release_popular_copy(id);
             } else {
                 let is_recent = used_at[at].elapsed() < 2 * REVIEW_INTERVAL;
                 let has_durable = others().any(|copy| copy.nvme);
-                let holders = others()
+                let originals = others()
                     .filter(|copy| is_recent && copy.nvme == has_durable)
                     .take(policy.replicas_of(id.namespace));
-                return holders.for_each(|holder| used.entry(holder.node).or_default().push(*id));
+                return originals.for_each(|copy| used.entry(copy.node).or_default().push(*id));
             }
             lock(&self.popular.copies).remove(id);
         });
+        // They receive their pins now.
+        self.cluster.blocks_stored(&ordinary);
         used
     }
 }
 
-impl BlockCounters {
+impl PopularityCounters {
     fn new() -> Self {
         Self((0..COUNTERS).map(|_| AtomicU8::new(0)).collect())
     }

@@ -52,7 +52,8 @@ impl v1::pool_server::Pool for PoolService {
             (node.zone, node.control_address, node.data_address);
         report.namespaces.truncate(REPORT_ENTRIES_MAX);
         report.unreachable_node_ids.truncate(REPORT_ENTRIES_MAX);
-        Ok(Response::new(self.0.coordinate(report)))
+        let pool = Arc::clone(&self.0);
+        Ok(Response::new(run_blocking(move || pool.coordinate(report)).await))
     }
 
     async fn offer_blocks(

@@ -10,6 +10,10 @@ use super::{CandidateState, EvictionCandidates, Tick};
 /// Number of candidates after which a new bucket begins. They are read and sorted together.
 const BUCKET_LEN: usize = 512;
 
+/// Number of sorted candidates above which an insertion is too slow. Blocks that other nodes move here may all be older
+/// than the newest sorted one.
+const SORTED_LEN_MAX: usize = 8 * BUCKET_LEN;
+
 /// The time, and the inverted depth: the deepest of simultaneous candidates is first.
 type Rank = (Tick, u16);
 
@@ -47,6 +51,9 @@ impl<H: Copy + Ord> RecencyQueue<H> {
     pub(super) fn push(&mut self, candidate: H, queued_at: Tick, depth: u16) {
         self.len += 1;
         let rank = (queued_at, u16::MAX - depth);
+        if self.sorted.len() > SORTED_LEN_MAX {
+            self.unsort_newest();
+        }
         if self.sorted.first().is_some_and(|(newest, _)| rank <= *newest) {
             let at = self.sorted.partition_point(|(other, _)| *other > rank);
             return self.sorted.insert(at, (rank, candidate));
@@ -120,6 +127,16 @@ impl<H: Copy + Ord> RecencyQueue<H> {
     /// Moves the scan to the next candidate. Removing the current one has the same effect.
     pub(super) fn skip_scanned(&mut self) {
         self.scan.index += 1;
+    }
+
+    /// Returns the newer half of the sorted candidates to a bucket.
+    fn unsort_newest(&mut self) {
+        let count = self.sorted.len() / 2;
+        let ((start, _), _) = self.sorted[count - 1];
+        self.buckets
+            .entry(start)
+            .or_default()
+            .extend(self.sorted.drain(..count).map(|(_, candidate)| candidate));
     }
 
     fn sort_bucket(&mut self, candidates: &impl EvictionCandidates<H>) -> Option<()> {

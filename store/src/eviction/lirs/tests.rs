@@ -154,6 +154,15 @@ fn the_tail_of_a_chain_is_evicted_before_its_head_even_if_the_blocks_arrive_slow
 }
 
 #[test]
+fn many_blocks_that_are_older_than_the_front_keep_their_order() {
+    let mut tier = TestTier::new(100_000);
+    [0, 50_000].into_iter().for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
+    assert_eq!(tier.evict(Tick(60_000)), Some(0));
+    (1..20_000).for_each(|block| tier.insert(block, DEFAULT, protected_at(Tick(block)), 0));
+    assert!(evict_all(&mut tier, Tick(60_000)).into_iter().eq((1..20_000).chain([50_000])));
+}
+
+#[test]
 fn lower_priorities_and_demoted_blocks_are_evicted_first() {
     let mut tier = TestTier::new(100);
     let priority = |level| EffectivePriority { level: PriorityLevel::from_bits(level), until_us: None };

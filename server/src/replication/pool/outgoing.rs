@@ -1,15 +1,17 @@
 //! Moves the coldest blocks of this node to others while it lacks free space, one piece at a time.
 //!
-//! Reads have priority: the disk serves the reads of a move last, and the mover pauses after each transfer during which
+//! Reads have priority: the disk serves the reads of a move last, and a move pauses after each transfer during which
 //! clients have read from this node over the network.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
+use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::NodeReplica;
-use hearth_pool::{MoveSource, Release, move_blocks};
+use hearth_pool::{MoveSource, ReleaseOutcome, move_blocks};
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_server_common::run_blocking;
 use hearth_store::{ColdBlock, EvictionReason};
@@ -18,10 +20,10 @@ use super::{CALL_TIMEOUT, Pool, block_identity, lock};
 use crate::replication::copy::send_copy;
 
 /// Payload bytes and blocks that are in flight at a time. They occupy the arenas of both nodes.
-const WINDOW_BYTES_MAX: u64 = 64 << 20;
+const WINDOW_BYTES_MAX: u64 = 256 << 20;
 const WINDOW_BLOCKS_MAX: usize = 64;
 /// Time limit for the blocks of one window.
-const WINDOW_TIMEOUT: Duration = Duration::from_secs(5);
+const WINDOW_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause for reads lasts this many times as long as the transfer before it.
 const YIELD_FACTOR: u32 = 3;
 /// Longest wait for the directory to list the copies, and the interval at which it is checked.
@@ -33,7 +35,7 @@ const LISTING_GRACE: Duration = Duration::from_millis(100);
 const IDLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// One move, with its target.
-struct Move<'a> {
+struct OutgoingMove<'a> {
     pool: &'a Pool,
     target: v1::NodeSpace,
     /// The latest space of the target, if it has accepted blocks and answered every call.
@@ -56,31 +58,21 @@ impl Pool {
         }
     }
 
-    /// Chooses the next blocks and their target. Releases those among them that other nodes have too.
+    /// Chooses the next blocks and their target.
     fn choose_piece(&self, bytes: u64) -> Option<(v1::NodeSpace, Vec<ColdBlock>)> {
         let lowest = self.lowest_rank()?;
         self.with_member(|member, _, _| member.target_for(&lowest, |_| true).map(drop))?;
         let (mut piece, policy) = (self.store.coldest(bytes), self.cluster.replication_policy());
-        let (own, mut holders) = (self.cluster.node_id(), Vec::new());
-        self.cluster.for_each_block_copies(&ids_of(&piece), |_, copies| {
-            let is_equivalent =
-                |copy: &&NodeReplica| copy.node != own && (copy.nvme || !self.store.has_nvme());
-            holders.push(copies.iter().filter(is_equivalent).map(|copy| copy.node).collect::<Vec<_>>());
-        });
-        // The nodes with the lowest ids keep their copies. Otherwise two nodes could each rely on the copy of the other.
-        let mut keepers = holders.iter().map(|nodes| nodes.iter().filter(|node| **node < own).count());
-        piece.retain(|block| {
-            let is_surplus = keepers.next() >= Some(policy.replicas_of(block.id.namespace));
-            !(is_surplus && self.store.release_moved(block))
-        });
+        self.release_surplus(&mut piece, &policy);
         // Replicas are in different zones, and stay so if each moves within its own.
         let is_replicated = |block: &ColdBlock| policy.replicas_of(block.id.namespace) > 1;
-        let first = *piece.first()?;
         let (target, is_near, mut usable_bytes) = self.with_member(|member, _, _| {
             let is_near = |target: &v1::NodeSpace| target.zone == member.zone();
-            let target =
-                member.target_for(&first.rank, |target| is_near(target) || !is_replicated(&first))?;
-            Some((target.clone(), is_near(target), member.usable_bytes(target, &first.rank)))
+            piece.iter().find_map(|first| {
+                let target =
+                    member.target_for(&first.rank, |target| is_near(target) || !is_replicated(first))?;
+                Some((target.clone(), is_near(target), member.usable_bytes(target, &first.rank)))
+            })
         })?;
         piece.retain(|block| is_near || !is_replicated(block));
         let fits = |block: &&ColdBlock| {
@@ -90,10 +82,30 @@ impl Pool {
         Some((target, piece))
     }
 
+    /// Releases the blocks that enough other nodes keep, and removes them from `piece`.
+    fn release_surplus(&self, piece: &mut Vec<ColdBlock>, policy: &ReplicationPolicy) {
+        // Only nodes with lower ids count. Otherwise two nodes could each rely on the copy of the other.
+        let own = self.cluster.node_id().0;
+        let nodes = self.cluster.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
+        let counted: BTreeSet<u64> = nodes.map(|node| node.node_id).filter(|id| *id < own).collect();
+        let is_equivalent =
+            |copy: &&NodeReplica| counted.contains(&copy.node.0) && (copy.nvme || !self.store.has_nvme());
+        let mut counts = Vec::new();
+        self.cluster.for_each_block_copies(&ids_of(piece), |_, copies| {
+            counts.push(copies.iter().filter(is_equivalent).count())
+        });
+        let mut counts = counts.into_iter();
+        piece.retain(|block| {
+            let is_surplus = counts.next() >= Some(policy.replicas_of(block.id.namespace))
+                && !self.is_moving_in(&block.id);
+            !(is_surplus && self.store.release_moved(block))
+        });
+    }
+
     async fn move_piece(&self, target: v1::NodeSpace, piece: Vec<ColdBlock>) {
-        let mut source = Move { pool: self, target, answer: None, has_failed: false };
+        let mut source = OutgoingMove { pool: self, target, answer: None, has_failed: false };
         let released = move_blocks(&mut source, piece).await;
-        let Move { target: v1::NodeSpace { node_id, .. }, answer, has_failed, .. } = source;
+        let OutgoingMove { target: v1::NodeSpace { node_id, .. }, answer, has_failed, .. } = source;
         tracing::debug!(node = node_id, blocks = released.len(), has_failed, "moved blocks to another node");
         if has_failed {
             lock(&self.unreachable).insert(node_id, Instant::now());
@@ -104,7 +116,7 @@ impl Pool {
     }
 }
 
-impl Move<'_> {
+impl OutgoingMove<'_> {
     async fn copy_block(
         &self,
         block: &ColdBlock,
@@ -119,7 +131,7 @@ impl Move<'_> {
     }
 }
 
-impl MoveSource for Move<'_> {
+impl MoveSource for OutgoingMove<'_> {
     type Block = ColdBlock;
 
     async fn offer(&mut self, blocks: &[ColdBlock]) -> Option<Vec<bool>> {
@@ -191,11 +203,11 @@ impl MoveSource for Move<'_> {
         }
     }
 
-    fn release(&mut self, block: &ColdBlock) -> Release {
+    fn release(&mut self, block: &ColdBlock) -> ReleaseOutcome {
         match self.pool.store.release_moved(block) {
-            true => Release::Released,
-            false if self.pool.store.contains(&block.id).any() => Release::Kept,
-            false => Release::Missing,
+            true => ReleaseOutcome::Released,
+            false if self.pool.store.contains(&block.id).any() => ReleaseOutcome::Kept,
+            false => ReleaseOutcome::Missing,
         }
     }
 
