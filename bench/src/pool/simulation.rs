@@ -85,7 +85,6 @@ impl SimulatedPool<'_> {
             (NamespaceId::DEFAULT, new_blocks * BLOCK_BYTES),
             node.space(),
             &lowest,
-            |_| true,
             now,
         );
         let elsewhere: Vec<usize> = overflow

@@ -26,7 +26,7 @@ pub(crate) enum NamespaceCommand {
 pub(crate) struct NamespacePutArgs {
     /// Name of the namespace: 1 to 64 letters, digits, '-', '_' or '.'.
     pub(crate) name: String,
-    /// Storage quota over all nodes, including replicas; 0 is unlimited. Each node enforces its share by capacity.
+    /// Storage quota over all nodes, including replicas; 0 is unlimited.
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
     pub(crate) quota: Option<u64>,
     /// Storage up to which other namespaces cannot displace the blocks of this one.

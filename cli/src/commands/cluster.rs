@@ -204,7 +204,7 @@ fn status_tables(
         groups.entry(group.group_id).or_default().push(group);
     }
     output::print_table(
-        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS"],
+        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNER COUNT", "BLOCKS"],
         groups.values().filter_map(|views| {
             let group = views
                 .iter()
@@ -219,7 +219,7 @@ fn status_tables(
                 lag.to_string(),
                 format!("{:?}", group.voters),
                 group.learners.len().to_string(),
-                if group.group_id == 0 { String::new() } else { group.blocks.to_string() },
+                if group.group_id == 0 { "-".into() } else { group.blocks.to_string() },
             ])
         }),
     );

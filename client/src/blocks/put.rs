@@ -176,7 +176,8 @@ impl ClientState {
         put.complete_stored(&found, targets, unstored, done).await;
         if !lookup.overflow.is_empty() {
             let slow_nodes = self.topology.slow_nodes(Instant::now());
-            lookup.overflow.retain(|part| !slow_nodes.contains(&part.node_id));
+            let can_store = |node| put.ack == AckLevel::Host || self.topology.has_disk(NodeId(node));
+            lookup.overflow.retain(|part| !slow_nodes.contains(&part.node_id) && can_store(part.node_id));
         }
         // Only the first target knows its own space.
         if !lookup.overflow.is_empty()
@@ -284,12 +285,17 @@ impl PutCall<'_> {
         }
         // Half of the time remains for the first target, which stores every block by evicting others.
         let limited = Self { deadline: attempt_deadline(self.deadline, 2), ..*self };
-        for (peer, mut blocks) in parts.into_iter().rev() {
-            if !blocks.is_empty() && Instant::now() < limited.deadline && peer.admits(Instant::now()) {
-                limited.send(peer, &mut blocks, 2, done).await;
+        // Nodes without blocks of their own come last. They take those that another node has not stored.
+        let (spare, assigned): (Vec<_>, Vec<_>) =
+            parts.into_iter().partition(|(_, blocks)| blocks.is_empty());
+        let mut left = UnstoredBlocks::new();
+        for (peer, blocks) in assigned.into_iter().rev().chain(spare) {
+            left.extend(blocks);
+            if !left.is_empty() && Instant::now() < limited.deadline && peer.admits(Instant::now()) {
+                limited.send(peer, &mut left, 2, done).await;
             }
-            unstored.extend(blocks);
         }
+        unstored.extend(left);
     }
 
     /// Sends the remaining blocks to one node, the first of `tries` nodes. After an RDMA failure, the put is repeated

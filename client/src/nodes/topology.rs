@@ -183,6 +183,12 @@ impl Topology {
         slow.map(|(id, ..)| *id).take(SLOW_NODES_MAX).collect()
     }
 
+    /// Whether a node is known to have a durable tier.
+    pub(crate) fn has_disk(&self, node: NodeId) -> bool {
+        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        known.nodes.get(&node).is_some_and(|node| node.description.nvme_capacity_bytes > 0)
+    }
+
     /// Whether the cluster has other nodes to which a block could move.
     pub(crate) fn has_several_nodes(&self) -> bool {
         self.known.read().unwrap_or_else(PoisonError::into_inner).nodes.len() > 1

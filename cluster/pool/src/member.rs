@@ -18,6 +18,8 @@ const HEADROOM_DIVISOR: u64 = 32;
 const HEADROOM_BYTES_MAX: u64 = 64 << 30;
 /// The headroom is no larger than the recent puts, so a node without writers offers all of its space.
 const PUT_HALF_LIFE: Duration = Duration::from_secs(30);
+/// Half-life of a sum that is about the puts during one short move.
+const BURST_HALF_LIFE: Duration = Duration::from_millis(350);
 /// Half-life of the puts from which the turnover of a node follows. It covers many sessions, whose bursts even out.
 const TURNOVER_HALF_LIFE: Duration = Duration::from_secs(3_600);
 /// A node is busier than another if its turnover is higher by this factor.
@@ -46,6 +48,7 @@ pub struct TierSpace {
 pub struct PoolMember {
     zone: String,
     recent_put_bytes: DecayingSum,
+    burst_bytes: DecayingSum,
     /// The puts of a longer time, divided by the capacity.
     turnover: f64,
     long_term_put_bytes: DecayingSum,
@@ -63,6 +66,7 @@ impl PoolMember {
         Self {
             zone,
             recent_put_bytes: DecayingSum::new(PUT_HALF_LIFE),
+            burst_bytes: DecayingSum::new(BURST_HALF_LIFE),
             turnover: 0.0,
             long_term_put_bytes: DecayingSum::new(TURNOVER_HALF_LIFE),
             movable_bytes: 0,
@@ -81,6 +85,7 @@ impl PoolMember {
         self.long_term_put_bytes.add(bytes, now);
         self.turnover = self.long_term_put_bytes.value(now) / space.capacity_bytes.max(1) as f64;
         self.recent_put_bytes.add(bytes, now);
+        self.burst_bytes.add(bytes, now);
         self.movable_bytes = self.movable_bytes.saturating_add(bytes).min(4 * HEADROOM_BYTES_MAX);
     }
 
@@ -116,7 +121,12 @@ impl PoolMember {
 
     /// The payload bytes that the next move should have; zero if the node has enough space or no target.
     pub fn bytes_to_move(&self, space: TierSpace, now: Duration) -> u64 {
-        let headroom_bytes = self.headroom_bytes(space, now);
+        let mut headroom_bytes = self.headroom_bytes(space, now);
+        // A small node needs more to outlast a move. That costs no capacity while a less busy node has free space.
+        if self.targets.iter().any(|target| has_free_space(target) && self.is_busier_than(target)) {
+            headroom_bytes =
+                headroom_bytes.max((self.burst_bytes.value(now) as u64).min(space.capacity_bytes / 4));
+        }
         if space.free_bytes >= headroom_bytes || self.targets.is_empty() {
             return 0;
         }
@@ -136,12 +146,12 @@ impl PoolMember {
     }
 
     /// Assigns the part of a put that would cause evictions here to other nodes. `lowest` is the rank of the next victim.
+    /// Further nodes that could take blocks follow with zero bytes, in case one fails.
     pub fn overflow(
         &mut self,
         (namespace, put_bytes): (NamespaceId, u64),
         space: TierSpace,
         lowest: &BlockRank,
-        is_allowed: impl Fn(&NodeSpace) -> bool,
         now: Duration,
     ) -> Vec<PutOverflow> {
         // A quarter of the headroom stays free for concurrent puts.
@@ -155,12 +165,12 @@ impl PoolMember {
             free_bytes: target.free_bytes.saturating_sub(assigned(target.node_id)),
             ..target.clone()
         };
-        let mut targets: Vec<NodeSpace> =
-            self.targets.iter().filter(|target| is_allowed(target)).map(remaining).collect();
+        let mut targets: Vec<NodeSpace> = self.targets.iter().map(remaining).collect();
         targets.sort_by_cached_key(|target| target_order(target, &self.zone));
         for target in targets {
-            let bytes = self.usable_bytes(&target, lowest).min(left_bytes);
-            if bytes > 0 {
+            let usable_bytes = self.usable_bytes(&target, lowest);
+            let bytes = usable_bytes.min(left_bytes);
+            if usable_bytes > 0 {
                 *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
                 parts.push(PutOverflow { node_id: target.node_id, bytes });
                 left_bytes -= bytes;
@@ -172,13 +182,17 @@ impl PoolMember {
     /// Estimates how many bytes of blocks with this rank a target can take. Free space is used up first, because other nodes
     /// may have some too. Of a full node only the next victim is known, and the blocks after it are assumed to be similar.
     pub fn usable_bytes(&self, target: &NodeSpace, rank: &BlockRank) -> u64 {
-        let factor = if self.turnover > BUSIER_FACTOR * target.turnover { 1 } else { EQUAL_LOAD_AGE_FACTOR };
+        let factor = if self.is_busier_than(target) { 1 } else { EQUAL_LOAD_AGE_FACTOR };
         let rank = BlockRank { idle_ms: rank.idle_ms.saturating_mul(factor), ..*rank };
         match target.lowest {
             _ if has_free_space(target) => target.free_bytes,
             Some(lowest) if is_clearly_below(&lowest, &rank) => target.capacity_bytes / DISPLACED_DIVISOR,
             _ => 0,
         }
+    }
+
+    fn is_busier_than(&self, target: &NodeSpace) -> bool {
+        self.turnover > BUSIER_FACTOR * target.turnover
     }
 
     fn headroom_bytes(&self, space: TierSpace, now: Duration) -> u64 {
@@ -193,11 +207,17 @@ pub(crate) fn has_free_space(node: &NodeSpace) -> bool {
     node.free_bytes > (node.capacity_bytes / 64).min(HEADROOM_BYTES_MAX / 64)
 }
 
-/// Sorts targets, the best first: those with free space, then those in `zone`, then the least valuable blocks.
+/// Sorts targets, the best first: those with free space, disks before memory; then those in `zone`, then the least valuable blocks.
 pub(crate) fn target_order(target: &NodeSpace, zone: &str) -> impl Ord + use<> {
     let is_full = !has_free_space(target);
     let victim = target.lowest.as_ref().filter(|_| is_full).map(eviction_order);
-    (is_full, target.zone != zone, victim, std::cmp::Reverse(target.free_bytes))
+    (
+        is_full,
+        !is_full && !target.is_durable,
+        target.zone != zone,
+        victim,
+        std::cmp::Reverse(target.free_bytes),
+    )
 }
 
 /// Whether a node exists only to vote: it has no disk, and its memory is tiny beside the largest node, whose memory and
@@ -240,7 +260,8 @@ pub(crate) mod tests {
     #[test]
     fn only_a_node_with_writers_keeps_space_free() {
         let member = writer(vec![node(2, 800, 0)]);
-        assert_eq!([100, 99].map(|free| member.bytes_to_move(space(free), NOW)), [0, 51]);
+        assert_eq!(member.bytes_to_move(space(700), NOW), 500, "during a burst of puts");
+        assert_eq!([100, 99].map(|free| member.bytes_to_move(space(free), Duration::from_secs(9))), [0, 51]);
         assert_eq!(member.offered_bytes(space(500), NOW), 300);
         let later = Duration::from_secs(3_600);
         assert_eq!(
@@ -287,16 +308,15 @@ pub(crate) mod tests {
     fn a_put_overflows_only_with_what_does_not_fit() {
         let mut member = writer(vec![node(2, 300, 0), node(3, 200, 0), node(4, 0, 100)]);
         let mut overflow = |bytes, free| -> Vec<_> {
-            let parts =
-                member.overflow((NamespaceId::DEFAULT, bytes), space(free), &idle(100), |_| true, NOW);
+            let parts = member.overflow((NamespaceId::DEFAULT, bytes), space(free), &idle(100), NOW);
             parts.iter().map(|part| (part.node_id, part.bytes)).collect()
         };
         assert_eq!(overflow(100, 125), []);
         assert_eq!(overflow(500, 125), [(2, 300), (3, 100)]);
         assert_eq!(overflow(500, 0), [(3, 100)], "the space is assigned once");
         assert_eq!(
-            member.overflow((NamespaceId(7), 300), space(0), &idle(100), |_| true, NOW).len(),
-            1,
+            member.overflow((NamespaceId(7), 300), space(0), &idle(100), NOW)[0].bytes,
+            300,
             "INV-TENANT"
         );
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
-use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, v1};
@@ -85,7 +85,10 @@ impl Directory for DirectoryService {
         if precedes_put {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
             let block_bytes = (request.put_bytes / keys.len() as u64).min(BLOCK_BYTES_MAX as u64);
-            overflow = self.pool.overflow(namespace, block_bytes * new_blocks);
+            // The pool counts records, which have up to a sector more than the payloads that the client counts.
+            let record_bytes = block_bytes + SECTOR_BYTES as u64;
+            overflow = self.pool.overflow(namespace, record_bytes * new_blocks);
+            overflow.iter_mut().for_each(|part| part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes);
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
             let outcome = self.outcome(namespace, &keys, &blocks);

@@ -36,10 +36,15 @@ impl PreallocationLimits {
         Self { bytes_max, tier_divisor: PREALLOCATED_TIER_DIVISOR, slots_min: PREALLOCATED_SLOTS_MIN }
     }
 
+    /// The bytes that preallocated slots may take of a tier.
+    pub(crate) fn bytes_of(&self, tier_bytes: u64) -> u64 {
+        self.bytes_max.min(tier_bytes / self.tier_divisor)
+    }
+
     /// The number of slots to preallocate for records of `sectors`, in a tier of `tier_bytes` with
     /// `size_count` record sizes in use. Zero if it would be below the minimum.
     pub(crate) fn target(&self, sectors: u32, tier_bytes: u64, size_count: usize) -> usize {
-        let bytes = self.bytes_max.min(tier_bytes / self.tier_divisor) / size_count as u64;
+        let bytes = self.bytes_of(tier_bytes) / size_count as u64;
         let slots = bytes / (u64::from(sectors) * SECTOR_BYTES as u64);
         let slots = usize::try_from(slots).unwrap_or(usize::MAX).min(PREALLOCATED_SLOTS_MAX);
         if slots < self.slots_min { 0 } else { slots }

@@ -4,6 +4,7 @@
 
 use std::ops::ControlFlow;
 
+use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Generation, NamespaceId, v1};
 
 use super::{Store, put};
@@ -57,17 +58,24 @@ impl Store {
     /// The space of the last tier. Takes a few locks and no time that grows with the store.
     pub fn last_tier(&self) -> LastTier {
         let (core, counters) = (self.core(), &self.core().counters);
-        let (capacity_bytes, pending_bytes) = match &core.nvme {
-            Some(nvme) => (nvme.volume.capacity_bytes(), lock(&nvme.pending_writes).record_bytes()),
-            None => (core.arena.len_bytes(), 0),
-        };
+        let (mut capacity_bytes, mut waiting_bytes, mut preallocating_bytes) = (core.arena.len_bytes(), 0, 0);
+        if let Some(nvme) = &core.nvme {
+            capacity_bytes = nvme.volume.capacity_bytes();
+            // Writes that have begun have their slots.
+            let in_flight_bytes = lock(&nvme.write_queue).in_flight_bytes();
+            waiting_bytes = lock(&nvme.pending_writes).record_bytes().saturating_sub(in_flight_bytes);
+            let preallocated_bytes = lock(&nvme.preallocated).sectors() * SECTOR_BYTES as u64;
+            preallocating_bytes =
+                nvme.preallocation_limits.bytes_of(capacity_bytes).saturating_sub(preallocated_bytes);
+        }
         let was_full = core.clock.now_us() < counters.full_at_us.value() + FULL_US;
-        let usable_bytes = if was_full { counters.full_bytes.value() } else { capacity_bytes };
+        let usable_bytes =
+            if was_full { counters.full_bytes.value() } else { capacity_bytes - preallocating_bytes };
         let used_bytes = core.last_tier_used_bytes();
         LastTier {
             capacity_bytes,
             used_bytes,
-            free_bytes: usable_bytes.saturating_sub(used_bytes + pending_bytes),
+            free_bytes: usable_bytes.saturating_sub(used_bytes + waiting_bytes),
             put_bytes: counters.client_put_bytes.value(),
             evictions: counters.evictions_for_space.value(),
             evicted_idle_ms: counters.evicted_idle_ms.value(),

@@ -150,11 +150,8 @@ impl Pool {
     pub(crate) fn overflow(&self, namespace: NamespaceId, put_bytes: u64) -> Vec<v1::PutOverflow> {
         let new_block = v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() };
         let lowest = lock(&self.known_lowest).unwrap_or(new_block);
-        // The put may have to be durable.
-        let is_allowed = |target: &v1::NodeSpace| target.is_durable || !self.store.has_nvme();
-        let parts = self.with_member(|member, space, now| {
-            member.overflow((namespace, put_bytes), space, &lowest, is_allowed, now)
-        });
+        let parts = self
+            .with_member(|member, space, now| member.overflow((namespace, put_bytes), space, &lowest, now));
         self.usage.overflow_bytes.add(parts.iter().map(|part| part.bytes).sum());
         parts
     }

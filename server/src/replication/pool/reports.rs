@@ -29,10 +29,10 @@ impl Pool {
                 self.send_report(report).await.unwrap_or_default();
             let pool = Arc::clone(self);
             run_blocking(move || {
-                pool.record_evictions();
                 pool.with_member(|member, _, _| {
                     member.set_targets(if pool.is_enabled { targets } else { Vec::new() })
                 });
+                pool.record_evictions();
                 pool.apply_shares(&shares);
             })
             .await;

@@ -70,6 +70,11 @@ impl WriteQueue {
         }
     }
 
+    /// The bytes of the records that are being written.
+    pub(crate) fn in_flight_bytes(&self) -> u64 {
+        self.in_flight_bytes
+    }
+
     /// Returns the job if it begins now. Otherwise it waits until [`Self::next`] returns it.
     pub(super) fn admit(
         &mut self,
