@@ -167,9 +167,14 @@ impl PoolMember {
         };
         let mut targets: Vec<NodeSpace> = self.targets.iter().map(remaining).collect();
         targets.sort_by_cached_key(|target| target_order(target, &self.zone));
+        // A put that would fill half of a node is divided by free space, because moves and other puts use that too.
+        let free_bytes =
+            targets.iter().filter(|target| has_free_space(target)).map(|target| target.free_bytes as f64);
+        let filled_share = (left_bytes as f64 / free_bytes.sum::<f64>()).clamp(0.5, 1.0);
         for target in targets {
             let usable_bytes = self.usable_bytes(&target, lowest);
-            let bytes = usable_bytes.min(left_bytes);
+            let share = if has_free_space(&target) { filled_share } else { 1.0 };
+            let bytes = ((usable_bytes as f64 * share).ceil() as u64).min(left_bytes);
             if usable_bytes > 0 {
                 *self.overflow_bytes.entry((namespace, target.node_id)).or_default() += bytes;
                 parts.push(PutOverflow { node_id: target.node_id, bytes });
@@ -312,11 +317,11 @@ pub(crate) mod tests {
             parts.iter().map(|part| (part.node_id, part.bytes)).collect()
         };
         assert_eq!(overflow(100, 125), []);
-        assert_eq!(overflow(500, 125), [(2, 300), (3, 100)]);
-        assert_eq!(overflow(500, 0), [(3, 100)], "the space is assigned once");
+        assert_eq!(overflow(500, 125), [(2, 240), (3, 160)]);
+        assert_eq!(overflow(500, 0), [(2, 60)], "the space is assigned once");
         assert_eq!(
             member.overflow((NamespaceId(7), 300), space(0), &idle(100), NOW)[0].bytes,
-            300,
+            180,
             "INV-TENANT"
         );
     }
