@@ -32,9 +32,9 @@ struct SimulatedBlock {
     is_removed: bool,
     /// Whether replication has copied the block to the target, so that it needs two copies.
     is_replicated: bool,
-    /// Durable copies that the move has made, and that evictions have destroyed.
+    /// Durable copies that the move has made, and that evictions on each node have destroyed.
     made: usize,
-    destroyed: usize,
+    destroyed: [usize; 2],
 }
 
 struct World {
@@ -70,11 +70,9 @@ pub fn simulate(seed: u64) -> Result<(), String> {
     for (number, block) in world.blocks.into_iter().enumerate().filter(|(_, block)| !block.is_removed) {
         let needed = 1 + usize::from(block.is_replicated);
         let durable = block.copies.iter().filter(|copy| **copy == Copy::Durable).count();
-        world.require(
-            durable >= needed.min((needed + block.made).saturating_sub(block.destroyed)),
-            "INV-ACK",
-            number,
-        );
+        // The target may evict a block that has moved. An eviction on the source is covered by the copy.
+        let lost = block.destroyed[TARGET] + block.destroyed[SOURCE].saturating_sub(block.made);
+        world.require(durable + lost >= needed, "INV-ACK", number);
     }
     world.violation.map_or(Ok(()), Err)
 }
@@ -107,7 +105,7 @@ impl World {
                     self.set_copy(number, SOURCE, Copy::Absent);
                 }
                 2 if block.copies[node] == Copy::Durable && !(block.is_used && node == SOURCE) => {
-                    block.destroyed += 1;
+                    block.destroyed[node] += 1;
                     self.set_copy(number, node, Copy::Absent);
                 }
                 // The target crashes.
@@ -186,7 +184,7 @@ impl MoveSource for World {
         }
         self.set_copy(number, SOURCE, Copy::Absent);
         // Block 0 may have an outdated entry, whose removal hides the new copy for a moment.
-        let is_found = block.is_listed[TARGET] || block.destroyed > 0 || number == 0;
+        let is_found = block.is_listed[TARGET] || block.destroyed[TARGET] > 0 || number == 0;
         self.require(is_found, "a lookup finds no copy", number);
         ReleaseOutcome::Released
     }
