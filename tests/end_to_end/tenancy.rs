@@ -136,6 +136,8 @@ async fn pins_and_retentions_survive_crashes() {
     let node = NodeOptions {
         host_capacity: "128MiB".into(),
         nvme_capacity: "256MiB".into(),
+        // The full node has to evict.
+        extra: vec!["--move-rate".into(), "0".into()],
         ..NodeOptions::default()
     };
     let mut cluster = start_nodes_with(3, node).await;

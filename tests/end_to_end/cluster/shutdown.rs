@@ -229,7 +229,10 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     assert!(stopped.iter().all(|group| group.leader == 0), "{status:?}");
     let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
-    assert!(output.contains("stopped here"), "the status shows the stopped group:\n{output}");
+    assert!(
+        output.contains(" stopped ") && output.contains("node 1: group 1 "),
+        "the status shows the stopped group:\n{output}"
+    );
     let got = get_all(&client, &held, BLOCK, TIMEOUT).await.expect("all bytes are correct");
     assert_eq!(got.hits.len(), held.len(), "the node still serves its blocks: {:?}", got.misses);
 

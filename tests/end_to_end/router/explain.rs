@@ -14,10 +14,14 @@ const BLOCK_TOKENS: u32 = 16;
 const BLOCK_BYTES: usize = 15 << 20;
 const BLOCKS_PER_ARENA: usize = 8;
 
-/// Starts nodes with the smallest arena and no disks.
+/// Starts nodes with the smallest arena and no disks, which evict blocks instead of moving them.
 async fn nodes(count: usize) -> TestCluster {
-    let node =
-        NodeOptions { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), ..NodeOptions::default() };
+    let node = NodeOptions {
+        host_capacity: "128MiB".into(),
+        nvme_capacity: "0".into(),
+        extra: vec!["--move-rate".into(), "0".into()],
+        ..NodeOptions::default()
+    };
     start_nodes_with(count, node).await
 }
 
