@@ -74,7 +74,7 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         .await;
         let buffers = (0..BLOCKS).map(|index| (index, BlockBuf::with_capacity(MIB))).collect();
         let is_hit = |_, result| {
-            assert!(matches!(result, GetResult::Hit(_)), "a lookup from before the move: {result:?}")
+            assert!(matches!(result, GetResult::Hit(_)), "a lookup from before the move: {result:?}");
         };
         client.get(&early_lookup, buffers, GetOptions::default(), is_hit).await.expect("valid");
         for seed in 0..80 {

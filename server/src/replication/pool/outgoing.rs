@@ -92,7 +92,7 @@ impl Pool {
             |copy: &&NodeReplica| counted.contains(&copy.node.0) && (copy.nvme || !self.store.has_nvme());
         let mut counts = Vec::new();
         self.cluster.for_each_block_copies(&ids_of(piece), |_, copies| {
-            counts.push(copies.iter().filter(is_equivalent).count())
+            counts.push(copies.iter().filter(is_equivalent).count());
         });
         let mut counts = counts.into_iter();
         piece.retain(|block| {

@@ -30,7 +30,7 @@ impl Pool {
             let pool = Arc::clone(self);
             run_blocking(move || {
                 pool.with_member(|member, _, _| {
-                    member.set_targets(if pool.is_enabled { targets } else { Vec::new() })
+                    member.set_targets(if pool.is_enabled { targets } else { Vec::new() });
                 });
                 pool.record_evictions();
                 pool.apply_shares(&shares);
