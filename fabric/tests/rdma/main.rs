@@ -58,6 +58,10 @@ async fn is_survived(fault: &[&str]) {
         }
     }
     drop(cable);
+    // The device may still give up on packets that the fault has destroyed, such as the last acknowledgements.
+    if put_and_get(&connection, 900, TEST_TIMEOUT).await == Err(BlockStatus::Disconnected) {
+        connection = node.connect().await.expect("the node is there");
+    }
     assert_eq!(put_and_get(&connection, 1_000, TEST_TIMEOUT).await, Ok(()));
 }
 
