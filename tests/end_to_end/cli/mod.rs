@@ -183,6 +183,7 @@ async fn status_and_nodes_show_which_processes_run() {
     assert_eq!(status.code, Some(0), "{}", status.error);
     let table = hearth(&address, &["status"]).out;
     assert!(table.starts_with("capacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
+    assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
     assert_eq!(table.matches("[1, 2, 3]").count(), 2, "each group is shown once: {table}");
     // `hearth status | head` closes the pipe early.
     let (read, write) = std::io::pipe().expect("a pipe");
