@@ -32,6 +32,7 @@
 //! - [`Connection`]: the client end of a connection, with [`Transport`] for its requests
 //! - [`BlockBuf`]: where a received block goes: a buffer, an engine's memory, a GPU, or nowhere, if it can be read in
 //!   the node's memory
+//! - [`TransferMemory`]: the memory that a client registers with its devices once
 //! - [`BlockService`]: the store behind a server
 //!
 //! # Modules
@@ -66,12 +67,16 @@ pub use connection::transports::tcp::{serve_tcp, serve_tcp_with_timeouts};
 pub use connection::transports::tls::{serve_tls, split_tls_stream};
 pub use connection::{
     AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionOptions, ConnectionOwner,
-    ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, ReadHalf, TransportKind, WriteBatch,
-    WriteHalf,
+    ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, ReadHalf, TransferMemory, TransportKind,
+    WriteBatch, WriteHalf,
 };
-pub use gpu::{DeviceMemory, Dmabuf, Gpu, GpuError, GpuIpcHandle, ScatterList};
+pub use drivers::counters::ProcessCounters;
+pub use gpu::{
+    DeviceMemory, Gpu, GpuError, GpuPath, GpuPaths, PageRun, PagedCache, PlantedBug, RING_BYTES_DEFAULT,
+    ScatterList, Snapshot,
+};
 pub use hearth_proto::frame::{BlockStatus, TierBits};
-pub use rdma::{RdmaListener, VerbsError};
+pub use rdma::{RdmaDevices, RdmaListener, VerbsError, measure_rdma_writes};
 pub use service::{BlockService, Caller, GetHit, GetRequest, PutRequest, RequestSummary};
 pub use shm::{Arena, SOCKET_DIR_VARIABLE, SocketFile, StagingBuf, default_socket_dir, socket_path};
 pub use topology::{Locality, Proximity};

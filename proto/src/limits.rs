@@ -47,9 +47,11 @@ pub const CONNECTION_UNREAD_BYTES_MAX: u64 = 8 << 20;
 pub const RECEIVED_BYTES_STEP: u64 = 4 << 20;
 /// Payload bytes that a connection transfers before it yields to the other tasks of its thread.
 pub const YIELD_BYTES: usize = 1 << 20;
-/// Size of the staging buffer in which a client passes blocks to a node on the same host. Unused pages take no
-/// memory.
+/// Default and least size of a client's staging memory, which nodes on its host, RDMA devices and GPUs access. Unused
+/// pages take no memory until a device registers them.
 pub const STAGING_BYTES: usize = 128 << 20;
+/// Largest staging memory of a client.
+pub const STAGING_BYTES_MAX: usize = 4 << 30;
 /// Leases that one client on the same host may hold. Further blocks are sent over the socket.
 pub const CONNECTION_LEASES_MAX: usize = CHAIN_BLOCKS_MAX;
 /// Pause of a listener after the system ran out of file descriptors.
@@ -65,8 +67,6 @@ pub const TRANSFER_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 pub const RDMA_MESSAGE_BYTES: usize = 8 << 10;
 /// Messages that one end of an RDMA connection may send before the other has read any.
 pub const RDMA_MESSAGES: usize = 32;
-/// How long a get by RDMA waits beyond its deadline for the node to confirm that it writes no more.
-pub const CANCEL_WAIT_MS: u64 = 25;
 /// Timeout for finding the device and the route to an RDMA peer.
 pub const RDMA_RESOLVE_MS_MAX: u64 = 2_000;
 /// Timeout for an RDMA connection. Until it is established, calls use TCP.
@@ -93,8 +93,6 @@ pub const BREAKER_PAUSE_MS_MIN: u64 = 100;
 pub const CLIENT_RAMP_STEPS: u32 = 3;
 /// Duration of each step in which a client resumes its calls to a store that was unresponsive.
 pub const CLIENT_RAMP_STEP_MS: u64 = 250;
-/// Memory that a client keeps for blocks that arrive over a network.
-pub const CLIENT_RECEIVE_BYTES_MAX: usize = 64 << 20;
 
 /// Time without a heartbeat after which the control leader declares a node down. Until then, lookups still name its
 /// blocks: a get from it is at worst a miss (INV-HARMLESS), and never returns wrong bytes (INV-FENCE).
@@ -152,7 +150,6 @@ const _: () = {
     assert!(2 * RECEIVED_BYTES_STEP <= CONNECTION_UNREAD_BYTES_MAX);
     assert!(BLOCK_BYTES_MAX <= STAGING_BYTES && STAGING_BYTES.is_multiple_of(SECTOR_BYTES));
     assert!(CONNECTION_LEASES_MAX <= CHAIN_BLOCKS_MAX);
-    assert!(CANCEL_WAIT_MS < DEADLINE_GRACE_MS);
     assert!(RDMA_RESOLVE_MS_MAX * 2 < RDMA_CONNECT_MS_MAX);
     assert!(RDMA_MESSAGES.is_multiple_of(2) && RDMA_MESSAGES <= 1 << 15 && RDMA_MESSAGE_BYTES > 0);
     // A node must not be declared down while the control group is without a leader.

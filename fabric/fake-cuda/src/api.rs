@@ -10,58 +10,158 @@
 )]
 
 use std::ffi::{CStr, c_char, c_int, c_uint, c_void};
-use std::fs::{File, OpenOptions};
-use std::os::fd::{AsRawFd, IntoRawFd};
+use std::os::fd::{IntoRawFd, OwnedFd};
+use std::ptr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::fs::{MemfdFlags, ftruncate, memfd_create};
+use rustix::mm::{MapFlags, ProtFlags, mmap, munmap};
+use rustix::time::{ClockId, clock_gettime};
 
-use crate::Control;
+use crate::DriverFault;
 use crate::device::{
-    CAPTURE_MODE, CONTEXT_DEPTH, CONTEXT_IS_DESTROYED, Device, INVALID_CONTEXT, INVALID_DEVICE,
-    INVALID_VALUE, Memory, NOT_SUPPORTED, OUT_OF_MEMORY, Pinned, Program, STREAM_CAPTURE_UNSUPPORTED,
-    StreamOperation,
+    CAPTURE_MODE, CONTEXT_IS_DESTROYED, CONTEXT_STACK, Clock, DEVICE_COUNT, Driver, INVALID_DEVICE,
+    INVALID_VALUE, Memory, MemoryKind, NOT_SUPPORTED, OUT_OF_MEMORY, Object, OperationKind, Program,
+    STREAM_CAPTURE_UNSUPPORTED,
 };
 
-/// The only context.
-const CONTEXT: usize = 0xc0de;
+/// The context of a device has this number plus that of the device.
+const FIRST_CONTEXT: usize = 0xc0de;
 /// The capture mode of threads whose calls are unrelated to captures.
 const RELAXED: u32 = 2;
 /// Size of the largest allocation.
 const BYTES_MAX: usize = 1 << 30;
 
-#[repr(C)]
-pub struct IpcHandle([u8; 64]);
+static CPU_NANOSECONDS: AtomicU64 = AtomicU64::new(0);
 
+/// Executes a command or a query of a test, or starts the [`DriverFault`] with this name.
 #[unsafe(no_mangle)]
-extern "C" fn hearth_fake_cuda_control(control: Control) -> usize {
-    let mut device = Device::lock();
-    match control {
-        Control::Reset => device.reset(),
-        Control::ContextReferences => return device.context_references,
-        Control::LaunchCount => return device.launch_count,
-        Control::WaitingThreads => return device.waiting_threads,
-        Control::Pause => device.is_paused = true,
-        Control::Resume => device.resume(),
-        Control::DestroyContext => device.destroy_context(),
-        Control::RefuseDmabufs => device.refuses_dmabufs = true,
-        Control::RefusePins => device.refuses_pins = true,
-        Control::StartCapture => device.is_captured = true,
+pub unsafe extern "C" fn hearth_fake_cuda_control(name: *const c_char, argument: u64) -> u64 {
+    let mut driver = Driver::lock();
+    match unsafe { CStr::from_ptr(name) }.to_str().expect("a name is text") {
+        "Reset" => {
+            driver.faults.clear();
+            driver.launch_count = 0;
+            driver.resume();
+        }
+        "Seed" => driver.streams.random = argument,
+        "ContextReferences" => return driver.context_references.iter().sum(),
+        "LaunchCount" => return driver.launch_count,
+        "LastKernel" => {
+            let work = driver.last_kernel.unwrap_or_default();
+            return [work.threads, work.instructions, work.global_loads, work.shared_loads]
+                [argument as usize];
+        }
+        "CpuNanoseconds" => return CPU_NANOSECONDS.load(Ordering::Relaxed),
+        "WaitingThreads" => return driver.waiting_threads,
+        "Pause" => driver.is_paused = true,
+        "Resume" => driver.resume(),
+        "DestroyContexts" => {
+            for device in 0..DEVICE_COUNT {
+                if driver.context_references[device] > 0 {
+                    driver.fail_context(device, CONTEXT_IS_DESTROYED);
+                }
+            }
+        }
+        fault => drop(driver.faults.insert(fault.to_owned())),
     }
     0
 }
 
-/// Executes a function that needs a context in its thread. An error is the driver's result.
-fn in_context(call: impl FnOnce(&mut Device) -> Result<(), u32>) -> u32 {
-    let mut device = Device::lock();
-    if device.is_destroyed {
-        return CONTEXT_IS_DESTROYED;
+/// Declares memory of the host, such as that of a tensor, to be on a device.
+#[unsafe(no_mangle)]
+pub extern "C" fn hearth_fake_cuda_adopt(device: usize, address: u64, len: usize) {
+    Driver::lock().memories.insert(address, Memory { device, len, kind: MemoryKind::Adopted });
+}
+
+/// Queues a write in the default stream of the first device.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hearth_fake_cuda_write(to: u64, from: *const u8, len: usize) {
+    let bytes = unsafe { std::slice::from_raw_parts(from, len) }.to_vec();
+    Driver::lock().push(0, 0, OperationKind::Write { to, bytes });
+}
+
+/// Executes a function that needs a context in its thread, with the number of its device. An error is the driver's result.
+fn in_context(call: impl FnOnce(&mut Driver, usize) -> Result<(), u32>) -> u32 {
+    let thread_time =
+        || Duration::try_from(clock_gettime(ClockId::ThreadCPUTime)).expect("a time is positive");
+    let began = thread_time();
+    let device =
+        CONTEXT_STACK.with_borrow(|stack| *stack.last().expect("a call needs a context in its thread"));
+    let mut driver = Driver::lock();
+    let result = match driver.failures[device] {
+        Some(failure) => failure,
+        None if driver.has(DriverFault::Capturing) && CAPTURE_MODE.get() != RELAXED => {
+            STREAM_CAPTURE_UNSUPPORTED
+        }
+        None => call(&mut driver, device).err().unwrap_or(0),
+    };
+    drop(driver);
+    CPU_NANOSECONDS.fetch_add((thread_time() - began).as_nanos() as u64, Ordering::Relaxed);
+    result
+}
+
+/// Maps new shared memory, and returns its address.
+fn allocate(
+    driver: &mut Driver,
+    device: usize,
+    len: usize,
+    kind: fn(OwnedFd) -> MemoryKind,
+) -> Result<u64, u32> {
+    if len == 0 || len > BYTES_MAX || driver.has(DriverFault::NoMemory) {
+        return Err(if len == 0 { INVALID_VALUE } else { OUT_OF_MEMORY });
     }
-    assert!(CONTEXT_DEPTH.get() > 0, "a call needs a context in its thread");
-    if device.is_captured && CAPTURE_MODE.get() != RELAXED {
-        return STREAM_CAPTURE_UNSUPPORTED;
-    }
-    call(&mut device).err().unwrap_or(0)
+    let file = memfd_create("fake-cuda", MemfdFlags::CLOEXEC).expect("there is memory");
+    ftruncate(&file, len as u64).expect("there is memory");
+    // The page behind the memory keeps it apart from the next allocation.
+    let protection = ProtFlags::READ | ProtFlags::WRITE;
+    let start = unsafe { mmap(ptr::null_mut(), len + 4_096, protection, MapFlags::SHARED, &file, 0) };
+    let address = start.expect("there is memory").expose_provenance() as u64;
+    driver.memories.insert(address, Memory { device, len, kind: kind(file) });
+    Ok(address)
+}
+
+fn free(address: u64, is_on_device: bool) -> u32 {
+    in_context(|driver, device| {
+        let memory = driver.memories.0.remove(&address).expect("memory is freed that is not allocated");
+        assert!(
+            memory.device == device && memory.is_on_device() == is_on_device,
+            "the memory is of another kind"
+        );
+        let start = ptr::with_exposed_provenance_mut(address as usize);
+        unsafe { munmap(start, memory.len + 4_096) }.map_err(|_| INVALID_VALUE)
+    })
+}
+
+fn destroy(handle: usize) -> u32 {
+    in_context(|driver, device| {
+        if matches!(driver.object(device, handle), Object::Stream) {
+            // The real driver completes the work of the stream.
+            let point = driver.streams.clock(handle);
+            driver.run_until(device, &point)?;
+            driver.streams.destroy(handle);
+        }
+        driver.objects.remove(&handle);
+        Ok(())
+    })
+}
+
+fn event_clock(driver: &mut Driver, device: usize, event: usize) -> &mut Clock {
+    let Object::Event(clock) = driver.object(device, event) else { panic!("the handle is no event") };
+    clock
+}
+
+fn program_of(driver: &mut Driver, device: usize, module: usize) -> Arc<Program> {
+    let Object::Module(program) = driver.object(device, module) else { panic!("the handle is no module") };
+    Arc::clone(program)
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn cuDriverGetVersion(version: *mut c_int) -> u32 {
+    unsafe { version.write(if Driver::lock().has(DriverFault::OldVersion) { 10_020 } else { 13_000 }) };
+    0
 }
 
 #[unsafe(no_mangle)]
@@ -71,8 +171,8 @@ pub extern "C" fn cuInit(_: c_uint) -> u32 {
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuDeviceGet(device: *mut c_int, ordinal: c_int) -> u32 {
-    unsafe { device.write(0) };
-    if ordinal == 0 { 0 } else { INVALID_DEVICE }
+    unsafe { device.write(ordinal) };
+    if (0..DEVICE_COUNT as c_int).contains(&ordinal) { 0 } else { INVALID_DEVICE }
 }
 
 #[unsafe(no_mangle)]
@@ -95,33 +195,32 @@ pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, _: c_int, _: c_
 }
 
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn cuDevicePrimaryCtxRetain(context: *mut usize, _: c_int) -> u32 {
-    Device::lock().context_references += 1;
-    unsafe { context.write(CONTEXT) };
+pub unsafe extern "C" fn cuDevicePrimaryCtxRetain(context: *mut usize, device: c_int) -> u32 {
+    Driver::lock().context_references[device as usize] += 1;
+    unsafe { context.write(FIRST_CONTEXT + device as usize) };
     0
 }
 
 #[unsafe(no_mangle)]
-pub extern "C" fn cuDevicePrimaryCtxRelease_v2(_: c_int) -> u32 {
-    Device::lock().release();
+pub extern "C" fn cuDevicePrimaryCtxRelease_v2(device: c_int) -> u32 {
+    Driver::lock().release(device as usize);
     0
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuCtxPushCurrent_v2(context: usize) -> u32 {
-    let device = Device::lock();
-    assert!(context == CONTEXT && device.context_references > 0, "a released context is entered");
-    if device.is_destroyed {
-        return CONTEXT_IS_DESTROYED;
-    }
-    CONTEXT_DEPTH.set(CONTEXT_DEPTH.get() + 1);
-    0
+    let (driver, device) = (Driver::lock(), context - FIRST_CONTEXT);
+    assert!(driver.context_references[device] > 0, "a released context is entered");
+    driver.failures[device].unwrap_or_else(|| {
+        CONTEXT_STACK.with_borrow_mut(|stack| stack.push(device));
+        0
+    })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuCtxPopCurrent_v2(context: *mut usize) -> u32 {
-    CONTEXT_DEPTH.set(CONTEXT_DEPTH.get() - 1);
-    unsafe { context.write(CONTEXT) };
+    let device = CONTEXT_STACK.with_borrow_mut(Vec::pop).expect("the thread has a context");
+    unsafe { context.write(FIRST_CONTEXT + device) };
     0
 }
 
@@ -134,39 +233,43 @@ pub unsafe extern "C" fn cuThreadExchangeStreamCaptureMode(mode: *mut c_uint) ->
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuStreamIsCapturing(_: usize, status: *mut c_uint) -> u32 {
-    in_context(|device| {
-        unsafe { status.write(c_uint::from(device.is_captured)) };
+    in_context(|driver, _| {
+        unsafe { status.write(c_uint::from(driver.has(DriverFault::Capturing))) };
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemAlloc_v2(address: *mut u64, len: usize) -> u32 {
-    in_context(|device| {
-        if len == 0 || len > BYTES_MAX {
-            return Err(if len == 0 { INVALID_VALUE } else { OUT_OF_MEMORY });
-        }
-        let file = memfd_create("fake-cuda", MemfdFlags::CLOEXEC).map(File::from).expect("there is memory");
-        file.set_len(len as u64).expect("there is memory");
-        unsafe { address.write(device.add_memory(Memory { file, len, is_own: true })) };
-        Ok(())
+    in_context(|driver, device| {
+        allocate(driver, device, len, MemoryKind::Device).map(|start| unsafe { address.write(start) })
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemFree_v2(address: u64) -> u32 {
-    in_context(|device| {
-        let freed = device.memories.remove(&address);
-        assert!(freed.is_some_and(|memory| memory.is_own), "memory is freed that is not allocated");
-        Ok(())
+    free(address, true)
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn cuMemHostAlloc(address: *mut u64, len: usize, _: c_uint) -> u32 {
+    in_context(|driver, device| {
+        let allocated = allocate(driver, device, len, |file| MemoryKind::Allocated { _file: file });
+        allocated.map(|start| unsafe { address.write(start) })
     })
 }
 
 #[unsafe(no_mangle)]
+pub extern "C" fn cuMemFreeHost(address: u64) -> u32 {
+    free(address, false)
+}
+
+#[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemGetAddressRange_v2(start: *mut u64, len: *mut usize, address: u64) -> u32 {
-    in_context(|device| {
-        let (found, memory) = device.memory(address).ok_or(INVALID_VALUE)?;
-        unsafe { start.write(found) };
+    in_context(|driver, _| {
+        let (addresses, memory) =
+            driver.memories.find(address).filter(|(_, memory)| memory.is_on_device()).ok_or(INVALID_VALUE)?;
+        unsafe { start.write(addresses.start) };
         unsafe { len.write(memory.len) };
         Ok(())
     })
@@ -175,50 +278,16 @@ pub unsafe extern "C" fn cuMemGetAddressRange_v2(start: *mut u64, len: *mut usiz
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuPointerGetAttribute(value: *mut u32, attribute: c_int, address: u64) -> u32 {
     const MEMORY_TYPE: c_int = 2;
-    in_context(|device| {
-        let kind = match device.memory(address) {
-            Some(_) => 2,
-            None if device.is_pinned(address, 1) => 1,
-            None => return Err(INVALID_VALUE),
-        };
-        unsafe { value.write(if attribute == MEMORY_TYPE { kind } else { 0 }) };
-        Ok(())
-    })
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn cuIpcGetMemHandle(handle: *mut IpcHandle, address: u64) -> u32 {
-    in_context(|device| {
-        let memory = device.memories.get(&address).expect("only whole allocations are shared");
-        let name = format!("/proc/{}/fd/{}", std::process::id(), memory.file.as_raw_fd());
-        let mut bytes = [0; 64];
-        bytes[..name.len()].copy_from_slice(name.as_bytes());
-        unsafe { handle.write(IpcHandle(bytes)) };
-        Ok(())
-    })
-}
-
-#[unsafe(no_mangle)]
-pub unsafe extern "C" fn cuIpcOpenMemHandle_v2(address: *mut u64, handle: IpcHandle, _: c_uint) -> u32 {
-    in_context(|device| {
-        let name = str::from_utf8(&handle.0).map_err(|_| INVALID_VALUE)?.trim_end_matches('\0');
-        if name.starts_with(&format!("/proc/{}/", std::process::id())) {
-            return Err(INVALID_CONTEXT);
-        }
-        let file = OpenOptions::new().read(true).write(true).open(name).map_err(|_| INVALID_VALUE)?;
-        let len = file.metadata().map_err(|_| INVALID_VALUE)?.len() as usize;
-        unsafe { address.write(device.add_memory(Memory { file, len, is_own: false })) };
-        Ok(())
-    })
-}
-
-#[unsafe(no_mangle)]
-pub extern "C" fn cuIpcCloseMemHandle(address: u64) -> u32 {
-    in_context(|device| {
-        let closed = device.memories.remove(&address);
-        assert!(closed.is_some_and(|memory| !memory.is_own), "memory is closed that was not shared");
-        Ok(())
-    })
+    const DEVICE_ORDINAL: c_int = 9;
+    let driver = Driver::lock();
+    let Some((_, memory)) = driver.memories.find(address) else { return INVALID_VALUE };
+    let answer = match attribute {
+        MEMORY_TYPE => 1 + u32::from(memory.is_on_device()),
+        DEVICE_ORDINAL => memory.device as u32,
+        _ => 0,
+    };
+    unsafe { value.write(answer) };
+    0
 }
 
 #[unsafe(no_mangle)]
@@ -229,43 +298,46 @@ pub unsafe extern "C" fn cuMemGetHandleForAddressRange(
     _: c_int,
     _: u64,
 ) -> u32 {
-    in_context(|device| {
+    in_context(|driver, _| {
         assert!(address.is_multiple_of(4_096) && len.is_multiple_of(4_096), "parts of pages are exported");
-        if device.refuses_dmabufs {
-            return Err(NOT_SUPPORTED);
+        match driver.memories.find(address) {
+            Some((_, Memory { kind: MemoryKind::Device(file), .. }))
+                if !driver.has(DriverFault::NoDmabufs) =>
+            {
+                let exported = file.try_clone().map_err(|_| INVALID_VALUE)?;
+                unsafe { fd.write(exported.into_raw_fd()) };
+                Ok(())
+            }
+            _ => Err(NOT_SUPPORTED),
         }
-        let (_, memory) = device.memory(address).ok_or(INVALID_VALUE)?;
-        let exported = memory.file.try_clone().map_err(|_| INVALID_VALUE)?;
-        unsafe { fd.write(exported.into_raw_fd()) };
-        Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostRegister_v2(address: u64, len: usize, flags: c_uint) -> u32 {
-    const READ_ONLY: c_uint = 8;
-    in_context(|device| {
-        if device.refuses_pins {
+    in_context(|driver, device| {
+        const READ_ONLY: c_uint = 8;
+        if driver.has(DriverFault::NoPins) {
             return Err(NOT_SUPPORTED);
         }
-        assert!(!device.is_pinned(address, len), "memory is pinned twice");
-        device.pinned.insert(address, Pinned { len, is_writable: flags & READ_ONLY == 0 });
+        let kind = MemoryKind::Registered { is_writable: flags & READ_ONLY == 0 };
+        driver.memories.insert(address, Memory { device, len, kind });
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuMemHostUnregister(address: u64) -> u32 {
-    in_context(|device| {
-        assert!(device.pinned.remove(&address).is_some(), "memory is unpinned that was not pinned");
+    in_context(|driver, _| {
+        assert!(driver.memories.0.remove(&address).is_some(), "memory is unpinned that was not pinned");
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemHostGetDevicePointer_v2(to: *mut u64, address: u64, _: c_uint) -> u32 {
-    in_context(|device| {
-        assert!(device.is_pinned(address, 1), "the device accesses memory that is not pinned");
+    in_context(|driver, _| {
+        assert!(driver.memories.is_pinned(address), "the device accesses memory that is not pinned");
         unsafe { to.write(address) };
         Ok(())
     })
@@ -273,20 +345,20 @@ pub unsafe extern "C" fn cuMemHostGetDevicePointer_v2(to: *mut u64, address: u64
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuModuleLoadData(module: *mut usize, text: *const c_char) -> u32 {
-    in_context(|device| {
+    in_context(|driver, device| {
         let text = unsafe { CStr::from_ptr(text) }.to_str().expect("a program is text");
-        let handle = device.handle();
-        device.programs.insert(handle, Arc::new(Program::parse(text)));
-        unsafe { module.write(handle) };
+        unsafe { module.write(driver.add_object(device, Object::Module(Arc::new(Program::parse(text))))) };
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuModuleGetFunction(to: *mut usize, module: usize, name: *const c_char) -> u32 {
-    in_context(|device| {
-        let name = unsafe { CStr::from_ptr(name) }.to_bytes();
-        assert_eq!(device.programs[&module].name.as_bytes(), name);
+    in_context(|driver, device| {
+        assert_eq!(
+            program_of(driver, device, module).name.as_bytes(),
+            unsafe { CStr::from_ptr(name) }.to_bytes()
+        );
         unsafe { to.write(module) };
         Ok(())
     })
@@ -294,17 +366,14 @@ pub unsafe extern "C" fn cuModuleGetFunction(to: *mut usize, module: usize, name
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuModuleUnload(module: usize) -> u32 {
-    in_context(|device| {
-        assert!(device.programs.remove(&module).is_some(), "a module is unloaded that is not loaded");
-        Ok(())
-    })
+    destroy(module)
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuLaunchKernel(
     function: usize,
-    groups_x: c_uint,
-    groups_y: c_uint,
+    groups: c_uint,
+    _: c_uint,
     _: c_uint,
     threads: c_uint,
     _: c_uint,
@@ -314,122 +383,112 @@ pub unsafe extern "C" fn cuLaunchKernel(
     given: *const *const u8,
     _: *const c_void,
 ) -> u32 {
-    in_context(|device| {
-        let program = Arc::clone(&device.programs[&function]);
-        let mut parameters = Vec::new();
-        for (index, parameter) in program.parameters.iter().enumerate() {
+    in_context(|driver, device| {
+        let program = program_of(driver, device, function);
+        let read = |(index, (_, len)): (usize, &(u8, usize))| {
             let from = unsafe { given.wrapping_add(index).read() };
-            parameters.resize(parameter.start, 0);
-            parameters.extend_from_slice(unsafe { std::slice::from_raw_parts(from, parameter.len) });
-        }
-        device.launch_count += 1;
-        device.enqueue(
-            stream,
-            StreamOperation::Run { program, groups: [groups_x, groups_y], threads, parameters },
-        );
+            if *len == 8 {
+                unsafe { from.cast::<u64>().read() }
+            } else {
+                unsafe { from.cast::<u32>().read() }.into()
+            }
+        };
+        let parameters = program.parameters.iter().enumerate().map(read).collect();
+        driver.launch_count += 1;
+        driver.push(device, stream, OperationKind::Run { program, groups, threads, parameters });
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuStreamCreate(stream: *mut usize, _: c_uint) -> u32 {
-    in_context(|device| {
-        let handle = device.handle();
-        device.streams.insert(handle, Vec::new());
-        unsafe { stream.write(handle) };
+    in_context(|driver, device| {
+        let handle = driver.add_object(device, Object::Stream);
+        unsafe { stream.write(driver.stream(device, handle)) };
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamSynchronize(stream: usize) -> u32 {
-    in_context(|device| {
-        device.run(stream);
-        Ok(())
+    in_context(|driver, device| {
+        let stream = driver.stream(device, stream);
+        let point = driver.streams.clock(stream);
+        driver.run_until(device, &point)
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamWaitEvent(stream: usize, event: usize, _: c_uint) -> u32 {
-    in_context(|device| {
-        if let Some(other) = device.events[&event].filter(|other| device.streams.contains_key(other)) {
-            device.enqueue(stream, StreamOperation::WaitFor(other));
-        }
+    in_context(|driver, device| {
+        let (stream, point) = (driver.stream(device, stream), event_clock(driver, device, event).clone());
+        driver.streams.wait(stream, &point);
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuStreamDestroy_v2(stream: usize) -> u32 {
-    in_context(|device| {
-        assert!(device.streams.remove(&stream).is_some(), "a stream is destroyed that does not exist");
-        Ok(())
-    })
+    destroy(stream)
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemcpyHtoDAsync_v2(to: u64, from: *const u8, len: usize, stream: usize) -> u32 {
-    in_context(|device| {
+    in_context(|driver, device| {
         let address = from.expose_provenance() as u64;
-        let operation = if device.is_pinned(address, len) {
-            StreamOperation::Copy { to, from: address, len }
+        let kind = if driver.memories.is_pinned(address) {
+            OperationKind::Copy { to, from: address, len }
         } else {
-            StreamOperation::Write { to, bytes: unsafe { std::slice::from_raw_parts(from, len) }.to_vec() }
+            OperationKind::Write { to, bytes: unsafe { std::slice::from_raw_parts(from, len) }.to_vec() }
         };
-        device.enqueue(stream, operation);
+        driver.push(device, stream, kind);
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuMemcpyDtoHAsync_v2(to: *mut u8, from: u64, len: usize, stream: usize) -> u32 {
-    in_context(|device| {
-        let address = to.expose_provenance() as u64;
-        if device.is_pinned(address, len) {
-            device.enqueue(stream, StreamOperation::Copy { to: address, from, len });
-        } else {
-            // The driver waits for copies to memory that is not pinned.
-            device.run(stream);
-            device.read(from, unsafe { std::slice::from_raw_parts_mut(to, len) });
+    in_context(|driver, device| {
+        let to = to.expose_provenance() as u64;
+        if driver.memories.is_pinned(to) {
+            driver.push(device, stream, OperationKind::Copy { to, from, len });
+            return Ok(());
         }
-        Ok(())
+        // The driver waits for copies to memory that is not pinned.
+        driver.push(device, stream, OperationKind::Read { to, from, len });
+        let stream = driver.stream(device, stream);
+        let point = driver.streams.clock(stream);
+        driver.run_until(device, &point)
     })
 }
 
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn cuEventCreate(event: *mut usize, _: c_uint) -> u32 {
-    in_context(|device| {
-        let handle = device.handle();
-        device.events.insert(handle, None);
-        unsafe { event.write(handle) };
+    in_context(|driver, device| {
+        unsafe { event.write(driver.add_object(device, Object::Event(Clock::new()))) };
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventRecord(event: usize, stream: usize) -> u32 {
-    in_context(|device| {
-        *device.events.get_mut(&event).expect("the event exists") = Some(stream);
+    in_context(|driver, device| {
+        let stream = driver.stream(device, stream);
+        *event_clock(driver, device, event) = driver.streams.clock(stream);
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventSynchronize(event: usize) -> u32 {
-    Device::wait();
-    in_context(|device| {
-        // The stream may execute more than the work before the event.
-        if let Some(stream) = device.events[&event].filter(|stream| device.streams.contains_key(stream)) {
-            device.run(stream);
-        }
-        Ok(())
+    Driver::wait_while_paused();
+    in_context(|driver, device| {
+        let point = event_clock(driver, device, event).clone();
+        driver.run_until(device, &point)
     })
 }
 
 #[unsafe(no_mangle)]
 pub extern "C" fn cuEventDestroy_v2(event: usize) -> u32 {
-    in_context(|device| {
-        assert!(device.events.remove(&event).is_some(), "an event is destroyed that does not exist");
-        Ok(())
-    })
+    destroy(event)
 }

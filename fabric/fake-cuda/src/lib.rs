@@ -1,33 +1,55 @@
 //! Fake CUDA driver for tests on hosts without a GPU. It has the functions that the fabric calls, and verifies their
 //! use.
 //!
-//! Device memory has addresses where the host has no memory. Copies and kernels run when a thread waits for them and
-//! not before, so that the driver detects memory that is released too early. It interprets the text of kernels
-//! (`device/program.rs`). If a call violates a condition of the real driver, the process ends with the reason.
+//! It has eight devices, whose memory is shared memory of the host, so that a software RDMA device can write there. Copies
+//! and kernels run when a thread waits for them and not before, in a seeded order among the streams
+//! (`device/streams.rs`). It interprets the text of kernels (`device/program.rs`). If a call violates a condition of the
+//! real driver, or two streams access memory without an order between them, the process ends with the reason.
 //!
-//! This crate is for tests only. It shows nothing about speed, or about how a real driver treats pinned and shared
-//! memory.
+//! This crate is for tests only. It shows nothing about speed, or about how a real driver treats pinned memory.
 #![allow(unsafe_code)] // Implements the C interface of a driver.
 
 mod api;
 mod device;
 
+use std::ffi::{CString, c_char};
+use std::path::Path;
+use std::time::Duration;
+
 use libloading::Library;
 
-/// Commands and queries of a test for the driver.
-#[derive(Clone, Copy)]
-#[repr(u32)]
-enum Control {
-    Reset,
-    ContextReferences,
-    LaunchCount,
-    WaitingThreads,
-    Pause,
-    Resume,
-    DestroyContext,
-    RefuseDmabufs,
-    RefusePins,
-    StartCapture,
+/// A fault of the driver or of all its devices. Tests in other languages pass its name to `hearth_fake_cuda_control`.
+#[derive(Clone, Copy, Debug)]
+pub enum DriverFault {
+    /// The driver has the version of CUDA 10.
+    OldVersion,
+    /// The driver does not export memory to other devices.
+    NoDmabufs,
+    /// The driver refuses to pin memory.
+    NoPins,
+    /// The devices have no free memory.
+    NoMemory,
+    /// A thread of the engine captures a graph, which affects all threads that do not declare their calls unrelated.
+    Capturing,
+    /// The first kernel ruins its context, as one with an illegal address does.
+    KernelFaults,
+    /// Kernels store wrong bytes, but compute the checksum of the right ones.
+    KernelMisplaces,
+    /// The next copy of at least 64 KiB flips a bit.
+    FlippedBit,
+}
+
+/// The work of the busiest thread of a kernel, and the number of its threads.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct KernelWork {
+    /// Threads of the launch.
+    pub threads: u64,
+    /// Instructions, including the loads.
+    pub instructions: u64,
+    /// Loads from the memory of the device.
+    pub global_loads: u64,
+    /// Loads from the memory of the thread's group.
+    pub shared_loads: u64,
 }
 
 /// The fake driver of this process.
@@ -37,68 +59,93 @@ impl FakeCuda {
     /// Installs the fake driver: code that loads the CUDA driver afterwards gets this library. It has no faults.
     ///
     /// # Panics
-    /// If the library is not in the folder of the test.
+    /// If the library is not in the folder of this program.
     pub fn install() -> Self {
-        let test = std::env::current_exe().expect("a test has a file");
-        let path = test.with_file_name("libhearth_fake_cuda.so");
-        // SAFETY: `Library::new` runs the initialisation code of the library, which has none.
-        let library = unsafe { Library::new(path) }.expect("it is built with the tests");
-        let fake_cuda = Self(library);
-        fake_cuda.send_control(Control::Reset);
-        fake_cuda
+        let program = std::env::current_exe().expect("a program has a file");
+        Self::install_from(&program.with_file_name("libhearth_fake_cuda.so"))
+            .expect("it is built with the tests")
     }
 
-    /// Returns how often the context is retained. The context must be empty when this becomes zero.
-    pub fn context_references(&self) -> usize {
-        self.send_control(Control::ContextReferences)
+    /// Installs the library of this crate from a path.
+    ///
+    /// # Errors
+    /// The error of the dynamic linker.
+    pub fn install_from(path: &Path) -> Result<Self, libloading::Error> {
+        // SAFETY: `Library::new` runs the initialisation code of the library, which has none.
+        let fake_cuda = Self(unsafe { Library::new(path) }?);
+        fake_cuda.control("Reset", 0);
+        Ok(fake_cuda)
+    }
+
+    /// Selects another order among the streams.
+    pub fn set_seed(&self, seed: u64) {
+        self.control("Seed", seed);
+    }
+
+    /// Starts a fault, which lasts until the next installation.
+    pub fn inject(&self, fault: DriverFault) {
+        self.control(&format!("{fault:?}"), 0);
+    }
+
+    /// Returns how often the contexts are retained. A context must be empty at its last release.
+    pub fn context_references(&self) -> u64 {
+        self.control("ContextReferences", 0)
     }
 
     /// Returns the number of kernels that were launched.
-    pub fn launch_count(&self) -> usize {
-        self.send_control(Control::LaunchCount)
+    pub fn launch_count(&self) -> u64 {
+        self.control("LaunchCount", 0)
     }
 
-    /// Returns the number of threads that wait for the device.
-    pub fn waiting_threads(&self) -> usize {
-        self.send_control(Control::WaitingThreads)
+    /// Returns the work of the last kernel that has run.
+    pub fn last_kernel(&self) -> KernelWork {
+        let [threads, instructions, global_loads, shared_loads] =
+            [0, 1, 2, 3].map(|at| self.control("LastKernel", at));
+        KernelWork { threads, instructions, global_loads, shared_loads }
     }
 
-    /// Pauses the device until [`FakeCuda::resume`].
+    /// Returns the CPU time that all threads have spent in the driver.
+    pub fn cpu_time(&self) -> Duration {
+        Duration::from_nanos(self.control("CpuNanoseconds", 0))
+    }
+
+    /// Returns the number of threads that wait for a device.
+    pub fn waiting_threads(&self) -> u64 {
+        self.control("WaitingThreads", 0)
+    }
+
+    /// Pauses the devices until [`FakeCuda::resume`].
     pub fn pause(&self) {
-        self.send_control(Control::Pause);
+        self.control("Pause", 0);
     }
 
-    /// Lets the device execute what was submitted.
+    /// Lets the devices execute what was submitted.
     pub fn resume(&self) {
-        self.send_control(Control::Resume);
+        self.control("Resume", 0);
     }
 
-    /// Destroys the context, as `cudaDeviceReset` does. All later calls in it fail.
-    pub fn destroy_context(&self) {
-        self.send_control(Control::DestroyContext);
+    /// Destroys the contexts in use, as `cudaDeviceReset` does. All later calls in them fail.
+    pub fn destroy_contexts(&self) {
+        self.control("DestroyContexts", 0);
     }
 
-    /// Makes the driver refuse to export memory to other devices.
-    pub fn refuse_dmabufs(&self) {
-        self.send_control(Control::RefuseDmabufs);
-    }
-
-    /// Makes the driver refuse to pin memory.
-    pub fn refuse_pins(&self) {
-        self.send_control(Control::RefusePins);
-    }
-
-    /// Starts a graph capture, as a thread of PyTorch does. It affects all streams except for those of the fabric.
-    pub fn start_capture(&self) {
-        self.send_control(Control::StartCapture);
-    }
-
-    fn send_control(&self, control: Control) -> usize {
+    /// Queues a write in the default stream of the first device, as a step of an engine does.
+    pub fn queue_engine_write(&self, address: u64, bytes: &[u8]) {
+        type Write = unsafe extern "C" fn(u64, *const u8, usize);
         // SAFETY: `get` needs the type of the function, which `api` declares in this way.
         let function =
-            unsafe { self.0.get::<unsafe extern "C" fn(Control) -> usize>("hearth_fake_cuda_control") };
-        let function = function.expect("the library is of this crate");
-        // SAFETY: the function has no conditions.
-        unsafe { function(control) }
+            unsafe { self.0.get::<Write>("hearth_fake_cuda_write") }.expect("the library is of this crate");
+        // SAFETY: the function needs readable bytes, and copies them before it returns.
+        unsafe { function(address, bytes.as_ptr(), bytes.len()) }
+    }
+
+    fn control(&self, name: &str, argument: u64) -> u64 {
+        type Control = unsafe extern "C" fn(*const c_char, u64) -> u64;
+        // SAFETY: `get` needs the type of the function, which `api` declares in this way.
+        let function = unsafe { self.0.get::<Control>("hearth_fake_cuda_control") }
+            .expect("the library is of this crate");
+        let name = CString::new(name).expect("a name has no zero");
+        // SAFETY: the function needs a name that ends with a zero.
+        unsafe { function(name.as_ptr(), argument) }
     }
 }

@@ -1,21 +1,22 @@
 //! Buffers that blocks are received into.
 
 mod revocable;
+mod transit;
 
 use std::fmt;
 use std::iter;
 use std::ops::Range;
 use std::sync::Arc;
 
-use hearth_proto::limits::BLOCK_BYTES_MAX;
+use hearth_proto::limits::{BLOCK_BYTES_MAX, STAGING_BYTES};
 
 use crate::copy_crc32;
-use crate::drivers::verbs::{BounceBuffer, WriteGrant};
-use crate::gpu::{ArrivedBlock, Gpu, GpuError, GpuTarget, ScatterList};
-use crate::shm::{LeasedBytes, StagingBuf};
+use crate::gpu::{Gpu, GpuTarget};
+use crate::shm::LeasedBytes;
 use crate::topology::Locality;
 pub use revocable::EngineBuf;
 use revocable::{EngineMemory, HostWriter};
+pub(crate) use transit::{TransitMemory, TransitSlot};
 
 /// Length of the longest block, in bytes.
 const ANY_LEN: u32 = BLOCK_BYTES_MAX as u32;
@@ -29,11 +30,8 @@ const ANY_LEN: u32 = BLOCK_BYTES_MAX as u32;
 /// A buffer can be reused. Its memory is not cleared in between.
 #[derive(Clone, Default)]
 pub struct BlockBuf {
-    /// Permits the node's RDMA device to write into the memory during a get. This field is first, because the
-    /// permission must end before the memory is freed. It also ends before this process reads or moves the memory.
-    write_grant: NotCloned<WriteGrant>,
-    /// Fully initialised. Its length is the capacity, except for a buffer in place, of an engine or of a GPU: these
-    /// allocate it only for a block that has to pass through it.
+    /// Fully initialised. Its length is the capacity, except for a buffer of an engine, which has none, and a buffer in
+    /// place, which allocates it only for a block that has to pass through it.
     memory: Vec<u8>,
     /// Length of the received block in bytes.
     len: usize,
@@ -43,8 +41,8 @@ pub struct BlockBuf {
     leased: Option<Arc<LeasedBytes>>,
     /// Destination on a GPU, if the block is copied to one.
     target: Option<GpuTarget>,
-    /// Pinned memory through which a block passes to the GPU. Without it, the block passes through `memory`.
-    staged: NotCloned<StagingBuf>,
+    /// The memory into which a node's RDMA device writes the block, from its reservation to the node's answer.
+    transit: NotCloned<TransitSlot>,
     /// Destination in an engine's memory, if the block is copied there.
     engine: Option<HostWriter>,
 }
@@ -79,7 +77,7 @@ impl BlockBuf {
     }
 
     /// Limits the length of a block in place. Set the limit if it is known: an RDMA device of a remote node can then
-    /// write the block into memory allocated for it.
+    /// write the block into staging memory.
     pub fn with_len_max(mut self, len: usize) -> Self {
         self.in_place_len_max =
             self.in_place_len_max.map(|_| u32::try_from(len).unwrap_or(ANY_LEN).min(ANY_LEN));
@@ -93,31 +91,15 @@ impl BlockBuf {
             EngineMemory::Host(host_memory) => {
                 Self { engine: Some(HostWriter::new(host_memory)), ..Self::default() }
             }
-            EngineMemory::Gpu(target) => Self::with_target(target.clone()),
+            EngineMemory::Gpu(target) => Self { target: Some(target.clone()), ..Self::default() },
         }
-    }
-
-    /// Creates a buffer whose block is copied to a GPU: directly from the memory of a node on this host, and otherwise
-    /// through pinned memory. The host cannot read the bytes.
-    ///
-    /// A get that ends at its deadline may leave the GPU writing for a moment: see [`Gpu::wait_for_writes`].
-    ///
-    /// # Errors
-    /// `NotDeviceMemory` if the memory is on another GPU.
-    pub fn on_gpu(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
-        GpuTarget::new(gpu, scatter_list).map(Self::with_target)
     }
 
     /// Creates a buffer with the same destination. `None` if the destination is the memory of this buffer itself.
     pub fn replacement(&self) -> Option<Self> {
         let (target, engine) = (self.target.clone(), self.engine.clone());
         let replacement = Self { in_place_len_max: self.in_place_len_max, target, engine, ..Self::default() };
-        (replacement.accepts_leases() || replacement.engine.is_some()).then_some(replacement)
-    }
-
-    /// A buffer whose block is copied to a GPU.
-    fn with_target(target: GpuTarget) -> Self {
-        Self { target: Some(target), ..Self::default() }
+        (self.is_in_place() || self.engine.is_some() || self.target.is_some()).then_some(replacement)
     }
 
     /// Returns the bytes of the last received block. They are empty if there is none, or if it is on a GPU or in an
@@ -130,19 +112,6 @@ impl BlockBuf {
         }
     }
 
-    /// Takes out a received block of `len` bytes that goes to a GPU, with its destination. `None` if it stays on the
-    /// host.
-    pub(crate) fn take_for_gpu(&mut self, len: usize) -> Option<(ArrivedBlock, GpuTarget)> {
-        let target = self.target.clone()?;
-        self.revoke_remote_writes();
-        let block = match (self.leased.take(), self.staged.0.take()) {
-            (Some(leased), _) => ArrivedBlock::Leased(leased),
-            (None, Some(staged)) => ArrivedBlock::Staged(staged, len),
-            (None, None) => ArrivedBlock::Plain(std::mem::take(&mut self.memory), len),
-        };
-        Some((block, target))
-    }
-
     /// Whether the bytes that [`BlockBuf::as_slice`] returned were valid until now.
     ///
     /// Call this after using the bytes of a buffer made by [`BlockBuf::in_place`]; for other buffers it is always true.
@@ -153,7 +122,7 @@ impl BlockBuf {
     }
 
     /// Returns the address of the memory that a block is received into.
-    pub(crate) fn address(&self) -> *const u8 {
+    fn address(&self) -> *const u8 {
         self.engine.as_ref().map_or(self.memory.as_ptr(), HostWriter::address)
     }
 
@@ -180,11 +149,6 @@ impl BlockBuf {
     pub fn clear(&mut self) {
         self.len = 0;
         self.leased = None;
-        if self.staged.0.is_some() {
-            // Pinned memory is scarce. It is for blocks in flight only.
-            self.revoke_remote_writes();
-            self.staged = NotCloned(None);
-        }
     }
 
     /// Passes a range of the memory to `write`, in one or more pieces, to be overwritten. `None` if the memory is an
@@ -214,67 +178,33 @@ impl BlockBuf {
 
     /// Returns the first `len` bytes of the buffer's own memory, to be overwritten. It does not reach an engine's
     /// memory.
-    pub(crate) fn memory_mut(&mut self, len: usize) -> &mut [u8] {
-        self.revoke_remote_writes();
-        if let Some(target) = &self.target
-            && self.staged.0.is_none()
-            && self.memory.len() < len
-        {
-            self.staged = NotCloned(target.staging_buf(len));
-        }
-        if self.staged.0.is_none() && self.accepts_leases() && self.memory.len() < len {
+    fn memory_mut(&mut self, len: usize) -> &mut [u8] {
+        if self.is_in_place() && self.memory.len() < len {
             self.memory.resize(len, 0);
         }
-        match &mut self.staged.0 {
-            Some(staged) => &mut staged.as_mut()[..len],
-            None => &mut self.memory[..len],
-        }
+        &mut self.memory[..len]
     }
 
-    /// Records that the node's RDMA device may write into all of the memory.
-    pub(crate) fn set_write_grant(&mut self, write_grant: WriteGrant) {
-        self.write_grant = NotCloned(Some(write_grant));
+    /// Returns the slot into which a node's RDMA device writes the block, if there is one.
+    pub(crate) fn transit(&mut self) -> &mut Option<TransitSlot> {
+        &mut self.transit.0
     }
 
-    /// Has the node's device write the block into `bounce_buffer`, from which it is copied to the engine's memory.
-    pub(crate) fn set_bounce_buffer(&mut self, bounce_buffer: BounceBuffer) {
-        self.revoke_remote_writes();
-        (self.memory, self.write_grant) = (bounce_buffer.memory, NotCloned(Some(bounce_buffer.write_grant)));
+    /// Returns the bytes of registered memory that a get over RDMA needs for the block. It is zero if the length of the
+    /// block is unknown.
+    pub fn rdma_slot_bytes(&self) -> usize {
+        if self.accepts_any_len() { 0 } else { self.capacity() }
     }
 
-    /// Returns the bounce buffer that a block for an engine was written into, with its permission to write.
-    pub(crate) fn take_bounce_buffer(&mut self) -> Option<BounceBuffer> {
-        self.engine.as_ref()?;
-        let write_grant = self.write_grant.0.take()?;
-        Some(BounceBuffer { write_grant, memory: std::mem::take(&mut self.memory) })
+    /// Returns the limit for the [slots](BlockBuf::rdma_slot_bytes) of one get with buffers like this one, so that several
+    /// gets are in flight at a time. A single block may exceed it.
+    pub fn rdma_request_bytes_max(&self) -> usize {
+        self.gpu().map_or(STAGING_BYTES, |gpu| gpu.remote_ring().pool.len()) / 4
     }
 
-    /// Whether the node's device may write into the memory.
-    pub(crate) fn allows_remote_writes(&self) -> bool {
-        self.write_grant.0.is_some()
-    }
-
-    /// Ends the permission of the node's device to write into the memory (INV-FENCE).
-    pub(crate) fn revoke_remote_writes(&mut self) {
-        self.write_grant = NotCloned(None);
-        if self.engine.is_some() {
-            // This was a bounce buffer, and no block will arrive in it.
-            self.memory = Vec::new();
-        }
-    }
-
-    /// Returns the bytes to allocate before an RDMA device can write the block, for a buffer without memory of its own.
-    pub fn rdma_buffer_bytes(&self) -> usize {
-        if self.engine.is_some() || (self.in_place_len_max.is_some() && !self.accepts_any_len()) {
-            self.capacity()
-        } else {
-            0
-        }
-    }
-
-    /// Whether the block goes to an engine's memory on the host.
-    pub(crate) fn is_for_engine(&self) -> bool {
-        self.engine.is_some()
+    /// Returns the destination of a block that goes to a GPU.
+    pub(crate) fn gpu_target(&self) -> Option<GpuTarget> {
+        self.target.clone()
     }
 
     /// Returns the GPU that the block goes to.
@@ -288,18 +218,13 @@ impl BlockBuf {
     }
 
     /// Whether it accepts a block of any length. Its memory is then allocated when the length is known.
-    pub(crate) fn accepts_any_len(&self) -> bool {
+    fn accepts_any_len(&self) -> bool {
         self.in_place_len_max == Some(ANY_LEN)
     }
 
-    /// Whether it accepts a lease on a block in the node's memory, to read it there or to copy it to a GPU.
-    pub(crate) fn accepts_leases(&self) -> bool {
-        self.in_place_len_max.is_some() || self.target.is_some()
-    }
-
     /// Keeps a leased block.
-    pub(crate) fn set_leased(&mut self, leased: LeasedBytes) {
-        assert!(self.accepts_leases(), "only a buffer that accepts leases can hold one");
+    fn set_leased(&mut self, leased: LeasedBytes) {
+        assert!(self.is_in_place(), "only a buffer in place can hold a lease");
         self.leased = Some(Arc::new(leased));
     }
 
@@ -311,10 +236,10 @@ impl BlockBuf {
 }
 
 impl LeasedBytes {
-    /// Moves the block into `buffer`, as a lease if the buffer accepts leases and else as a copy, and returns the crc32
+    /// Moves the block into `buffer`, as a lease if the buffer is in place and else as a copy, and returns the crc32
     /// of the bytes. `None` if the lease has ended, or if the buffer may no longer be written.
     pub(crate) fn deliver(self, buffer: &mut BlockBuf) -> Option<u32> {
-        if buffer.accepts_leases() {
+        if buffer.is_in_place() {
             let crc32 = copy_crc32::checksum(0, self.bytes());
             let is_current = self.is_current();
             buffer.set_leased(self);

@@ -72,9 +72,9 @@ impl EngineBuf {
     /// [complete](Gpu::wait_for_engine).
     ///
     /// # Errors
-    /// `NotDeviceMemory` if the memory is on another GPU.
+    /// Those of [`Gpu::check`].
     pub fn on_gpu(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
-        GpuTarget::revocable(gpu, scatter_list).map(|target| Self(EngineMemory::Gpu(target)))
+        GpuTarget::new(gpu, scatter_list).map(|target| Self(EngineMemory::Gpu(target)))
     }
 
     pub(crate) fn memory(&self) -> &EngineMemory {

@@ -199,7 +199,8 @@ impl<I: ReadHalf> FrameReader<I> {
     }
 
     /// Reads the payload of the current frame into `target` and returns its crc32. `None` if the deadline has passed or
-    /// the target was revoked; [`FrameReader::skip_payload`] then reads the rest.
+    /// the target was revoked; [`FrameReader::skip_payload`] then reads the rest. `on_progress` receives the bytes of each
+    /// system call.
     ///
     /// Bytes behind the payload that arrive with the same system call go to the buffer, so that the next header needs
     /// no call of its own.
@@ -207,6 +208,7 @@ impl<I: ReadHalf> FrameReader<I> {
         &mut self,
         target: &mut (impl PayloadBuffer + ?Sized),
         deadline: Instant,
+        mut on_progress: impl FnMut(usize),
     ) -> Result<Option<u32>, ConnectionError> {
         let len = self.payload_left;
         let buffered = len.min(self.end - self.start);
@@ -220,6 +222,7 @@ impl<I: ReadHalf> FrameReader<I> {
                 Ok((0, _)) => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
                 Ok((count, new_checksum)) => {
                     checksum = new_checksum;
+                    on_progress(count);
                     self.yield_if_due(count).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {

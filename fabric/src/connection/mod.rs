@@ -20,7 +20,7 @@ pub(crate) mod transports;
 mod write_batch;
 
 pub use accept::AcceptGuard;
-pub use client::{Connection, ConnectionOptions, TransportKind};
+pub use client::{Connection, ConnectionOptions, TransferMemory, TransportKind};
 pub use error::{ConnectError, ConnectionError};
 pub use io::{ReadHalf, WriteHalf};
 pub use slots::{ConnectionOwner, ConnectionSlot, ConnectionSlots, HeldBytes};

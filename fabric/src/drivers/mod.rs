@@ -1,4 +1,6 @@
-//! Safe wrappers of the libraries for devices: the CUDA driver and the RDMA verbs.
+//! Safe wrappers of the libraries of devices, and the bookkeeping of memory that is registered with them.
 
+pub(crate) mod counters;
 pub(crate) mod cuda;
+pub(crate) mod range_pool;
 pub(crate) mod verbs;

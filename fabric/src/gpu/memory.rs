@@ -1,13 +1,12 @@
-//! GPU memory as callers describe it: ranges of allocations, and the pieces of a block.
+//! GPU memory as callers describe it: ranges of allocations, paged caches, and the pieces of a block.
 
 use std::fmt;
 use std::ops::Range;
-use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 
-use crate::drivers::cuda::{Context, DeviceRegion, GpuError, IPC_HANDLE_BYTES, IpcHandle, Piece};
+use crate::drivers::cuda::{Context, DeviceRegion, GpuError, PIECES_MAX, Piece};
 
 /// A range of GPU memory. Clones and slices share the allocation, which exists as long as any of them.
 ///
@@ -36,44 +35,40 @@ impl DeviceMemory {
         self.len == 0
     }
 
+    /// Returns its address on the GPU.
+    pub fn address(&self) -> u64 {
+        self.region.address + self.offset as u64
+    }
+
     /// Returns a part of it, given in bytes from its start.
     ///
     /// # Errors
     /// `TooSmall` if the range exceeds it.
     pub fn slice(&self, range: Range<usize>) -> Result<Self, GpuError> {
-        if range.start > range.end || range.end > self.len {
-            return Err(GpuError::TooSmall { wanted: range.end.max(range.start), len: self.len });
-        }
+        self.check_len(range.end.max(range.start))?;
         Ok(Self { region: Arc::clone(&self.region), offset: self.offset + range.start, len: range.len() })
     }
 
-    /// Returns a handle with which another process of this host can use the memory: see
-    /// [`Gpu::import`](super::Gpu::import). Keep this value as long as the other process uses the memory.
+    /// Copies `bytes` to its start as `cudaMemcpy` does: without a kernel, and the thread waits for the copy.
     ///
     /// # Errors
-    /// `Call` if the driver cannot share the memory. It can share memory from `cudaMalloc`, but none from a CUDA memory
-    /// pool.
-    pub fn share(&self) -> Result<GpuIpcHandle, GpuError> {
-        let (handle, offset) = self.region.share(self.address())?;
-        Ok(GpuIpcHandle { handle, offset, len: self.len as u64 })
+    /// `TooSmall`, and any error of the driver.
+    pub fn write(&self, bytes: &[u8]) -> Result<(), GpuError> {
+        self.check_len(bytes.len())?;
+        self.region.write(self.offset, bytes)
     }
 
-    pub(super) fn import(region: DeviceRegion, shared: &GpuIpcHandle) -> Result<Self, GpuError> {
-        let position = |offset: u64| usize::try_from(offset).unwrap_or(usize::MAX);
-        Self::new(region).slice(position(shared.offset)..position(shared.offset.saturating_add(shared.len)))
-    }
-
-    /// Returns a file descriptor by which other devices, such as a network card, access the memory.
+    /// Copies its first bytes to `bytes`, in the same way as [`DeviceMemory::write`].
     ///
     /// # Errors
-    /// `NoDmabuf` if the driver does not support it. Blocks then have to pass through host memory.
-    pub fn dmabuf(&self) -> Result<Dmabuf, GpuError> {
-        let (start, len, offset) = whole_pages(self.address(), self.len, rustix::param::page_size());
-        Ok(Dmabuf { fd: self.region.dmabuf(start, len)?, offset, len: self.len })
+    /// `TooSmall`, and any error of the driver.
+    pub fn read(&self, bytes: &mut [u8]) -> Result<(), GpuError> {
+        self.check_len(bytes.len())?;
+        self.region.read(self.offset, bytes)
     }
 
-    fn address(&self) -> u64 {
-        self.region.address + self.offset as u64
+    fn check_len(&self, wanted: usize) -> Result<(), GpuError> {
+        if wanted <= self.len { Ok(()) } else { Err(GpuError::TooSmall { wanted, len: self.len }) }
     }
 }
 
@@ -83,63 +78,74 @@ impl fmt::Debug for DeviceMemory {
     }
 }
 
-/// Returns the pages that contain a range: their address, their length, and the offset of the range in them.
-fn whole_pages(address: u64, len: usize, page_bytes: usize) -> (u64, usize, usize) {
-    let offset = (address % page_bytes as u64) as usize;
-    (address - offset as u64, (offset + len).next_multiple_of(page_bytes), offset)
-}
-
-/// GPU memory as other devices of this host access it, for `ibv_reg_dmabuf_mr`(3).
-#[derive(Debug)]
-pub struct Dmabuf {
-    /// Refers to whole pages.
-    pub fd: OwnedFd,
-    /// Offset of the memory in these pages, in bytes.
+/// Contiguous bytes of a page, such as the keys of one layer. *Units*: bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PageRun {
+    /// Index of the memory of the cache that has the run.
+    pub allocation: usize,
+    /// Position of the page's number among those of one of the engine's blocks.
+    pub column: usize,
+    /// Start in the allocation for page 0.
     pub offset: usize,
-    /// The length of the memory in bytes.
+    /// Distance between two pages.
+    pub stride: usize,
+    /// Length of the run.
     pub len: usize,
 }
 
-/// Identifies GPU memory to other processes of this host.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub struct GpuIpcHandle {
-    handle: IpcHandle,
-    /// Offset in the allocation of the handle, in bytes.
-    offset: u64,
-    len: u64,
+/// The KV cache of an engine, which is described once. The memory of a block then follows from page numbers.
+///
+/// *Shapes*: one of the engine's blocks has a page number for each column, and consists of all runs in their order. A
+/// stored block, such as a segment, consists of one or more of the engine's blocks.
+#[derive(Debug)]
+pub struct PagedCache {
+    allocations: Arc<[DeviceMemory]>,
+    runs: Vec<PageRun>,
+    column_count: usize,
+    null_page: Option<u32>,
 }
 
-impl GpuIpcHandle {
-    /// Length of the encoded handle in bytes.
-    pub const BYTES: usize = IPC_HANDLE_BYTES + 16;
-
-    /// Encodes it for another process: the driver's handle, then offset and length, little-endian.
-    pub fn to_bytes(&self) -> [u8; Self::BYTES] {
-        let mut bytes = [0; Self::BYTES];
-        let (handle, range) = bytes.split_at_mut(IPC_HANDLE_BYTES);
-        handle.copy_from_slice(&self.handle);
-        range[..8].copy_from_slice(&self.offset.to_le_bytes());
-        range[8..].copy_from_slice(&self.len.to_le_bytes());
-        bytes
+impl PagedCache {
+    /// Describes a cache. `null_page` is the number of a page that is never written, and is saved as zeros.
+    ///
+    /// # Errors
+    /// `NotDeviceMemory` if the allocations are on different GPUs, or if a run names none of them.
+    pub fn new(
+        allocations: Vec<DeviceMemory>,
+        runs: Vec<PageRun>,
+        column_count: usize,
+        null_page: Option<u32>,
+    ) -> Result<Self, GpuError> {
+        check_one_gpu(&allocations)?;
+        if runs.is_empty()
+            || runs.iter().any(|run| run.allocation >= allocations.len() || run.column >= column_count)
+        {
+            return Err(GpuError::NotDeviceMemory);
+        }
+        Ok(Self { allocations: allocations.into(), runs, column_count, null_page })
     }
 
-    /// Decodes the result of [`GpuIpcHandle::to_bytes`]. Whether the memory exists is verified when it is imported.
-    pub fn from_bytes(bytes: &[u8; Self::BYTES]) -> Self {
-        let (handle, range) =
-            bytes.split_first_chunk().expect("there are more bytes than those of the handle");
-        let (offset, len) = range.split_first_chunk().expect("two numbers of 8 bytes follow");
-        let len = len.first_chunk().expect("two numbers of 8 bytes follow");
-        Self { handle: *handle, offset: u64::from_le_bytes(*offset), len: u64::from_le_bytes(*len) }
+    /// Returns the number of page numbers for one of the engine's blocks.
+    pub fn column_count(&self) -> usize {
+        self.column_count
     }
 
-    pub(super) fn handle(&self) -> &IpcHandle {
-        &self.handle
-    }
-}
-
-impl fmt::Debug for GpuIpcHandle {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "GpuIpcHandle({} bytes)", self.len)
+    /// Returns the memory of a stored block. *Shapes*: `pages` has a number for each column of each of the engine's blocks.
+    ///
+    /// # Errors
+    /// `TooSmall` if a page lies beyond its allocation; otherwise as for [`ScatterList::new`].
+    pub fn block(&self, pages: &[u32]) -> Result<ScatterList, GpuError> {
+        let mut pieces = PieceList::default();
+        for numbers in pages.chunks_exact(self.column_count) {
+            for run in &self.runs {
+                let (page, memory) = (numbers[run.column], &self.allocations[run.allocation]);
+                let start = run.offset.saturating_add(run.stride.saturating_mul(page as usize));
+                memory.check_len(start.saturating_add(run.len))?;
+                let is_null = Some(page) == self.null_page;
+                pieces.push(if is_null { 0 } else { memory.address() + start as u64 }, run.len);
+            }
+        }
+        pieces.finish(Arc::clone(&self.allocations))
     }
 }
 
@@ -147,7 +153,9 @@ impl fmt::Debug for GpuIpcHandle {
 /// each layer, as the engine stores them. A block that is shorter than all pieces fills the first ones.
 #[derive(Clone)]
 pub struct ScatterList {
-    pieces: Arc<[DeviceMemory]>,
+    pieces: Arc<[Piece]>,
+    /// The memory in which the pieces lie.
+    memories: Arc<[DeviceMemory]>,
     len: usize,
 }
 
@@ -156,42 +164,26 @@ impl ScatterList {
     ///
     /// # Errors
     /// `NotDeviceMemory` if the pieces are on different GPUs, or if there are none; `TooLong` if they are longer than
-    /// the longest block.
-    pub fn new(pieces: Vec<DeviceMemory>) -> Result<Self, GpuError> {
-        let is_of_first = |piece: &DeviceMemory| piece.region.context == pieces[0].region.context;
-        if pieces.is_empty() || !pieces.iter().all(is_of_first) {
-            return Err(GpuError::NotDeviceMemory);
-        }
-        let len = pieces.iter().map(DeviceMemory::len).fold(0_usize, usize::saturating_add);
-        if len > BLOCK_BYTES_MAX {
-            return Err(GpuError::TooLong { len });
-        }
-        Ok(Self { pieces: pieces.into(), len })
+    /// the longest block; `PieceCount`.
+    pub fn new(memories: Vec<DeviceMemory>) -> Result<Self, GpuError> {
+        check_one_gpu(&memories)?;
+        let mut pieces = PieceList::default();
+        memories.iter().for_each(|memory| pieces.push(memory.address(), memory.len));
+        pieces.finish(memories.into())
     }
 
-    /// Returns the length of the longest block that they hold, in bytes.
+    /// Returns the length of the longest block that they hold, in bytes. It is not zero.
+    #[expect(clippy::len_without_is_empty, reason = "it is never empty")]
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether they hold no bytes.
-    pub fn is_empty(&self) -> bool {
-        self.len == 0
+    pub(super) fn context(&self) -> &Context {
+        &self.memories[0].region.context
     }
 
-    /// Verifies that a block of `len` bytes fits.
-    pub(super) fn check_len(&self, len: usize) -> Result<(), GpuError> {
-        if len <= self.len { Ok(()) } else { Err(GpuError::TooSmall { wanted: len, len: self.len }) }
-    }
-
-    /// Whether the pieces are on the GPU of a context.
-    pub(super) fn is_on(&self, context: &Context) -> bool {
-        *self.pieces[0].region.context == *context
-    }
-
-    /// Returns the pieces for a block of `len` bytes.
-    pub(super) fn pieces(&self, len: usize) -> Vec<Piece> {
-        split_into_pieces(self.pieces.iter().map(|piece| (piece.address(), piece.len)), len)
+    pub(super) fn pieces(&self) -> &[Piece] {
+        &self.pieces
     }
 }
 
@@ -201,23 +193,48 @@ impl fmt::Debug for ScatterList {
     }
 }
 
-/// Divides the bytes of a block among regions, given as address and length. Adjacent regions become one piece.
-fn split_into_pieces(regions: impl Iterator<Item = (u64, usize)>, len: usize) -> Vec<Piece> {
-    let mut pieces: Vec<Piece> = Vec::new();
-    let mut offset = 0;
-    for (address, region_len) in regions {
-        let taken = region_len.min(len - offset);
-        if taken == 0 {
-            continue;
-        }
-        let piece = Piece { address, offset: offset as u32, len: taken as u32 };
-        match pieces.last_mut() {
-            Some(last) if last.address + u64::from(last.len) == address => last.len += piece.len,
-            _ => pieces.push(piece),
-        }
-        offset += taken;
+fn check_one_gpu(memories: &[DeviceMemory]) -> Result<(), GpuError> {
+    let is_of_first = |memory: &DeviceMemory| memory.region.context == memories[0].region.context;
+    if !memories.is_empty() && memories.iter().all(is_of_first) {
+        Ok(())
+    } else {
+        Err(GpuError::NotDeviceMemory)
     }
-    pieces
+}
+
+/// The pieces of a scatter list that is being built. Adjacent ones are merged.
+#[derive(Default)]
+struct PieceList {
+    pieces: Vec<Piece>,
+    len: usize,
+}
+
+impl PieceList {
+    fn push(&mut self, address: u64, len: usize) {
+        // The offsets are wrong in a list that is too long, which `finish` refuses.
+        let start = self.len as u32;
+        self.len = self.len.saturating_add(len);
+        let follows = |last: &Piece| match last.address {
+            0 => address == 0,
+            first => first + u64::from(start.wrapping_sub(last.start)) == address,
+        };
+        match self.pieces.last_mut() {
+            Some(last) if follows(last) => last.end = self.len as u32,
+            _ if len > 0 => self.pieces.push(Piece { address, start, end: self.len as u32 }),
+            _ => {}
+        }
+    }
+
+    fn finish(self, memories: Arc<[DeviceMemory]>) -> Result<ScatterList, GpuError> {
+        let Self { pieces, len } = self;
+        if len > BLOCK_BYTES_MAX {
+            Err(GpuError::TooLong { len, limit: BLOCK_BYTES_MAX })
+        } else if !(1..=PIECES_MAX).contains(&pieces.len()) {
+            Err(GpuError::PieceCount { count: pieces.len(), limit: PIECES_MAX })
+        } else {
+            Ok(ScatterList { pieces: pieces.into(), memories, len })
+        }
+    }
 }
 
 #[cfg(test)]
@@ -226,52 +243,23 @@ mod tests {
 
     use super::*;
 
-    #[test]
-    fn pages_around_a_range_are_whole() {
-        assert_eq!(whole_pages(0x7000, 4_096, 4_096), (0x7000, 4_096, 0));
-        assert_eq!(whole_pages(0x7010, 4_096, 4_096), (0x7000, 8_192, 16));
-        assert_eq!(whole_pages(0x7fff, 1, 4_096), (0x7000, 4_096, 4_095));
-        assert_eq!(whole_pages(0x1_7000, 1, 0x1_0000), (0x1_0000, 0x1_0000, 0x7000));
-    }
-
-    #[test]
-    fn ipc_handles_round_trip_through_bytes() {
-        let handle = std::array::from_fn(|index| index as u8);
-        let shared = GpuIpcHandle { handle, offset: 0x0102, len: 0x0304 };
-        let bytes = shared.to_bytes();
-        assert_eq!(bytes[64..], [2, 1, 0, 0, 0, 0, 0, 0, 4, 3, 0, 0, 0, 0, 0, 0]);
-        assert!(GpuIpcHandle::from_bytes(&bytes) == shared);
-    }
-
     proptest! {
         #[test]
-        fn each_byte_of_a_block_has_one_place(
-            lens in proptest::collection::vec((0_usize..5_000, any::<bool>()), 1..100),
-            part in 0.0..=1.0_f64,
-        ) {
-            // Some regions are adjacent to the one before, others are not.
-            let mut next = 1_000;
-            let regions: Vec<(u64, usize)> = lens
-                .iter()
-                .map(|(len, follows)| {
-                    let address = if *follows { next } else { next + 64 };
-                    next = address + *len as u64;
-                    (address, *len)
-                })
-                .collect();
-            let all: usize = regions.iter().map(|(_, len)| len).sum();
-            let len = (all as f64 * part) as usize;
-            let expected: Vec<u64> =
-                regions.iter().flat_map(|(address, len)| *address..*address + *len as u64).take(len).collect();
-            let pieces = split_into_pieces(regions.into_iter(), len);
-            let mut offset = 0;
-            for piece in &pieces {
-                prop_assert_eq!(piece.offset, offset);
-                prop_assert!(piece.len > 0);
-                offset += piece.len;
+        fn each_byte_of_a_block_has_one_place(lens in proptest::collection::vec((0_usize..500, 0_u64..3), 1..100)) {
+            // Some regions are adjacent to the one before, some are not, and some are skipped.
+            let (mut list, mut expected, mut next) = (PieceList::default(), Vec::new(), 1_000);
+            let addresses = |start: u64, len: u64| (0..len).map(move |at| if start == 0 { 0 } else { start + at });
+            for (len, kind) in lens {
+                let address = if kind == 2 { 0 } else { next + 64 * kind };
+                next = next.max(address + len as u64);
+                list.push(address, len);
+                expected.extend(addresses(address, len as u64));
             }
-            let found: Vec<u64> =
-                pieces.iter().flat_map(|piece| piece.address..piece.address + u64::from(piece.len)).collect();
+            let mut found = Vec::new();
+            for piece in &list.pieces {
+                prop_assert!(piece.start as usize == found.len() && piece.end > piece.start);
+                found.extend(addresses(piece.address, u64::from(piece.end - piece.start)));
+            }
             prop_assert_eq!(found, expected);
         }
     }

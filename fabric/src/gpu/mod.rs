@@ -1,41 +1,57 @@
-//! Copies of blocks between host memory and GPU memory.
+//! The transport of blocks to and from the memory of a GPU (ADR 42).
 //!
-//! A caller describes the memory of a block on the GPU by a [`ScatterList`]. [`crate::BlockBuf::on_gpu`] receives
-//! blocks there, and [`crate::Connection::payload`] reads the payload of a put from there. Threads of this module
-//! ([`copier`]) call the driver through [`crate::drivers::cuda`]. On a host without a GPU everything here fails with
+//! ```text
+//! load:  arena or staging memory ── copy engine ──► ring ── kernel ──► the engine's pages
+//!        a node's RDMA device ────────────────────► ring
+//! save:  the engine's pages ── kernel ──► ring ── copy engine ──► staging memory ──► node
+//! ```
+//!
+//! The ring belongs to this library, so a late write of a node never reaches the engine (INV-FENCE). The kernel computes
+//! the checksum of the bytes that it places, and a block completes only if that matches (INV-BYTES). After a miss, the
+//! content of the pages is undefined.
+//!
+//! A caller describes the memory of a block by a [`ScatterList`]. [`crate::EngineBuf::on_gpu`] receives blocks there, and
+//! [`Gpu::snapshot`] reads the payloads of puts from there. On a host without a GPU everything here fails with
 //! [`GpuError`], and the rest of the crate works.
-//!
-//! The host verifies the checksum of a block before the block is copied to the GPU. Corrupt bytes therefore never reach
-//! an engine's memory (INV-BYTES), and the verification occupies no processor of the GPU.
 
-mod copier;
+mod load;
 mod memory;
+mod paths;
+mod planted_bugs;
 mod revocation;
-mod stream_sync;
-mod target;
-mod transfer;
+mod ring;
+mod save;
+mod waiter;
 
 use std::any::Any;
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
+use hearth_proto::limits::BLOCK_BYTES_MAX;
 use tokio::sync::oneshot;
 
-use crate::drivers::cuda::{Context, CopyJob, DeviceRegion, Direction, Stream, ordinal_of};
-use crate::shm::{StagingAllocator, StagingBuf};
+use crate::drivers::cuda::{Context, DeviceRegion, Kernel, Stream, ordinal_of};
+use crate::shm::StagingBuf;
 use crate::topology::Locality;
-use copier::Copier;
-use stream_sync::StreamSync;
-use transfer::{Download, HostBytes, OnCopied, Upload};
+use load::{LoadJob, LoadQueue};
+use revocation::WritePermission;
+use save::Saver;
 
 pub use crate::drivers::cuda::GpuError;
-pub use memory::{DeviceMemory, Dmabuf, GpuIpcHandle, ScatterList};
-pub(crate) use target::GpuTarget;
-pub(crate) use transfer::ArrivedBlock;
+pub(crate) use load::ArrivedBlock;
+pub use memory::{DeviceMemory, PageRun, PagedCache, ScatterList};
+pub use paths::{GpuPath, GpuPaths};
+pub use planted_bugs::PlantedBug;
+pub(crate) use ring::{Ring, RingSlot};
+pub use save::Snapshot;
 
-/// A GPU that blocks are copied to and from. Clones share it. Copies in flight complete after the last clone was
-/// dropped.
+/// Default size of the ring of a GPU. It allows the longest block, and 2.6 ms of RDMA writes at 50 GB/s in flight.
+pub const RING_BYTES_DEFAULT: usize = 4 * BLOCK_BYTES_MAX;
+/// The parts of the ring are multiples of a GPU's page, because other devices map whole pages.
+const RING_PAGE_BYTES: usize = 2 << 20;
+
+/// A GPU that blocks are copied to and from. Clones share it. Work in flight completes after the last clone was dropped.
 #[derive(Clone)]
 pub struct Gpu {
     inner: Arc<GpuInner>,
@@ -43,38 +59,43 @@ pub struct Gpu {
 
 struct GpuInner {
     context: Arc<Context>,
+    ordinal: u32,
     locality: Locality,
-    to_device: Copier,
-    from_device: Copier,
-    stream_sync: StreamSync,
-    /// Pinned memory for blocks that are not in memory which the GPU can access. It is allocated when it is first
-    /// needed; `None` inside if that failed.
-    staging: OnceLock<Option<Arc<StagingAllocator>>>,
+    /// The half of the ring into which nodes write. Copies from and to the host have a quarter each, so that a stalled
+    /// node or a long step of the engine delays only its own kind of transfer.
+    remote_ring: Arc<Ring>,
+    loads: LoadQueue,
+    saver: Saver,
+    /// Waits for the engine's work and copies nothing, so that other blocks do not wait for that work.
+    engine_sync: Stream,
+    paths: Arc<GpuPaths>,
 }
 
-/// Creates the job that copies some blocks.
-type NewCopyJob<T> = fn(Vec<(T, ScatterList)>, OnCopied<T>) -> Box<dyn CopyJob>;
-
 impl Gpu {
-    /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well.
+    /// Opens the GPU with this number of the driver, in the context that the CUDA runtime uses as well. It allocates a ring
+    /// of `ring_bytes`, rounded up to 8 MiB, and 16 MiB for launches. A block may take a quarter of the ring.
     ///
-    /// The call blocks the thread until the CUDA driver has started, which may take several hundred milliseconds.
+    /// The call blocks the thread until the driver has started and compiled the kernel, which may take a second.
     ///
     /// # Errors
-    /// `NoDriver` and `NoDevice` if this host lacks the driver or the GPU.
-    pub fn open(ordinal: u32) -> Result<Self, GpuError> {
+    /// `NoDriver`, `OldDriver` and `NoDevice` if this host lacks the driver or the GPU; `OutOfMemory`; `Call` if the
+    /// driver cannot compile the kernel.
+    pub fn open(ordinal: u32, ring_bytes: usize) -> Result<Self, GpuError> {
         let context = Context::open(ordinal)?;
-        let copier = |name: &str, direction| {
-            Copier::start(&format!("gpu{ordinal}-{name}"), Stream::new(&context, direction)?)
+        let _entered = context.enter()?;
+        let quarter_bytes = (ring_bytes / 4).max(1).next_multiple_of(RING_PAGE_BYTES);
+        let kernel = Arc::new(Kernel::load(&context)?);
+        let inner = GpuInner {
+            remote_ring: Ring::new(&context, 2 * quarter_bytes)?,
+            loads: LoadQueue::start(&context, &kernel, ordinal, quarter_bytes)?,
+            saver: Saver::start(&context, &kernel, ordinal, quarter_bytes)?,
+            engine_sync: Stream::new(&context)?,
+            locality: Locality::of_pci_device(&context.pci_address()),
+            paths: Arc::default(),
+            context: Arc::clone(&context),
+            ordinal,
         };
-        let to_device = copier("in", Direction::ToDevice)?;
-        let from_device = copier("out", Direction::FromDevice)?;
-        let stream_sync = StreamSync::new(&context, ordinal)?;
-        let locality = Locality::of_pci_device(&context.pci_address());
-        let staging = OnceLock::new();
-        Ok(Self {
-            inner: Arc::new(GpuInner { context, locality, to_device, from_device, stream_sync, staging }),
-        })
+        Ok(Self { inner: Arc::new(inner) })
     }
 
     /// Returns the number of the GPU on which an engine in this process has memory, by an address of that memory. The
@@ -86,6 +107,11 @@ impl Gpu {
         ordinal_of(address)
     }
 
+    /// Returns its number of the driver.
+    pub fn ordinal(&self) -> u32 {
+        self.inner.ordinal
+    }
+
     /// Returns the name that the manufacturer gave it.
     pub fn name(&self) -> String {
         self.inner.context.name()
@@ -94,6 +120,11 @@ impl Gpu {
     /// Returns its location in the host.
     pub fn locality(&self) -> Locality {
         self.inner.locality
+    }
+
+    /// Returns the use of its paths.
+    pub fn paths(&self) -> &Arc<GpuPaths> {
+        &self.inner.paths
     }
 
     /// Allocates memory on the GPU.
@@ -125,99 +156,194 @@ impl Gpu {
             .map(DeviceMemory::new)
     }
 
-    /// Maps memory that another process of this host has on the GPU and [shares](DeviceMemory::share).
+    /// Verifies that this process was not forked from the one that opened the GPU.
     ///
     /// # Errors
-    /// `Call` if the memory does not exist, or belongs to this process; `TooSmall` if it is shorter than stated.
-    pub fn import(&self, shared: &GpuIpcHandle) -> Result<DeviceMemory, GpuError> {
-        DeviceMemory::import(DeviceRegion::import(&self.inner.context, shared.handle())?, shared)
+    /// `Forked`.
+    pub fn check_process(&self) -> Result<(), GpuError> {
+        self.inner.context.check_process()
     }
 
-    /// Allocates pinned host memory for one block; `None` if none is free.
-    pub fn staging_buf(&self, len: usize) -> Option<StagingBuf> {
-        let make = || StagingAllocator::new().ok().map(|(memory, _memfd)| memory);
-        self.inner.staging.get_or_init(make).as_ref()?.allocate(len)
-    }
-
-    /// Copies blocks to the GPU and returns their host memory. The copies are submitted at once, and complete even if
-    /// the future is dropped. They do not wait for the engine's work on the GPU.
+    /// Verifies that this process can transfer a block to or from some memory.
     ///
     /// # Errors
-    /// `TooSmall`, `NotDeviceMemory` and `Busy`: nothing was copied. After other errors, which come from the driver,
-    /// the content of the GPU memory is unknown.
-    pub fn write(
+    /// `NotDeviceMemory` if the memory is on another GPU; `TooLong` if the ring is too small; `Forked`.
+    pub fn check(&self, scatter_list: &ScatterList) -> Result<(), GpuError> {
+        self.check_process()?;
+        let (len, limit) = (scatter_list.len(), self.inner.remote_ring.pool.len() / 2);
+        if *scatter_list.context() != *self.inner.context {
+            return Err(GpuError::NotDeviceMemory);
+        }
+        if len > limit { Err(GpuError::TooLong { len, limit }) } else { Ok(()) }
+    }
+
+    /// Places bytes of the host in some memory, as a load does, and returns the crc32 that the kernel has computed. The
+    /// work is submitted at once, and does not wait for the engine's work on the GPU.
+    ///
+    /// # Errors
+    /// Those of [`Gpu::check`]; `TooSmall` unless there are 1 to `scatter_list.len()` bytes; any error of the driver.
+    pub fn place(
         &self,
-        blocks: Vec<(StagingBuf, ScatterList)>,
-    ) -> impl Future<Output = Result<Vec<StagingBuf>, GpuError>> + Send + use<> {
-        self.copy(&self.inner.to_device, blocks, |blocks, on_copied| Box::new(Upload::new(blocks, on_copied)))
-    }
-
-    /// Copies blocks from the GPU, each with the length of its host memory. The engine must have written the bytes
-    /// before this call. Otherwise it works like [`Gpu::write`].
-    ///
-    /// # Errors
-    /// As for [`Gpu::write`].
-    pub fn read(
-        &self,
-        blocks: Vec<(StagingBuf, ScatterList)>,
-    ) -> impl Future<Output = Result<Vec<StagingBuf>, GpuError>> + Send + use<> {
-        self.copy(&self.inner.from_device, blocks, |blocks, on_copied| {
-            Box::new(Download::new(blocks, on_copied))
-        })
-    }
-
-    /// Waits until all writes to the GPU that were submitted before have ended, also those of gets that have ended.
-    ///
-    /// A get whose deadline passes may leave a copy in flight. A caller who uses the memory for something else
-    /// afterwards must call this first (INV-FENCE).
-    ///
-    /// # Errors
-    /// `ContextGone`: nothing is written any more either. `Busy`: retry.
-    pub async fn wait_for_writes(&self) -> Result<(), GpuError> {
-        // A copy of no blocks completes after all copies before it.
-        self.write(Vec::new()).await.map(drop)
-    }
-
-    fn copy<T: HostBytes>(
-        &self,
-        copier: &Copier,
-        blocks: Vec<(T, ScatterList)>,
-        new_job: NewCopyJob<T>,
-    ) -> impl Future<Output = Result<Vec<T>, GpuError>> + Send + use<T> {
-        let (answer, answered) = oneshot::channel();
-        let on_copied: OnCopied<T> = Box::new(move |blocks, result| {
-            let _caller_left = answer.send(result.map(|()| blocks));
+        bytes: Vec<u8>,
+        scatter_list: ScatterList,
+    ) -> impl Future<Output = Result<u32, GpuError>> + Send + use<> {
+        let (on_placed, placed) = oneshot::channel();
+        let submitted = GpuTarget::new(self, scatter_list).and_then(|target| {
+            let len = bytes.len();
+            if !(1..=target.capacity()).contains(&len) {
+                return Err(GpuError::TooSmall { wanted: len, len: target.capacity() });
+            }
+            let refused =
+                target.place(ArrivedBlock::Plain(bytes), len, |result| drop(on_placed.send(result)));
+            refused.map_or(Ok(()), |_| Err(GpuError::Busy))
         });
-        let check_block = |(block, scatter_list): &(T, ScatterList)| {
-            self.check(scatter_list)?;
-            scatter_list.check_len(block.bytes().len())
-        };
-        let checked = blocks.iter().try_for_each(check_block);
-        let enqueued =
-            checked.and_then(|()| copier.enqueue(new_job(blocks, on_copied)).map_err(|_| GpuError::Busy));
         async move {
-            enqueued?;
-            // Every submitted job completes, unless its thread has panicked.
-            answered.await.unwrap_or(Err(GpuError::Busy))
+            submitted?;
+            // Every queued job completes, unless its thread has panicked.
+            placed.await.unwrap_or(Ok(None))?.ok_or(GpuError::Busy)
         }
     }
 
-    /// Verifies that a scatter list is on this GPU.
-    fn check(&self, scatter_list: &ScatterList) -> Result<(), GpuError> {
-        if scatter_list.is_on(&self.inner.context) { Ok(()) } else { Err(GpuError::NotDeviceMemory) }
+    /// Starts to copy blocks to staging memory, each to a buffer of its length. The engine must have written the bytes
+    /// before this call, and must not change them until the snapshot is complete.
+    ///
+    /// The result ends before the first block for which no memory on the GPU is free. The call uses the driver, which may
+    /// block the thread.
+    ///
+    /// # Errors
+    /// Those of [`Gpu::check`], and `ContextGone`.
+    ///
+    /// # Panics
+    /// If a buffer has another length than its block.
+    pub fn snapshot(&self, blocks: Vec<(ScatterList, StagingBuf)>) -> Result<Vec<Snapshot>, GpuError> {
+        let _entered = self.inner.context.enter()?;
+        blocks.iter().try_for_each(|(scatter_list, _)| self.check(scatter_list))?;
+        Ok(self.inner.saver.snapshot(blocks.into_iter(), None))
+    }
+
+    /// As [`Gpu::snapshot`], but reads the blocks in a stream of the engine. They have the results of the earlier work in
+    /// that stream, and later work may overwrite them. The much slower copy to the host runs beside the later work.
+    ///
+    /// # Errors
+    /// As for [`Gpu::snapshot`], and `Capturing`.
+    ///
+    /// # Safety
+    /// `stream` is the number of an existing stream of this GPU, or 0 or 1 for the driver's default stream.
+    #[expect(unsafe_code, reason = "the driver does not verify the number")]
+    pub unsafe fn snapshot_in_stream(
+        &self,
+        blocks: Vec<(ScatterList, StagingBuf)>,
+        stream: u64,
+    ) -> Result<Vec<Snapshot>, GpuError> {
+        let _entered = self.inner.context.enter()?;
+        blocks.iter().try_for_each(|(scatter_list, _)| self.check(scatter_list))?;
+        // SAFETY: `of_engine` needs an existing stream, which the caller guarantees.
+        let stream = unsafe { Stream::of_engine(&self.inner.context, stream) }?;
+        Ok(self.inner.saver.snapshot(blocks.into_iter(), Some(&stream)))
+    }
+
+    /// Returns the number of the stream that an engine makes wait for its own stream when it exports memory: `stream`
+    /// in DLPack. Call [`Gpu::wait_for_engine`] before copying to or from that memory.
+    pub fn stream(&self) -> u64 {
+        self.inner.engine_sync.number()
+    }
+
+    /// Makes [`Gpu::stream`] wait for everything that was submitted to another stream until now, such as the one that
+    /// the CUDA Array Interface names.
+    ///
+    /// # Errors
+    /// `Capturing`, and any error of the driver.
+    ///
+    /// # Safety
+    /// As for [`Gpu::snapshot_in_stream`].
+    #[expect(unsafe_code, reason = "the driver does not verify the number")]
+    pub unsafe fn wait_for_stream(&self, stream: u64) -> Result<(), GpuError> {
+        let _entered = self.inner.context.enter()?;
+        // SAFETY: `of_engine` needs an existing stream, which the caller guarantees.
+        let stream = unsafe { Stream::of_engine(&self.inner.context, stream) }?;
+        if PlantedBug::EngineStreamIgnored.is_on() {
+            Ok(())
+        } else {
+            self.inner.engine_sync.wait_for(&stream)
+        }
+    }
+
+    /// Waits until the GPU has completed everything that [`Gpu::stream`] waits for. The engine's writes are then
+    /// complete, and memory that it has read may be overwritten. It needs a tokio runtime.
+    ///
+    /// # Errors
+    /// Any error of the driver.
+    pub async fn wait_for_engine(&self) -> Result<(), GpuError> {
+        let inner = Arc::clone(&self.inner);
+        let wait = move || {
+            let _entered = inner.context.enter()?;
+            let event = inner.engine_sync.record_event()?;
+            if PlantedBug::EngineEventIgnored.is_on() { Ok(()) } else { event.wait() }
+        };
+        tokio::task::spawn_blocking(wait).await.unwrap_or(Err(GpuError::Busy))
+    }
+
+    pub(crate) fn context(&self) -> &Arc<Context> {
+        &self.inner.context
+    }
+
+    /// Returns the part of the ring into which nodes write.
+    pub(crate) fn remote_ring(&self) -> &Arc<Ring> {
+        &self.inner.remote_ring
     }
 }
 
-/// Equal values refer to the same GPU.
+/// Equal values are clones of each other.
 impl PartialEq for Gpu {
     fn eq(&self, other: &Self) -> bool {
-        self.inner.context == other.inner.context
+        Arc::ptr_eq(&self.inner, &other.inner)
     }
 }
 
 impl fmt::Debug for Gpu {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Gpu({})", self.name())
+        write!(f, "Gpu({})", self.inner.ordinal)
+    }
+}
+
+/// The GPU memory in which a block is placed, until the engine revokes it.
+#[derive(Clone)]
+pub(crate) struct GpuTarget {
+    gpu: Gpu,
+    scatter_list: ScatterList,
+    permission: Arc<WritePermission>,
+}
+
+impl GpuTarget {
+    pub(crate) fn new(gpu: &Gpu, scatter_list: ScatterList) -> Result<Self, GpuError> {
+        gpu.check(&scatter_list)?;
+        Ok(Self { gpu: gpu.clone(), scatter_list, permission: WritePermission::new() })
+    }
+
+    /// Revokes the memory, and waits for kernels in flight.
+    pub(crate) fn revoke(&self) {
+        self.permission.revoke();
+    }
+
+    pub(crate) fn gpu(&self) -> &Gpu {
+        &self.gpu
+    }
+
+    /// Returns the length of the longest block that fits, in bytes.
+    pub(crate) fn capacity(&self) -> usize {
+        self.scatter_list.len()
+    }
+
+    /// Queues a block of `len` bytes, which must fit. `on_placed` receives the crc32 of the placed bytes, or `None` if the
+    /// engine has revoked the memory. Returns the job if too many are waiting.
+    pub(crate) fn place(
+        self,
+        block: ArrivedBlock,
+        len: usize,
+        on_placed: impl FnOnce(Result<Option<u32>, GpuError>) + Send + 'static,
+    ) -> Option<LoadJob> {
+        let Self { gpu, scatter_list, permission } = self;
+        gpu.inner.loads.push(LoadJob { block, len, scatter_list, permission, on_placed: Box::new(on_placed) })
     }
 }
 
@@ -227,7 +353,7 @@ mod tests {
 
     #[test]
     fn opening_a_missing_gpu_fails() {
-        let missing = Gpu::open(u32::MAX).expect_err("no host has this GPU");
+        let missing = Gpu::open(u32::MAX, RING_BYTES_DEFAULT).expect_err("no host has this GPU");
         assert!(matches!(missing, GpuError::NoDriver | GpuError::NoDevice { .. }), "{missing}");
     }
 }

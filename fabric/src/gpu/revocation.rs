@@ -5,8 +5,10 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
+use super::planted_bugs::PlantedBug;
+
 /// Whether copies to the memory may be submitted, and how many are in flight.
-pub(crate) struct WritePermission {
+pub(super) struct WritePermission {
     /// The process that created this. In a forked child the GPU does nothing, and the lock may be held for ever.
     process_id: u32,
     state: Mutex<PermissionState>,
@@ -37,11 +39,6 @@ impl WritePermission {
         Some(InFlightCopy(Arc::clone(self)))
     }
 
-    /// Whether the permission was revoked.
-    pub(super) fn is_revoked(&self) -> bool {
-        self.state().is_revoked
-    }
-
     /// Revokes the permission, and waits for copies in flight, because they cannot be cancelled.
     pub(super) fn revoke(&self) {
         if self.process_id != std::process::id() {
@@ -49,7 +46,7 @@ impl WritePermission {
         }
         let mut state = self.state();
         state.is_revoked = true;
-        if state.in_flight == 0 {
+        if state.in_flight == 0 || PlantedBug::RevocationBeforeKernel.is_on() {
             return;
         }
         drop(state);

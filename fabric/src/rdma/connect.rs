@@ -2,6 +2,7 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -13,7 +14,8 @@ use hearth_proto::limits::RDMA_RESOLVE_MS_MAX;
 use super::channel::RdmaChannel;
 use super::handshake::{Handshake, decode_refusal, encode_refusal};
 use crate::drivers::verbs::{
-    CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, VerbsError, close_removed_devices, find_device,
+    Access, CmEvent, CmEventChannel, CmId, CmIdKey, ProtectionDomain, VerbsError, close_removed_devices,
+    find_device,
 };
 
 /// Maximum number of RDMA connections that wait to be accepted.
@@ -41,15 +43,11 @@ pub(crate) enum RdmaConnectError {
     NotHearth(Goodbye),
 }
 
-/// Connects to `address`, through the device with the address `source` if one is given. The caller has to run the
-/// returned channel.
-///
-/// *Cancel safety*: dropping the future ends the attempt.
-pub(crate) async fn connect(
+/// Finds the device and the route to `address`, through the device with the address `source` if one is given.
+pub(crate) async fn resolve(
     address: SocketAddr,
     source: Option<SocketAddr>,
-    cluster: ClusterId,
-) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
+) -> Result<Arc<CmId>, RdmaConnectError> {
     find_device()?;
     let events = CmEventChannel::open()?;
     let id = Arc::new(CmId::new(&events)?);
@@ -59,8 +57,19 @@ pub(crate) async fn connect(
     id.set_ack_timeout(ACK_TIMEOUT);
     id.resolve_route(timeout_ms)?;
     wait_for_event(&events, |event| matches!(event, CmEvent::RouteResolved)).await?;
-    let domain = ProtectionDomain::new(&id)?;
-    let ready = RdmaChannel::prepare(id, domain)?;
+    Ok(id)
+}
+
+/// Connects a resolved id in a domain of its device. The caller has to run the returned channel.
+///
+/// *Cancel safety*: dropping the future ends the attempt.
+pub(crate) async fn connect(
+    id: Arc<CmId>,
+    domain: &Arc<ProtectionDomain>,
+    cluster: ClusterId,
+) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
+    let events = Arc::clone(id.events());
+    let ready = RdmaChannel::prepare(id, Arc::clone(domain))?;
     ready.0.connect(&Handshake::new(cluster).encode())?;
     let established = wait_for_event(&events, |event| matches!(event, CmEvent::Established(_))).await?;
     let CmEvent::Established(private_data) = established else { unreachable!("the event matches") };
@@ -127,6 +136,21 @@ impl RdmaListener {
     pub fn add(&mut self, address: SocketAddr) -> Result<(), VerbsError> {
         let id = self.listen(address)?;
         self.state().listeners.push((address, Some(id)));
+        Ok(())
+    }
+
+    /// Registers the arena of the service with the device that has a local address, so that no transfer has to. The call
+    /// blocks the thread, and needs a tokio runtime.
+    ///
+    /// # Errors
+    /// [`VerbsError`]: no device has the address, or it cannot register the arena.
+    pub fn register_arena(&self, address: SocketAddr, arena: Range<usize>) -> Result<(), VerbsError> {
+        let domain = ProtectionDomain::at(address)?;
+        if !self.state().domains.iter().any(|known| known.has_device_of(&domain)) {
+            domain.set_arena(arena, Access::Write);
+            domain.register_arena()?;
+            self.state().domains.push(domain);
+        }
         Ok(())
     }
 

@@ -4,16 +4,22 @@
 //! [`crate::drivers::verbs`]. On a host without RDMA everything here fails with [`VerbsError`], and the rest of the
 //! crate works.
 
+mod bare;
 mod channel;
 mod connect;
 mod credit;
+mod device;
 mod handshake;
+mod source;
 #[cfg(test)]
 mod tests;
 mod transfers;
 
 pub use crate::drivers::verbs::VerbsError;
+pub use bare::measure_rdma_writes;
 pub(crate) use channel::RdmaChannel;
 pub use connect::RdmaListener;
-pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect};
+pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};
+pub(crate) use device::RegisteredDevice;
+pub use source::RdmaDevices;
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

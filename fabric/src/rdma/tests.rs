@@ -3,23 +3,25 @@
 use std::io::{self, IoSlice, IoSliceMut};
 use std::net::SocketAddr;
 use std::panic::Location;
-use std::ptr::NonNull;
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
-use bytes::Bytes;
-use hearth_proto::ClusterId;
+use futures::FutureExt;
 use hearth_proto::frame::{BlockStatus, GoodbyeReason, RemoteMemory};
-use hearth_proto::limits::CLIENT_RECEIVE_BYTES_MAX;
+use hearth_proto::limits::STAGING_BYTES;
+use hearth_proto::{BlockKey, ClusterId};
 use tokio::sync::oneshot;
 
 use super::channel::RdmaChannel;
-use super::connect::{RdmaConnectError, RdmaListener, connect};
+use super::connect::{RdmaConnectError, RdmaListener, connect, resolve};
 use super::transfers::{ExposedMemory, RdmaTransfers};
-use crate::buffer::{BlockBuf, EngineBuf};
+use crate::buffer::{BlockBuf, TransitMemory};
 use crate::connection::transports::rdma::{RdmaReadHalf, RdmaWriteHalf, split};
-use crate::connection::{ReadHalf, WriteHalf};
+use crate::connection::{ReadHalf, TransferMemory, WriteHalf};
+use crate::drivers::counters::ProcessCounters;
 use crate::drivers::verbs::{ProtectionDomain, VerbsError};
+use crate::shm::StagingBuf;
+use crate::transport::GetItem;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -27,8 +29,39 @@ fn server() -> SocketAddr {
     "10.8.0.2:7401".parse().expect("this is an address")
 }
 
+fn client_address() -> SocketAddr {
+    "10.8.0.1:0".parse().expect("this is an address")
+}
+
+/// The memory of all clients.
+static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
+
 async fn connect_client(address: SocketAddr) -> Result<Arc<RdmaChannel>, RdmaConnectError> {
-    connect(address, Some("10.8.0.1:0".parse().expect("this is an address")), CLUSTER).await
+    let id = resolve(address, Some(client_address())).await?;
+    connect(id, MEMORY.device_at(client_address())?.domain(), CLUSTER).await
+}
+
+fn exposed_memory(client: &RdmaChannel) -> ExposedMemory {
+    ExposedMemory::new(
+        client,
+        MEMORY.device_at(client_address()).expect("the client has connected through it"),
+    )
+}
+
+/// Returns the staging memory into which a node was asked to write a block.
+fn staged(buffer: &mut BlockBuf) -> StagingBuf {
+    match buffer.transit().take().map(|slot| slot.into_memory()) {
+        Some(TransitMemory::Staged(staged)) => staged,
+        other => panic!("{other:?} is no staging memory"),
+    }
+}
+
+/// Returns staging memory with these bytes, and where a node can access it.
+fn offer(exposed_memory: &ExposedMemory, bytes: &[u8]) -> (StagingBuf, RemoteMemory) {
+    let mut staged = MEMORY.staging_buf(bytes.len()).expect("staging memory is free");
+    staged.as_mut().copy_from_slice(bytes);
+    let remote = exposed_memory.remote_payload(staged.as_ref()).expect("staging memory is registered");
+    (staged, remote)
 }
 
 /// Establishes a connection and returns both ends, each served by a task.
@@ -200,69 +233,63 @@ async fn transfers_complete_before_the_next_message_arrives() {
     let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
     let [client, node] = channels(&listener).await;
     let [(client_in, _client_out), (_node_in, node_out)] = [&client, &node].map(split);
-    let (exposed_memory, rdma) = (ExposedMemory::new(&client), RdmaTransfers::new(&node));
-    assert!(
-        exposed_memory.expose_buffer(&mut BlockBuf::in_place()).is_none(),
-        "the length of the block is unknown"
-    );
+    let (exposed_memory, rdma) = (exposed_memory(&client), RdmaTransfers::new(&node));
+    assert!(exposed_memory.place(&mut BlockBuf::in_place()).is_none(), "the length of the block is unknown");
     let mut buffer = BlockBuf::in_place().with_len_max(LEN);
-    let place = exposed_memory.expose_buffer(&mut buffer).expect("the device registers it");
+    let place = exposed_memory.place(&mut buffer).expect("staging memory is free");
     let (payload, dropped) = Payload::new(LEN);
     assert!(rdma.write_block(payload, place).is_ok());
     write_all(&node_out, 1).await.expect("the connection is established");
     in_time(client_in.readable()).await.expect("the connection is established");
-    assert!(buffer.memory_mut(LEN).iter().enumerate().all(|(at, read)| *read == byte(at)));
+    assert!(staged(&mut buffer).as_ref().iter().enumerate().all(|(at, read)| *read == byte(at)));
     in_time(dropped).await.expect("the device has finished with it");
 
     let (payload, _) = Payload::new(LEN);
-    let offered = Bytes::copy_from_slice(payload.as_ref());
-    let source = exposed_memory.expose_payload(1, 0, &offered).expect("the device registers it");
+    let (_offered, source) = offer(&exposed_memory, payload.as_ref());
     let slot = in_time(rdma.read_block(vec![0; LEN], source)).await.expect("the connection is established");
     assert!(slot == payload.as_ref());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the lab's devices"]
-#[allow(unsafe_code)] // Creates an `EngineBuf`.
-async fn bounce_buffers_are_registered_once_and_reused() {
+async fn gets_wait_for_slots_and_register_nothing() {
     let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
     let [client, _node] = channels(&listener).await;
-    let exposed_memory = ExposedMemory::new(&client);
-    let mut memory = vec![0; LEN];
-    // SAFETY: `EngineBuf::new` needs valid memory that nothing else accesses. The vector outlives the buffer, and is
-    // not used otherwise.
-    let engine = unsafe { EngineBuf::new(vec![NonNull::from(&mut *memory)]) };
-    let open = || {
-        let mut buffer = BlockBuf::of_engine(&engine);
-        let place = exposed_memory.expose_buffer(&mut buffer).expect("the device registers it");
-        (buffer, place)
-    };
-    let (mut first, place) = open();
-    let (second, other) = open();
-    assert_ne!(place, other);
-    exposed_memory.recycle(first.take_bounce_buffer().expect("a block passes through it"));
-    assert_eq!(open().1, place);
-    // The node may still write for a get that was abandoned, so that its bounce buffer is not reused.
-    drop(second);
-    assert_ne!(open().1, other);
-    // The bytes that are kept are limited.
-    let mut many: Vec<_> = (0..2 * CLIENT_RECEIVE_BYTES_MAX / LEN).map(|_| open()).collect();
-    many.iter_mut().for_each(|(buffer, _)| {
-        exposed_memory.recycle(buffer.take_bounce_buffer().expect("a block passes through it"));
-    });
-    assert!((LEN..=CLIENT_RECEIVE_BYTES_MAX).contains(&exposed_memory.spare_bytes()));
-    exposed_memory.close();
-    assert_eq!(exposed_memory.spare_bytes(), 0);
+    let (exposed_memory, before) = (exposed_memory(&client), ProcessCounters::read());
+    let item =
+        || GetItem { key: BlockKey([0; 32]), buffer: BlockBuf::in_place().with_len_max(STAGING_BYTES / 4) };
+    let (mut first, mut second) = ([item(), item(), item()], [item(), item()]);
+    exposed_memory.reserve(&mut first).await;
+    let mut reserved = Box::pin(exposed_memory.reserve(&mut second));
+    assert!(reserved.as_mut().now_or_never().is_none());
+    drop(first);
+    reserved.await;
+    assert!(exposed_memory.places(&mut second).iter().all(Option::is_some));
+    assert_eq!(ProcessCounters::read(), before);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the lab's devices"]
+async fn a_slot_is_withheld_while_its_node_can_write_there() {
+    let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
+    let [client, node] = channels(&listener).await;
+    let halves = [&client, &node].map(split);
+    let mut buffer = BlockBuf::with_capacity(LEN);
+    exposed_memory(&client).place(&mut buffer).expect("staging memory is free");
+    buffer.transit().iter_mut().for_each(|slot| slot.expose());
+    drop(buffer);
+    assert!(MEMORY.free_staging_bytes() <= STAGING_BYTES - LEN);
+    drop((halves, client, node));
+    assert!(in_time(MEMORY.wait_for_staging_bufs(&[STAGING_BYTES])).await.is_some());
 }
 
 /// Has the node write without permission, and verifies that the connection fails and that nothing is written.
-async fn write_without_permission(change: impl FnOnce(&mut BlockBuf, &mut RemoteMemory)) {
+async fn write_without_permission(change: impl FnOnce(&mut RemoteMemory)) {
     let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
     let [client, node] = channels(&listener).await;
     let [(client_in, _client_out), (node_in, node_out)] = [&client, &node].map(split);
-    let mut buffer = BlockBuf::with_capacity(LEN);
-    let mut place = ExposedMemory::new(&client).expose_buffer(&mut buffer).expect("the device registers it");
-    change(&mut buffer, &mut place);
+    let (staged, mut place) = offer(&exposed_memory(&client), &vec![0; LEN]);
+    change(&mut place);
     let (payload, dropped) = Payload::new(LEN);
     assert!(RdmaTransfers::new(&node).write_block(payload, place).is_ok());
     in_time(dropped).await.expect("the lease is returned");
@@ -270,52 +297,21 @@ async fn write_without_permission(change: impl FnOnce(&mut BlockBuf, &mut Remote
     assert!(refused.to_string().contains("does not allow"), "{refused}");
     assert!(in_time(write_all(&node_out, 1)).await.is_err());
     let _ended_either_way = in_time(read_all(&client_in)).await;
-    assert!(buffer.memory_mut(LEN).iter().all(|byte| *byte == 0), "nothing was written");
+    assert!(staged.as_ref().iter().all(|byte| *byte == 0), "nothing was written");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the lab's devices"]
 async fn a_wrong_key_ends_the_connection() {
-    write_without_permission(|_, place| place.key ^= 0xff).await;
+    write_without_permission(|place| place.key ^= 0xff).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the lab's devices"]
-async fn a_block_that_is_longer_than_the_memory_is_not_written() {
-    // The last byte would be behind the exposed memory.
-    write_without_permission(|_, place| place.address += 1).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the lab's devices"]
-async fn revoked_memory_is_not_written() {
-    write_without_permission(|buffer, _| buffer.revoke_remote_writes()).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the lab's devices"]
-#[allow(unsafe_code)] // Reads memory that a device is writing.
-async fn memory_revoked_during_a_write_stays_unchanged() {
-    const LEN: usize = 32 << 20;
-    let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
-    let [client, node] = channels(&listener).await;
-    let [(_client_in, _client_out), (node_in, _node_out)] = [&client, &node].map(split);
-    let mut buffer = BlockBuf::with_capacity(LEN);
-    let place = ExposedMemory::new(&client).expose_buffer(&mut buffer).expect("the device registers it");
-    let (payload, dropped) = Payload::new(LEN);
-    assert!(RdmaTransfers::new(&node).write_block(payload, place).is_ok());
-    let has_begun = async {
-        // SAFETY: `read_volatile` needs a valid address. The buffer has more than two bytes.
-        while unsafe { buffer.address().wrapping_add(1).read_volatile() } == 0 {
-            tokio::task::yield_now().await;
-        }
-    };
-    in_time(has_begun).await;
-    let revoked = buffer.memory_mut(LEN).to_vec();
-    assert!(revoked.ends_with(&[0; 1_000]), "the device had finished before");
-    in_time(dropped).await.expect("the lease is returned");
-    in_time(read_all(&node_in)).await.expect_err("the connection has failed");
-    assert!(buffer.memory_mut(LEN) == revoked);
+async fn memory_of_the_caller_is_not_written() {
+    let memory = vec![0_u8; LEN];
+    write_without_permission(|place| place.address = memory.as_ptr().addr() as u64).await;
+    assert!(memory.iter().all(|byte| *byte == 0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -324,9 +320,8 @@ async fn a_failed_queue_pair_returns_every_buffer_once() {
     let listener = RdmaListener::bind(server()).expect("the lab has RDMA");
     let [client, node] = channels(&listener).await;
     let _halves = [&client, &node].map(split);
-    let (exposed_memory, rdma) = (ExposedMemory::new(&client), RdmaTransfers::new(&node));
-    let offered = Bytes::from(vec![7; LEN]);
-    let source = exposed_memory.expose_payload(1, 0, &offered).expect("the device registers it");
+    let (exposed_memory, rdma) = (exposed_memory(&client), RdmaTransfers::new(&node));
+    let (offered, source) = offer(&exposed_memory, &vec![7; LEN]);
     let mut transfers: Vec<_> = (0..20).map(|_| rdma.read_block(vec![0; LEN], source)).collect();
     let first = transfers.remove(0);
     assert!(in_time(first).await.is_ok());
@@ -334,7 +329,7 @@ async fn a_failed_queue_pair_returns_every_buffer_once() {
     let mut failed = 0;
     for transfer in transfers {
         match in_time(transfer).await {
-            Ok(slot) => assert!(slot == offered),
+            Ok(slot) => assert!(slot == offered.as_ref()),
             Err(status) => {
                 assert_eq!(status, BlockStatus::Disconnected);
                 failed += 1;

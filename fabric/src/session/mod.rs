@@ -17,8 +17,8 @@ use hearth_proto::frame::{BlockStatus, Body, Get, GetBlock, GetEntry, KeysReques
 use hearth_proto::limits::{CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, CONNECTION_REQUESTS_MAX};
 use hearth_proto::{BlockKey, Generation, Incarnation, Tier, Urgency};
 
-use crate::buffer::BlockBuf;
-use crate::copy_crc32;
+use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
+use crate::gpu::PlantedBug;
 pub use crate::transport::RequestOutcome;
 use crate::transport::{BlockMetadata, GetCompletion, GetItem, PutAck, PutCompletion, PutItem};
 use request::refused_put;
@@ -78,6 +78,8 @@ pub struct IncomingBlock {
     request_id: u64,
     index: u32,
     buffer: BlockBuf,
+    /// The memory into which the node was asked to write the block.
+    transit: Option<TransitMemory>,
     len: u32,
     crc32: u32,
     tier: Tier,
@@ -96,10 +98,14 @@ impl IncomingBlock {
         self.buffer.write(filled..self.payload_len(), write)
     }
 
-    /// Returns the crc32 of a complete payload, which nothing may change any more. `None` if the caller has revoked the
-    /// destination.
-    pub(crate) fn checksum(&mut self) -> Option<u32> {
-        self.write(0, |pieces| pieces.fold(0, |crc32, piece| copy_crc32::checksum(crc32, piece)))
+    /// Whether `crc32` is the checksum that the node has stored with the block.
+    pub(crate) fn has_checksum(&self, crc32: u32) -> bool {
+        self.crc32 == crc32
+    }
+
+    /// Takes the memory into which the node was asked to write the block.
+    pub(crate) fn take_transit(&mut self) -> Option<TransitMemory> {
+        self.transit.take()
     }
 
     /// The buffer itself, for transports that do not receive the payload through [`IncomingBlock::write`].
@@ -133,8 +139,8 @@ pub struct Session<R> {
     next_id: u64,
     requests: HashMap<u64, OpenRequest<R>>,
     end_status: Option<BlockStatus>,
-    /// Buffers of abandoned gets that the peer's device may still write into, by request.
-    withheld: HashMap<u64, Vec<BlockBuf>>,
+    /// Slots of abandoned gets that the peer's device may still write into, by request.
+    withheld: HashMap<u64, Vec<TransitSlot>>,
     /// The last get that the peer refused because it was overloaded.
     last_refusal: Option<AdmissionCriteria>,
 }
@@ -204,7 +210,8 @@ impl<R: OutcomeSink> Session<R> {
         }
         let mut entries = Vec::with_capacity(items.len());
         let mut blocks = Vec::with_capacity(items.len());
-        for item in items {
+        for mut item in items {
+            item.buffer.transit().iter_mut().for_each(TransitSlot::expose);
             let capacity = u32::try_from(item.buffer.capacity()).unwrap_or(u32::MAX);
             entries.push(GetEntry { key: item.key, capacity });
             blocks.push(PendingBlock::awaiting(item));
@@ -355,6 +362,8 @@ impl<R: OutcomeSink> Session<R> {
         if len > item.buffer.capacity() {
             return Err(ProtocolViolation::Oversize { request_id, index });
         }
+        // A node writes a block before its answer, or not at all.
+        let transit = item.buffer.transit().take().map(TransitSlot::into_memory);
         let failure = match (block.status, block.tier) {
             // The node registered again between the request and the answer (INV-FENCE).
             (BlockStatus::Ok, _) if expected.0 != 0 && block.incarnation != expected => BlockStatus::Stale,
@@ -366,6 +375,7 @@ impl<R: OutcomeSink> Session<R> {
                     request_id,
                     index,
                     buffer,
+                    transit,
                     len: payload_len,
                     crc32,
                     tier,
@@ -397,7 +407,7 @@ impl<R: OutcomeSink> Session<R> {
     /// Completes a block whose payload has arrived with the checksum `crc32`. If the request was abandoned meanwhile,
     /// the buffer is dropped.
     pub fn finish_block(&mut self, incoming: IncomingBlock, crc32: u32) {
-        let verified = if crc32 == incoming.crc32 { Ok(()) } else { Err(BlockStatus::Corrupt) };
+        let verified = if incoming.has_checksum(crc32) { Ok(()) } else { Err(BlockStatus::Corrupt) };
         self.complete(incoming, verified);
     }
 
@@ -420,9 +430,9 @@ impl<R: OutcomeSink> Session<R> {
         self.forget_if_complete(request_id);
     }
 
-    /// Whether the request of a received block is still open, and `crc32` is the block's checksum.
-    pub(crate) fn is_wanted(&self, incoming: &IncomingBlock, crc32: u32) -> bool {
-        self.requests.contains_key(&incoming.request_id) && incoming.crc32 == crc32
+    /// Whether the request of a received block is still open.
+    pub(crate) fn is_wanted(&self, incoming: &IncomingBlock) -> bool {
+        self.requests.contains_key(&incoming.request_id)
     }
 
     /// Completes a received block that could not be copied to its destination.
@@ -513,42 +523,40 @@ impl<R: OutcomeSink> Session<R> {
         }
     }
 
-    /// Whether the peer's device may still write into a buffer of a request.
-    pub fn has_exposed_buffers(&self, request_id: u64) -> bool {
-        self.requests.get(&request_id).is_some_and(OpenRequest::has_exposed_buffers)
+    /// Whether the peer's device may still write into slots of an abandoned request.
+    pub(crate) fn is_withheld(&self, request_id: u64) -> bool {
+        self.withheld.contains_key(&request_id)
     }
 
     /// Removes a request and returns its missing outcomes with `status`, or `None` if it was complete. Later answers to
-    /// it are discarded. Buffers that the peer's device may still write into are withheld until
-    /// [`Session::handle_cancel`].
+    /// it are discarded. Slots that the peer's device may still write into are withheld until [`Session::handle_cancel`].
     pub fn abandon(&mut self, request_id: u64, status: BlockStatus) -> Option<Vec<RequestOutcome>> {
         let mut outcomes = self.requests.remove(&request_id)?.unanswered(status);
-        let buffers = outcomes.iter_mut().filter_map(|outcome| match outcome {
-            RequestOutcome::Get(got) if got.buffer.allows_remote_writes() => {
-                Some(std::mem::take(&mut got.buffer))
-            }
-            _ => None,
-        });
-        let buffers: Vec<_> = buffers.collect();
-        if !buffers.is_empty() {
-            self.withheld.insert(request_id, buffers);
+        let slots: Vec<_> = outcomes.iter_mut().filter_map(take_transit).collect();
+        if PlantedBug::SlotReusedBeforeConfirmation.is_on() {
+            slots.into_iter().for_each(|slot| drop(slot.into_memory()));
+        } else if !slots.is_empty() {
+            self.withheld.insert(request_id, slots);
         }
         Some(outcomes)
     }
 
-    /// Takes the peer's confirmation that it has stopped working on a request. Missing blocks complete with
-    /// `DeadlineExceeded`. Withheld buffers are returned, so that the caller can drop them.
+    /// Takes the peer's confirmation that it has stopped working on a request, and frees the request's slots. Blocks that
+    /// are still missing complete with `DeadlineExceeded`.
     ///
     /// # Errors
     /// [`ProtocolViolation`]; the transport closes the connection.
-    pub fn handle_cancel(&mut self, request_id: u64) -> Result<Vec<BlockBuf>, ProtocolViolation> {
+    pub fn handle_cancel(&mut self, request_id: u64) -> Result<(), ProtocolViolation> {
+        let mut slots = self.withheld.remove(&request_id).unwrap_or_default();
         if let Some(request) = self.find_request(request_id)? {
-            for outcome in request.take_unanswered(BlockStatus::DeadlineExceeded) {
+            for mut outcome in request.take_unanswered(BlockStatus::DeadlineExceeded) {
+                slots.extend(take_transit(&mut outcome));
                 request.sink.deliver(outcome);
             }
             self.requests.remove(&request_id);
         }
-        Ok(self.withheld.remove(&request_id).unwrap_or_default())
+        slots.into_iter().for_each(|slot| drop(slot.into_memory()));
+        Ok(())
     }
 
     /// Ends the session: completes all open requests with `status`, and refuses later ones with it.
@@ -556,10 +564,19 @@ impl<R: OutcomeSink> Session<R> {
         self.end_status.get_or_insert(status);
         self.withheld.clear();
         for (_, mut request) in self.requests.drain() {
-            for outcome in request.take_unanswered(status) {
+            for mut outcome in request.take_unanswered(status) {
+                // The queue pair keeps the slot, because the peer has confirmed nothing.
+                drop(take_transit(&mut outcome));
                 request.sink.deliver(outcome);
             }
         }
+    }
+}
+
+fn take_transit(outcome: &mut RequestOutcome) -> Option<TransitSlot> {
+    match outcome {
+        RequestOutcome::Get(completion) => completion.buffer.transit().take(),
+        _ => None,
     }
 }
 

@@ -19,9 +19,7 @@ pub(super) enum PendingBlock {
 
 impl PendingBlock {
     pub(super) fn awaiting(mut item: GetItem) -> Self {
-        if !item.buffer.allows_remote_writes() {
-            item.buffer.clear();
-        }
+        item.buffer.clear();
         Self::Awaiting(item)
     }
 }
@@ -87,15 +85,6 @@ impl<R: OutcomeSink> OpenRequest<R> {
         self.missing == 0
     }
 
-    /// Whether the peer's device may still write into a buffer that the caller gets back.
-    pub(super) fn has_exposed_buffers(&self) -> bool {
-        let ExpectedReply::Get(get) = &self.reply else { return false };
-        let is_awaited = |buffer: &BlockBuf| buffer.allows_remote_writes() && !buffer.is_for_engine();
-        get.blocks
-            .iter()
-            .any(|pending| matches!(pending, PendingBlock::Awaiting(item) if is_awaited(&item.buffer)))
-    }
-
     pub(super) fn complete(&mut self, outcome: RequestOutcome) {
         self.missing = self.missing.checked_sub(1).expect("each part completes once");
         self.sink.deliver(outcome);
@@ -134,7 +123,10 @@ fn unanswered_outcome(index: u32, pending: PendingBlock, status: BlockStatus) ->
 }
 
 pub(super) fn refused_get(items: Vec<GetItem>, status: BlockStatus) -> Vec<RequestOutcome> {
-    let blocks = items.into_iter().map(PendingBlock::awaiting);
+    let blocks = items.into_iter().map(|mut item| {
+        *item.buffer.transit() = None;
+        PendingBlock::awaiting(item)
+    });
     (0..).zip(blocks).filter_map(|(index, pending)| unanswered_outcome(index, pending, status)).collect()
 }
 

@@ -161,12 +161,12 @@ fn a_forwarded_block_is_wanted_until_its_request_is_abandoned() {
     };
     let (failed, abandoned) = (land(0), land(1));
     let crc32 = crc32fast::hash(PAYLOAD);
-    assert!(harness.session.is_wanted(&failed, crc32));
-    assert!(!harness.session.is_wanted(&failed, !crc32));
+    assert!(harness.session.is_wanted(&failed) && failed.has_checksum(crc32));
+    assert!(!failed.has_checksum(!crc32));
     harness.session.fail_block(failed, BlockStatus::IoError);
     assert_eq!(only_get(&sink).result, Err(BlockStatus::IoError));
     harness.session.abandon(request, BlockStatus::DeadlineExceeded);
-    assert!(!harness.session.is_wanted(&abandoned, crc32));
+    assert!(!harness.session.is_wanted(&abandoned));
 }
 
 #[test]
@@ -245,7 +245,7 @@ fn requests_that_the_peer_cancels_exceed_their_deadline() {
     let (request, sink) = harness.get(2);
     harness.arrive(request, &answer(request, 1)).expect("a valid answer");
     assert!(only_get(&sink).result.is_ok());
-    assert!(harness.session.handle_cancel(request).expect("the request exists").is_empty());
+    harness.session.handle_cancel(request).expect("the request exists");
     let abandoned = only_get(&sink);
     assert_eq!((abandoned.index, abandoned.result), (0, Err(BlockStatus::DeadlineExceeded)));
     assert_eq!(abandoned.buffer.capacity(), 64, "memory that no device writes to is returned");

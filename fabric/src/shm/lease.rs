@@ -8,7 +8,6 @@ use hearth_proto::frame::{Body, ReturnLeases};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 
 use super::mapping::Mapping;
-use crate::drivers::cuda::Context;
 
 /// Leased bytes of a node's arena. Dropping this returns the lease.
 pub(crate) struct LeasedBytes {
@@ -48,9 +47,9 @@ impl LeasedBytes {
         self.arena.bytes(self.offset, self.len).expect("`new` has verified the range")
     }
 
-    /// Pins the bytes, so that a GPU can access them directly; false if that is not possible.
-    pub(crate) fn pin(&self, context: &Arc<Context>) -> bool {
-        self.arena.pinned().pin(context, self.offset, self.len)
+    /// Returns the mapping of the arena, and the offset of the bytes in it.
+    pub(crate) fn position(&self) -> (&Mapping, usize) {
+        (&self.arena, self.offset)
     }
 
     /// Whether the lease has not ended, so that the bytes were valid until now (INV-FENCE).

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
-use hearth_proto::limits::STAGING_BYTES;
+use hearth_proto::limits::{EXTENT_BYTES, STAGING_BYTES_MAX};
 use rustix::fs::{
     MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, fstatfs, ftruncate, memfd_create,
 };
@@ -19,7 +19,7 @@ const HUGE_PAGE_BYTES: usize = 2 << 20;
 const TMPFS: i64 = 0x0102_1994;
 
 /// A shared mapping of a memfd, unmapped on drop.
-pub(super) struct Mapping {
+pub(crate) struct Mapping {
     base: NonNull<u8>,
     len: usize,
     /// The parts that GPUs can access directly.
@@ -71,7 +71,7 @@ impl Mapping {
         let seals = fcntl_get_seals(memory)?;
         let len = usize::try_from(fstat(memory)?.st_size).map_err(io::Error::other)?;
         let is_stable = seals.contains(SealFlags::SHRINK) && fstatfs(memory)?.f_type as i64 == TMPFS;
-        if !is_stable || !(1..=STAGING_BYTES).contains(&len) {
+        if !is_stable || !(1..=STAGING_BYTES_MAX).contains(&len) {
             return Ok(None);
         }
         Self::map(memory, len, ProtFlags::READ).map(Some)
@@ -96,10 +96,18 @@ impl Mapping {
         }
         let base = mapped?;
         let base = NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))?;
+        // Staging memory is pinned as a whole, so that a kernel can write to any range of it.
+        let is_writable = protection.contains(ProtFlags::WRITE);
+        let piece_bytes = if is_writable { len } else { EXTENT_BYTES };
         // SAFETY: `PinnedRegion::new` needs memory that stays mapped until `clear`. Dropping the mapping calls `clear`
         // first.
-        let pinned = unsafe { PinnedRegion::new(base, len, protection.contains(ProtFlags::WRITE)) };
+        let pinned = unsafe { PinnedRegion::new(base, len, piece_bytes, is_writable) };
         Ok(Self { base, len, pinned })
+    }
+
+    /// Returns the whole mapping, for a registration with a device.
+    pub(crate) fn memory(&self) -> NonNull<[u8]> {
+        NonNull::slice_from_raw_parts(self.base, self.len)
     }
 
     pub(super) fn len(&self) -> usize {
@@ -107,7 +115,7 @@ impl Mapping {
     }
 
     /// Returns the parts that GPUs can access directly.
-    pub(super) fn pinned(&self) -> &PinnedRegion {
+    pub(crate) fn pinned(&self) -> &PinnedRegion {
         &self.pinned
     }
 

@@ -18,11 +18,11 @@ mod server;
 mod socket;
 mod staging;
 
-pub(crate) use client::{ShmClient, ShmClientSetup};
+pub(crate) use client::{ArenaMappings, ShmClient};
 pub(crate) use lease::{LeaseReturns, LeasedBytes};
-pub(crate) use mapping::check_sealed;
+pub(crate) use mapping::{Mapping, check_sealed};
 pub use server::Arena;
 pub(crate) use server::{ByteQuota, ClientLeases, ClientStaging, ShmServer};
 pub use socket::{SOCKET_DIR_VARIABLE, SocketFile, default_socket_dir, socket_path};
-pub(crate) use staging::StagingAllocator;
 pub use staging::StagingBuf;
+pub(crate) use staging::StagingMemory;

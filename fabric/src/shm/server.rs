@@ -17,9 +17,10 @@ use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
 use super::mapping::Mapping;
 use crate::copy_crc32;
 
-/// Maximum amount of client staging memory that a node maps, for all clients together. The node reads any further
-/// staging memory with system calls.
+/// Maximum amount of client staging memory that a node maps, for all clients together, unless 1/N of its arena is
+/// more, where N is the divisor. The node reads any further staging memory with system calls.
 const MAPPED_STAGING_BYTES_MAX: usize = 16 * STAGING_BYTES;
+const MAPPED_STAGING_DIVISOR: usize = 8;
 /// Clients may lease at most 1/N of the arena, where N is this value. Beyond this limit, the node sends the bytes of a
 /// block over the socket.
 const LEASED_ARENA_DIVISOR: usize = 4;
@@ -62,7 +63,8 @@ impl<L: AsRef<[u8]>> ShmServer<L> {
             quota,
         };
         let mapping = Mapping::from_client(client_memory.as_fd())?.and_then(|mapping| {
-            let share = QuotaShare::take(mapping_quota, mapping.len(), MAPPED_STAGING_BYTES_MAX)?;
+            let limit = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
+            let share = QuotaShare::take(mapping_quota, mapping.len(), limit)?;
             Some((mapping, share))
         });
         Ok(Self { client_staging: ClientStaging { memory: client_memory, mapping }, leases })

@@ -1,143 +1,87 @@
-//! Staging memory of a client, from which a node reads the payloads of puts.
+//! Staging memory of a client, which nodes on its host, RDMA devices and GPUs access directly.
 #![allow(unsafe_code)] // Returns mutable ranges of mapped memory.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::ops::Range;
-use std::os::fd::OwnedFd;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
-use hearth_proto::limits::{SECTOR_BYTES, STAGING_BYTES};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::Arc;
 
 use super::mapping::Mapping;
-use crate::drivers::cuda::Context;
+use crate::drivers::range_pool::{PoolRange, RangePool};
 
 /// The staging memory, and which parts of it are free.
-pub(crate) struct StagingAllocator {
-    memory: Mapping,
-    /// Start and end of the free ranges. Adjacent ranges are merged.
-    free: Mutex<BTreeMap<usize, usize>>,
+pub(crate) struct StagingMemory {
+    mapping: Mapping,
+    memfd: OwnedFd,
+    pool: Arc<RangePool>,
 }
 
-/// Memory for a block that a node on this host or a GPU can access directly, without a copy before.
+/// Memory for a block that a node on this host, an RDMA device or a GPU can access directly, without a copy before.
 pub struct StagingBuf {
-    allocator: Arc<StagingAllocator>,
-    range: Range<usize>,
+    memory: Arc<StagingMemory>,
+    range: PoolRange,
     len: usize,
 }
 
-impl StagingAllocator {
-    pub(crate) fn new() -> io::Result<(Arc<Self>, OwnedFd)> {
-        let (memory, memfd) = Mapping::create("hearth-staging", STAGING_BYTES)?;
-        let free = Mutex::new(BTreeMap::from([(0, memory.len())]));
-        Ok((Arc::new(Self { memory, free }), memfd))
+impl StagingMemory {
+    pub(crate) fn new(len: usize) -> io::Result<Arc<Self>> {
+        let (mapping, memfd) = Mapping::create("hearth-staging", len)?;
+        Ok(Arc::new(Self { mapping, memfd, pool: RangePool::new(len) }))
     }
 
-    /// Allocates `len` bytes, in the lowest range that is long enough, so that few pages are used. `None` if there is
-    /// none.
-    pub(crate) fn allocate(self: &Arc<Self>, len: usize) -> Option<StagingBuf> {
-        let wanted = len.max(1).checked_next_multiple_of(SECTOR_BYTES)?;
-        let mut free = self.free();
-        let (start, end) = free.iter().map(|(start, end)| (*start, *end)).find(|(s, e)| e - s >= wanted)?;
-        free.remove(&start);
-        if start + wanted < end {
-            free.insert(start + wanted, end);
-        }
-        drop(free);
-        Some(StagingBuf { allocator: Arc::clone(self), range: start..start + wanted, len })
+    /// Returns the descriptor by which a node maps the memory.
+    pub(crate) fn memfd(&self) -> BorrowedFd<'_> {
+        self.memfd.as_fd()
+    }
+
+    pub(crate) fn mapping(&self) -> &Mapping {
+        &self.mapping
+    }
+
+    pub(crate) fn pool(&self) -> &Arc<RangePool> {
+        &self.pool
+    }
+
+    /// Allocates `len` bytes; `None` if no free range is long enough.
+    pub(crate) fn try_allocate(self: &Arc<Self>, len: usize) -> Option<StagingBuf> {
+        self.pool.try_take(len).map(|range| StagingBuf { memory: Arc::clone(self), range, len })
+    }
+
+    /// Waits for buffers of all these lengths, as [`RangePool::take_all`] does.
+    pub(crate) async fn allocate_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<StagingBuf>> {
+        let ranges = self.pool.take_all(lens).await?.into_iter().zip(lens);
+        Some(ranges.map(|(range, len)| StagingBuf { memory: Arc::clone(self), range, len: *len }).collect())
     }
 
     /// Returns the offset of `bytes` in the staging memory, if they lie in it.
-    pub(super) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
-        self.memory.offset_of(bytes)
-    }
-
-    fn release(&self, range: Range<usize>) {
-        let mut free = self.free();
-        let (mut start, mut end) = (range.start, range.end);
-        if let Some((&before, _)) = free.range(..start).next_back().filter(|(_, until)| **until == start) {
-            free.remove(&before);
-            start = before;
-        }
-        if let Some(after) = free.remove(&end) {
-            end = after;
-        }
-        free.insert(start, end);
-    }
-
-    fn free(&self) -> MutexGuard<'_, BTreeMap<usize, usize>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn offset_of(&self, bytes: &[u8]) -> Option<usize> {
+        self.mapping.offset_of(bytes)
     }
 }
 
 impl StagingBuf {
-    /// Pins the buffer, so that a GPU can access it directly; false if that is not possible.
-    pub(crate) fn pin(&self, context: &Arc<Context>) -> bool {
-        self.allocator.memory.pinned().pin(context, self.range.start, self.len)
+    /// Returns the mapping of the staging memory, and the offset of the buffer in it.
+    pub(crate) fn position(&self) -> (&Mapping, usize) {
+        (&self.memory.mapping, self.range.start())
     }
 }
 
 impl AsRef<[u8]> for StagingBuf {
     fn as_ref(&self) -> &[u8] {
-        self.allocator.memory.bytes(self.range.start, self.len).expect("the range lies in the staging memory")
+        self.memory.mapping.bytes(self.range.start(), self.len).expect("the range lies in the staging memory")
     }
 }
 
 impl AsMut<[u8]> for StagingBuf {
     fn as_mut(&mut self) -> &mut [u8] {
         // SAFETY: `bytes_mut` needs a writable mapping and a range without another reference. The staging memory is
-        // mapped for writing, its free list gives each range to one `StagingBuf`, and that one is borrowed mutably.
-        let bytes = unsafe { self.allocator.memory.bytes_mut(self.range.start, self.len) };
+        // mapped for writing, its pool gives each range to one `StagingBuf`, and that one is borrowed mutably.
+        let bytes = unsafe { self.memory.mapping.bytes_mut(self.range.start(), self.len) };
         bytes.expect("the range lies in the staging memory")
-    }
-}
-
-impl Drop for StagingBuf {
-    fn drop(&mut self) {
-        self.allocator.release(self.range.clone());
     }
 }
 
 impl std::fmt::Debug for StagingBuf {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "StagingBuf({} bytes)", self.len)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-
-    use super::*;
-
-    #[test]
-    fn allocations_beyond_the_free_space_are_refused() {
-        let (allocator, _memfd) = StagingAllocator::new().expect("there is memory");
-        assert!(allocator.allocate(STAGING_BYTES + 1).is_none());
-        let all = allocator.allocate(STAGING_BYTES).expect("it is empty");
-        assert!(allocator.allocate(1).is_none());
-        drop(all);
-        assert!(allocator.allocate(STAGING_BYTES).is_some());
-    }
-
-    proptest! {
-        #[test]
-        fn ranges_never_overlap_and_are_all_released(
-            steps in proptest::collection::vec((1..STAGING_BYTES / 8, any::<prop::sample::Index>(), any::<bool>()), 1..200)
-        ) {
-            let (allocator, _memfd) = StagingAllocator::new().expect("there is memory");
-            let mut taken: Vec<StagingBuf> = Vec::new();
-            for (len, at, releases) in steps {
-                if releases && !taken.is_empty() {
-                    taken.swap_remove(at.index(taken.len()));
-                } else if let Some(buf) = allocator.allocate(len) {
-                    prop_assert_eq!(buf.as_ref().len(), len);
-                    prop_assert!(taken.iter().all(|t| t.range.end <= buf.range.start || buf.range.end <= t.range.start));
-                    taken.push(buf);
-                }
-            }
-            taken.clear();
-            prop_assert_eq!(&*allocator.free(), &BTreeMap::from([(0, STAGING_BYTES)]));
-        }
     }
 }

@@ -6,10 +6,9 @@
 use std::collections::VecDeque;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::limits::CANCEL_WAIT_MS;
 use tokio::sync::mpsc;
 use tokio::time::Sleep;
 
@@ -17,10 +16,6 @@ use super::{GetCompletion, PutCompletion, RequestOutcome};
 
 /// The client end of a connection, as its calls use it.
 pub(crate) trait RequestTracker: Send + Sync {
-    /// Asks the peer to cancel a request if the peer's device may still write into the caller's memory. Returns whether
-    /// it did: the peer then confirms soon, which completes the request.
-    fn cancel(&self, request_id: u64) -> bool;
-
     /// Removes a request, notifies the peer if that saves it work, and returns the outcomes that were missing.
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome>;
 }
@@ -38,8 +33,6 @@ struct OpenCall {
     request_id: u64,
     tracker: Arc<dyn RequestTracker>,
     timer: Pin<Box<Sleep>>,
-    /// The deadline has passed, and the peer was asked to cancel the request.
-    is_cancelled: bool,
 }
 
 impl Call {
@@ -50,11 +43,7 @@ impl Call {
         deadline: Instant,
     ) -> Self {
         let timer = Box::pin(tokio::time::sleep_until(deadline.into()));
-        Self {
-            answers,
-            unanswered: VecDeque::new(),
-            open: Some(OpenCall { request_id, tracker, timer, is_cancelled: false }),
-        }
+        Self { answers, unanswered: VecDeque::new(), open: Some(OpenCall { request_id, tracker, timer }) }
     }
 
     /// A request that was refused before it was sent.
@@ -75,12 +64,6 @@ impl Call {
                     None => self.open = None,
                 },
                 () = &mut call.timer => {
-                    if !call.is_cancelled && call.tracker.cancel(call.request_id) {
-                        call.is_cancelled = true;
-                        let wait = Duration::from_millis(CANCEL_WAIT_MS);
-                        call.timer.as_mut().reset(tokio::time::Instant::now() + wait);
-                        continue;
-                    }
                     let missing = call.tracker.abandon(call.request_id, BlockStatus::DeadlineExceeded);
                     self.unanswered = missing.into();
                     self.open = None;
@@ -111,10 +94,7 @@ impl GetStream {
     /// *Cancel safety*: a completion is removed only when it is returned.
     pub async fn next(&mut self) -> Option<GetCompletion> {
         match self.0.next().await? {
-            RequestOutcome::Get(mut completion) => {
-                completion.buffer.revoke_remote_writes();
-                Some(completion)
-            }
+            RequestOutcome::Get(completion) => Some(completion),
             other => unreachable!("the session answers a get with {other:?}"),
         }
     }

@@ -3,13 +3,11 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use hearth_fabric::{
-    Connection, ConnectionOptions, ConnectionTimeouts, RdmaListener, TransportKind, serve_rdma,
-};
+use hearth_fabric::{Connection, ConnectionTimeouts, RdmaListener, TransportKind, serve_rdma};
 use tokio_util::sync::CancellationToken;
 
 use crate::TestServer;
-use crate::support::{CLUSTER, MemoryService, test_deadline};
+use crate::support::{MemoryService, rdma_options, test_deadline};
 
 const SERVER: &str = "10.8.0.2:7400";
 const CLIENT: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 8, 0, 1));
@@ -31,8 +29,7 @@ impl TestServer for Rdma {
     }
 
     async fn connect(&self) -> Connection {
-        let options = ConnectionOptions { cluster: Some(CLUSTER), ..ConnectionOptions::default() };
-        let connection = Connection::rdma(SERVER, Some(CLIENT), options, test_deadline())
+        let connection = Connection::rdma(SERVER, Some(CLIENT), rdma_options(), test_deadline())
             .await
             .expect("the server is there");
         assert_eq!(connection.transport_kind(), TransportKind::Rdma);

@@ -74,12 +74,12 @@ pub(crate) async fn blocks_are_read_in_place() {
 pub(crate) async fn staging_writes_after_a_put_are_not_stored() {
     let fixture = Fixture::<Shm>::start().await;
     let len = 300_000;
-    let mut buf = fixture.connection.staging_buf(len).expect("the staging memory is free");
+    let mut buf = fixture.connection.memory().staging_buf(len).expect("the staging memory is free");
     buf.as_mut().copy_from_slice(&payload(1, len));
     let item = PutItem::new(key(1), Bytes::from_owner(buf));
     put_all(&fixture.connection, vec![item], test_deadline()).await[0].result.expect("there is space");
     // All staging memory is free after the answer. This overwrites the range where the block was.
-    let mut all = fixture.connection.staging_buf(STAGING_BYTES).expect("the node is done with it");
+    let mut all = fixture.connection.memory().staging_buf(STAGING_BYTES).expect("the node is done with it");
     all.as_mut()[..len].fill(7);
     let got = get_all(&fixture.connection, get_items([1], len), test_deadline()).await;
     assert!(got[0].buffer.as_slice() == payload(1, len), "{:?}", got[0].result);

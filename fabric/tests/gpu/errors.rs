@@ -1,9 +1,10 @@
 //! Requests that are refused, and their errors.
 
 use hearth_fabric::{Gpu, GpuError, ScatterList};
+use hearth_fake_cuda::DriverFault;
 
 use crate::support::payload;
-use crate::test_gpu::{GpuFixture, single_piece};
+use crate::test_gpu::{GpuFixture, RING_BYTES, single_piece};
 
 /// Adopts memory of an engine by its address.
 #[allow(unsafe_code)]
@@ -18,61 +19,66 @@ pub(crate) async fn what_is_not_memory_of_the_gpu_is_refused(fixture: &GpuFixtur
     assert_eq!(adopt(&fixture.gpu, address, 100), Err(GpuError::NotDeviceMemory));
     assert_eq!(adopt(&fixture.gpu, 64, 100), Err(GpuError::NotDeviceMemory));
     // Pinned host memory is not memory of the GPU.
-    let staged = fixture.staged(1, 4_096);
+    let staged = fixture.transfer_memory.staging_buf(4_096).expect("staging memory is free");
     let address = staged.as_ref().as_ptr().addr() as u64;
-    let memory = fixture.memory(4_096);
-    let _pinned = fixture.gpu.write(vec![(staged, single_piece(&memory))]).await.expect("the GPU copies");
     assert_eq!(adopt(&fixture.gpu, address, 100), Err(GpuError::NotDeviceMemory));
     assert!(matches!(ScatterList::new(Vec::new()), Err(GpuError::NotDeviceMemory)));
 }
 
 pub(crate) async fn a_region_smaller_than_the_block_is_refused(fixture: &GpuFixture) {
-    let memory = fixture.memory(1_000);
-    let refused = fixture.gpu.write(vec![(fixture.staged(1, 1_001), single_piece(&memory))]).await;
-    assert!(matches!(refused, Err(GpuError::TooSmall { wanted: 1_001, len: 1_000 })), "{refused:?}");
-    let refused = fixture.gpu.read(vec![(fixture.staged(1, 1_001), single_piece(&memory))]).await;
-    assert!(matches!(refused, Err(GpuError::TooSmall { wanted: 1_001, len: 1_000 })), "{refused:?}");
-    assert!(matches!(memory.slice(500..1_001), Err(GpuError::TooSmall { wanted: 1_001, len: 1_000 })));
+    let (memory, too_small) = (fixture.memory(0, 1_000), GpuError::TooSmall { wanted: 1_001, len: 1_000 });
+    assert_eq!(fixture.gpu.place(vec![0; 1_001], single_piece(&memory)).await, Err(too_small.clone()));
+    assert_eq!(memory.read(&mut [0; 1_001]), Err(too_small.clone()));
+    assert_eq!(memory.slice(500..1_001).map(drop), Err(too_small));
     assert_eq!(memory.slice(0..1_000).map(|all| all.len()), Ok(1_000));
+    let empty = memory.slice(5..5).expect("the range is within the memory");
+    assert!(matches!(ScatterList::new(vec![empty]), Err(GpuError::PieceCount { count: 0, .. })));
 }
 
-/// Prints which of the two cases applies, because both are correct.
-#[allow(clippy::print_stdout, reason = "the answer depends on the machine")]
-pub(crate) async fn memory_is_exported_to_other_devices_or_refused(fixture: &GpuFixture) {
-    let memory = fixture.memory(1 << 20).slice(100..50_000).expect("it is long enough");
-    match memory.dmabuf() {
-        Ok(dmabuf) => {
-            assert!(dmabuf.offset < 4_096, "it begins in the first page");
-            assert_eq!(dmabuf.len, 49_900);
-            println!("dmabuf: exported");
-        }
-        Err(error @ GpuError::NoDmabuf { .. }) if !fixture.is_fake_cuda() => println!("dmabuf: {error}"),
-        Err(error) => panic!("{error}"),
-    }
-}
-
-pub(crate) fn dmabufs_are_refused(fixture: &GpuFixture) {
-    let refused = fixture.memory(4_096).dmabuf().expect_err("the driver refuses to export");
-    assert_eq!(refused, GpuError::NoDmabuf { code: "CUDA_ERROR_NOT_SUPPORTED".to_owned() });
+pub(crate) async fn a_block_that_is_too_long_for_the_ring_is_refused(fixture: &GpuFixture) {
+    let (len, limit) = (RING_BYTES / 4 + 1, RING_BYTES / 4);
+    let block = single_piece(&fixture.gpu.allocate(len).expect("the GPU has free memory"));
+    assert_eq!(fixture.gpu.place(vec![0], block.clone()).await, Err(GpuError::TooLong { len, limit }));
+    assert_eq!(
+        fixture.gpu.snapshot(fixture.staged(&[block])).map(drop),
+        Err(GpuError::TooLong { len, limit })
+    );
 }
 
 #[allow(unsafe_code)]
-pub(crate) fn a_captured_stream_is_not_followed(fixture: &GpuFixture) {
+pub(crate) async fn a_captured_stream_is_not_used(fixture: &GpuFixture) {
     // SAFETY: `wait_for_stream` needs an existing stream, and 1 is the driver's default stream.
     assert_eq!(unsafe { fixture.gpu.wait_for_stream(1) }, Err(GpuError::Capturing));
+    let blocks = fixture.staged(&[single_piece(&fixture.memory(0, 100))]);
+    // SAFETY: as above.
+    assert_eq!(unsafe { fixture.gpu.snapshot_in_stream(blocks, 1) }.map(drop), Err(GpuError::Capturing));
 }
 
-pub(crate) async fn a_destroyed_context_is_detected(fixture: &GpuFixture) {
-    let memory = fixture.memory(4_096);
-    let staged = fixture
-        .gpu
-        .write(vec![(fixture.staged(1, 4_096), single_piece(&memory))])
-        .await
-        .expect("the GPU copies");
-    fixture.driver().destroy_context();
-    let blocks = staged.into_iter().map(|staged| (staged, single_piece(&memory))).collect();
-    let gone = fixture.gpu.write(blocks).await;
-    assert!(matches!(gone, Err(GpuError::ContextGone { .. })), "{gone:?}");
-    assert!(matches!(fixture.gpu.wait_for_writes().await, Err(GpuError::ContextGone { .. })));
-    assert!(matches!(fixture.gpu.allocate(1), Err(GpuError::ContextGone { .. })));
+pub(crate) async fn a_gpu_that_cannot_be_opened_names_the_fix(fixture: &GpuFixture) {
+    for (fault, fix) in
+        [(DriverFault::NoMemory, "smaller ring"), (DriverFault::OldVersion, "CUDA 11.1 or newer")]
+    {
+        fixture.driver().inject(fault);
+        let refused = Gpu::open(1, RING_BYTES).expect_err("the driver has a fault");
+        assert!(refused.to_string().contains(fix), "{refused}");
+    }
+}
+
+pub(crate) async fn a_destroyed_context_fails_calls_and_leaks_nothing(fixture: &GpuFixture) {
+    let block = single_piece(&fixture.memory(0, 4_096));
+    fixture.driver().pause();
+    let placed = fixture.gpu.place(vec![1; 4_096], block.clone());
+    let mut snapshots =
+        fixture.gpu.snapshot(fixture.staged(std::slice::from_ref(&block))).expect("the GPU is there");
+    fixture.driver().destroy_contexts();
+    fixture.driver().resume();
+    let results = [
+        placed.await.map(drop),
+        snapshots.remove(0).into_payload().await.map(drop),
+        fixture.gpu.place(vec![1], block.clone()).await.map(drop),
+        fixture.gpu.snapshot(fixture.staged(&[block])).map(drop),
+        fixture.gpu.wait_for_engine().await,
+        fixture.gpu.allocate(1).map(drop),
+    ];
+    assert!(results.iter().all(|gone| matches!(gone, Err(GpuError::ContextGone { .. }))), "{results:?}");
 }

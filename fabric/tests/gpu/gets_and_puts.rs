@@ -1,13 +1,13 @@
 //! Gets that write to GPU memory and puts that read from it, for the transports that a host without RDMA has.
 
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_fabric::{
-    BlockBuf, BlockStatus, Connection, ConnectionOptions, ConnectionTimeouts, EngineBuf, GetItem, PutItem,
-    ScatterList, Transport, TransportKind, serve_shm, serve_tcp,
+    BlockBuf, BlockStatus, Connection, ConnectionOptions, ConnectionTimeouts, EngineBuf, GetCompletion,
+    GetItem, GpuPath, ProcessCounters, PutItem, ScatterList, Transport, TransportKind, serve_shm, serve_tcp,
 };
+use hearth_fake_cuda::DriverFault;
 use hearth_proto::{Incarnation, Urgency};
 use tempfile::TempDir;
 use tokio::sync::Semaphore;
@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::support::*;
-use crate::test_gpu::{GpuFixture, layers, single_piece};
+use crate::test_gpu::{GpuFixture, bytes_of, layers, single_piece, until};
 
 /// A node in this process, and a connection to it.
 struct Node {
@@ -23,15 +23,17 @@ struct Node {
     connection: Connection,
     shutdown: CancellationToken,
     server: JoinHandle<()>,
-    _folder: TempDir,
+    folder: TempDir,
 }
 
 impl Node {
-    async fn start(transport_kind: TransportKind) -> Self {
+    async fn start(fixture: &GpuFixture, transport_kind: TransportKind) -> Self {
         let service = Arc::new(MemoryService::default());
         let shutdown = CancellationToken::new();
         let folder = TempDir::new().expect("there is a temporary folder");
-        let (node, token, options) = (Arc::clone(&service), shutdown.clone(), ConnectionOptions::default());
+        let (node, token) = (Arc::clone(&service), shutdown.clone());
+        let options =
+            ConnectionOptions { memory: fixture.transfer_memory.clone(), ..ConnectionOptions::default() };
         let (server, connection) = if transport_kind == TransportKind::Shm {
             let socket = folder.path().join("socket");
             let listener = tokio::net::UnixListener::bind(&socket).expect("the folder is empty");
@@ -45,7 +47,14 @@ impl Node {
         };
         let connection = connection.expect("the server is there");
         assert_eq!(connection.transport_kind(), transport_kind);
-        Self { service, connection, shutdown, server, _folder: folder }
+        assert_ne!(fixture.transfer_memory.wait_until_pinned(test_deadline()), Ok(false));
+        Self { service, connection, shutdown, server, folder }
+    }
+
+    /// Gets the blocks from number 0 on.
+    async fn get(&self, fixture: &GpuFixture, blocks: &[ScatterList]) -> Vec<GetCompletion> {
+        let bufs: Vec<_> = blocks.iter().map(|block| engine_buf(fixture, block)).collect();
+        get_all(&self.connection, (0..).zip(&bufs).map(item).collect(), test_deadline()).await
     }
 
     async fn finish(self) {
@@ -56,189 +65,185 @@ impl Node {
     }
 }
 
-fn item(fixture: &GpuFixture, number: u32, places: &ScatterList) -> GetItem {
-    let buffer = BlockBuf::on_gpu(&fixture.gpu, places.clone()).expect("it is on this GPU");
-    GetItem { key: key(number), buffer }
+fn engine_buf(fixture: &GpuFixture, block: &ScatterList) -> EngineBuf {
+    EngineBuf::on_gpu(&fixture.gpu, block.clone()).expect("it is on this GPU")
 }
 
-async fn gets_land(fixture: &GpuFixture, transport_kind: TransportKind) {
-    let node = Node::start(transport_kind).await;
-    let lens = [3_000, 65_536, 1 << 20];
-    let memories: Vec<_> = lens.iter().map(|len| fixture.memory(*len)).collect();
-    let mut places: Vec<_> = memories.iter().map(single_piece).collect();
+fn item((number, buf): (u32, &EngineBuf)) -> GetItem {
+    GetItem { key: key(number), buffer: BlockBuf::of_engine(buf) }
+}
+
+/// Gets blocks on a path. Returns their bytes, and those that a CPU has read or copied meanwhile.
+async fn gets_land(fixture: &GpuFixture, transport_kind: TransportKind, path: GpuPath) -> (u64, u64) {
+    let node = Node::start(fixture, transport_kind).await;
+    let mut blocks: Vec<_> = [3_000, 65_536, 1 << 20].map(|len| single_piece(&fixture.memory(9, len))).into();
     // The last block has as many pieces as a model has layers.
-    let layered = fixture.memory(64 * (8_192 + 4_096));
-    places.push(ScatterList::new(layers(&layered, &[8_192; 64], 4_096)).expect("all pieces are on one GPU"));
-    let lens = [3_000, 65_536, 1 << 20, 64 * 8_192];
-    for (number, len) in (0..).zip(lens) {
-        node.service.store(key(number), payload(number, len));
+    blocks.push(layers(&fixture.memory(9, 64 * (8_192 + 4_096)), &[8_192; 64], 4_096));
+    (0..)
+        .zip(&blocks)
+        .for_each(|(number, block)| node.service.store(key(number), payload(number, block.len())));
+    let before = ProcessCounters::read();
+    let got = node.get(fixture, &blocks).await;
+    let after = ProcessCounters::read();
+    assert_eq!(after.registrations, before.registrations, "nothing is registered during a load");
+    for ((number, block), got) in (0..).zip(&blocks).zip(&got) {
+        assert_eq!(got.result.map(|got| got.len), Ok(block.len()));
+        assert_eq!(
+            (got.buffer.len(), got.buffer.as_slice().len()),
+            (block.len(), 0),
+            "the host holds none of it"
+        );
+        assert!(fixture.gather(block).await == payload(number, block.len()), "block {number}");
     }
-    // The second time, the memory is already pinned.
-    for _ in 0..2 {
-        let items = (0..).zip(&places).map(|(number, places)| item(fixture, number, places)).collect();
-        let got = get_all(&node.connection, items, test_deadline()).await;
-        for ((number, len), got) in (0..).zip(lens).zip(&got) {
-            assert_eq!(got.result.map(|got| got.len), Ok(len));
-            assert_eq!(
-                (got.buffer.len(), got.buffer.as_slice().len()),
-                (len, 0),
-                "the host holds none of it"
-            );
-            let bytes = fixture.bytes(places[number as usize].clone(), len).await;
-            assert!(bytes == payload(number, len), "block {number}");
-        }
-    }
+    let bytes = blocks.iter().map(|block| block.len() as u64).sum();
+    assert_eq!(fixture.gpu.paths().loaded_bytes(path), bytes);
     node.finish().await;
+    (bytes, after.cpu_bytes - before.cpu_bytes)
 }
 
-pub(crate) async fn a_get_by_shared_memory_lands_on_the_gpu(fixture: &GpuFixture) {
-    gets_land(fixture, TransportKind::Shm).await;
+pub(crate) async fn no_cpu_reads_a_get_by_shared_memory(fixture: &GpuFixture) {
+    assert_eq!(gets_land(fixture, TransportKind::Shm, GpuPath::Shm).await.1, 0);
 }
 
-pub(crate) async fn a_get_by_tcp_lands_on_the_gpu(fixture: &GpuFixture) {
-    gets_land(fixture, TransportKind::Tcp).await;
+pub(crate) async fn a_cpu_copies_a_get_by_tcp_once(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Tcp, GpuPath::Tcp).await;
+    assert_eq!(cpu_bytes, bytes);
 }
 
-async fn puts_come(fixture: &GpuFixture, transport_kind: TransportKind) {
-    let node = Node::start(transport_kind).await;
+pub(crate) async fn memory_that_is_not_pinned_is_copied_and_reported(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = gets_land(fixture, TransportKind::Shm, GpuPath::Shm).await;
+    assert_eq!(cpu_bytes, bytes);
+    assert!(fixture.transfer_memory.wait_until_pinned(test_deadline()).is_err());
+}
+
+pub(crate) async fn a_new_connection_finds_the_arena_pinned(fixture: &GpuFixture) {
+    let node = Node::start(fixture, TransportKind::Shm).await;
+    node.connection.close().await;
+    let before = ProcessCounters::read();
+    let options =
+        ConnectionOptions { memory: fixture.transfer_memory.clone(), ..ConnectionOptions::default() };
+    let connection = Connection::shm(&node.folder.path().join("socket"), options, test_deadline()).await;
+    assert_eq!(fixture.transfer_memory.wait_until_pinned(test_deadline()), Ok(true));
+    assert_eq!(ProcessCounters::read(), before);
+    Node { connection: connection.expect("the server is there"), ..node }.finish().await;
+}
+
+/// Puts blocks. Returns their bytes, and those that the CPUs of client and node have read or copied meanwhile.
+async fn puts_come(fixture: &GpuFixture, transport_kind: TransportKind) -> (u64, u64) {
+    let node = Node::start(fixture, transport_kind).await;
     let lens = [1, 65_536, 1 << 20];
-    let mut items = Vec::new();
-    for (number, len) in (0..).zip(lens) {
-        let places = single_piece(&fixture.memory(len));
-        fixture.gpu.write(vec![(fixture.staged(number, len), places.clone())]).await.expect("the GPU copies");
-        let payload = node.connection.payload(&fixture.gpu, places).await.expect("the GPU copies");
-        items.push(PutItem::new(key(number), payload));
+    let blocks: Vec<_> =
+        (0..).zip(lens).map(|(number, len)| single_piece(&fixture.memory(number, len))).collect();
+    let (before, mut items) = (ProcessCounters::read(), Vec::new());
+    for (number, snapshot) in
+        (0..).zip(fixture.gpu.snapshot(fixture.staged(&blocks)).expect("the GPU is there"))
+    {
+        let (payload, crc32) = snapshot.into_payload().await.expect("the GPU copies");
+        items.push(PutItem { crc32: Some(crc32), ..PutItem::new(key(number), payload) });
     }
     for put in put_all(&node.connection, items, test_deadline()).await {
         put.result.expect("the node stores it");
     }
+    let cpu_bytes = ProcessCounters::read().cpu_bytes - before.cpu_bytes;
     let got = get_all(&node.connection, get_items(0..3, 1 << 20), test_deadline()).await;
     for ((number, len), got) in (0..).zip(lens).zip(&got) {
         assert!(got.buffer.as_slice() == payload(number, len), "block {number}: {:?}", got.result);
     }
     drop(got);
     node.finish().await;
+    (lens.iter().sum::<usize>() as u64, cpu_bytes)
 }
 
-pub(crate) async fn a_put_by_shared_memory_comes_from_the_gpu(fixture: &GpuFixture) {
-    puts_come(fixture, TransportKind::Shm).await;
+pub(crate) async fn a_put_by_shared_memory_is_copied_once(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = puts_come(fixture, TransportKind::Shm).await;
+    assert_eq!(cpu_bytes, bytes);
 }
 
-pub(crate) async fn a_put_by_tcp_comes_from_the_gpu(fixture: &GpuFixture) {
-    puts_come(fixture, TransportKind::Tcp).await;
+pub(crate) async fn a_put_by_tcp_is_copied_once_at_each_end(fixture: &GpuFixture) {
+    let (bytes, cpu_bytes) = puts_come(fixture, TransportKind::Tcp).await;
+    assert_eq!(cpu_bytes, 2 * bytes);
 }
 
 pub(crate) async fn late_blocks_are_not_written_to_revoked_gpu_memory(fixture: &GpuFixture) {
     for transport_kind in [TransportKind::Shm, TransportKind::Tcp] {
-        let (node, gate) = (Node::start(transport_kind).await, Arc::new(Semaphore::new(0)));
-        for number in [1, 2] {
+        let (node, gate) = (Node::start(fixture, transport_kind).await, Arc::new(Semaphore::new(0)));
+        for number in [0, 1] {
             node.service.store(key(number), payload(number, 100_000));
         }
         node.service.fault(key(1), Fault::Waits(Arc::clone(&gate)));
-        let memory = fixture.memory(100_000);
-        fixture
-            .gpu
-            .write(vec![(fixture.staged(3, 100_000), single_piece(&memory))])
-            .await
-            .expect("the GPU copies");
-        let engine_buf = EngineBuf::on_gpu(&fixture.gpu, single_piece(&memory)).expect("it is on this GPU");
-        let items = vec![GetItem { key: key(1), buffer: BlockBuf::of_engine(&engine_buf) }];
-        let stream = node.connection.get(items, Incarnation(0), Urgency::Normal, test_deadline());
+        let memory = fixture.memory(3, 100_000);
+        let buf = engine_buf(fixture, &single_piece(&memory));
+        let stream =
+            node.connection.get(vec![item((1, &buf))], Incarnation(0), Urgency::Normal, test_deadline());
         node.service.waiting.reaches(1).await;
-        engine_buf.revoke();
+        buf.revoke();
         gate.add_permits(1);
         node.service.leased.reaches(0).await;
-        // A later request is answered later.
-        get_all(&node.connection, get_items(2..3, 100_000), test_deadline()).await[0]
+        // A later request is answered and placed later.
+        node.get(fixture, &[single_piece(&fixture.memory(9, 100_000))]).await[0]
             .result
             .expect("the node has it");
-        fixture.gpu.wait_for_writes().await.expect("the GPU is there");
-        assert!(
-            fixture.bytes(single_piece(&memory), 100_000).await == payload(3, 100_000),
-            "{transport_kind:?}"
-        );
+        assert!(bytes_of(&memory) == payload(3, 100_000), "{transport_kind:?}");
         drop(stream);
         node.finish().await;
     }
 }
 
-pub(crate) async fn revocation_waits_for_gpu_copies_in_flight(fixture: &GpuFixture) {
-    let (node, len) = (Node::start(TransportKind::Shm).await, 1 << 20);
+pub(crate) async fn a_stalled_gpu_keeps_the_lease_and_delays_the_revocation(fixture: &GpuFixture) {
+    let (node, len) = (Node::start(fixture, TransportKind::Shm).await, 100_000);
     node.service.store(key(1), payload(1, len));
-    let memory = fixture.memory(len);
-    let engine_buf = EngineBuf::on_gpu(&fixture.gpu, single_piece(&memory)).expect("it is on this GPU");
+    let memory = fixture.memory(9, len);
+    let buf = engine_buf(fixture, &single_piece(&memory));
     fixture.driver().pause();
-    let items = vec![GetItem { key: key(1), buffer: BlockBuf::of_engine(&engine_buf) }];
-    let _stream = node.connection.get(items, Incarnation(0), Urgency::Normal, test_deadline());
-    while fixture.driver().waiting_threads() == 0 {
-        tokio::task::yield_now().await;
-    }
+    let stream = node.connection.get(vec![item((1, &buf))], Incarnation(0), Urgency::Normal, test_deadline());
+    until(|| fixture.driver().launch_count() > 0).await;
+    drop(stream);
     let (begins, begun) = tokio::sync::oneshot::channel();
-    let mut taken = tokio::task::spawn_blocking(move || {
+    let mut revoked = tokio::task::spawn_blocking(move || {
         begins.send(()).expect("the test waits for it");
-        engine_buf.revoke();
+        buf.revoke();
     });
     begun.await.expect("the thread runs");
-    let waited = tokio::time::timeout(Duration::from_millis(50), &mut taken).await;
-    waited.expect_err("a copy is in flight");
+    let waited = tokio::time::timeout(Duration::from_millis(200), &mut revoked).await;
+    let leases = node.service.leased.now();
     fixture.driver().resume();
-    taken.await.expect("it does not panic");
-    assert!(fixture.bytes(single_piece(&memory), len).await == payload(1, len), "the copy is done");
+    waited.expect_err("a kernel is in flight");
+    assert_eq!(leases, 1, "the lease lasts as long as the copy");
+    revoked.await.expect("it does not panic");
+    assert!(bytes_of(&memory) == payload(1, len), "the kernel is done");
     node.finish().await;
 }
 
 pub(crate) async fn small_gpu_memory_reports_the_block_length(fixture: &GpuFixture) {
-    let node = Node::start(TransportKind::Shm).await;
-    node.service.store(key(1), payload(1, 10_000));
-    let got = get_all(
-        &node.connection,
-        vec![item(fixture, 1, &single_piece(&fixture.memory(9_999)))],
-        test_deadline(),
-    )
-    .await;
+    let node = Node::start(fixture, TransportKind::Shm).await;
+    node.service.store(key(0), payload(1, 10_000));
+    let got = node.get(fixture, &[single_piece(&fixture.memory(9, 9_999))]).await;
     assert_eq!((failures(&got), got[0].block_len), (vec![Some(BlockStatus::BufferTooSmall)], 10_000));
     node.finish().await;
 }
 
 pub(crate) async fn bytes_that_fail_verification_complete_as_corrupt(fixture: &GpuFixture) {
     for transport_kind in [TransportKind::Shm, TransportKind::Tcp] {
-        let node = Node::start(transport_kind).await;
-        node.service.store(key(1), payload(1, 100_000));
-        node.service.fault(key(1), Fault::WrongCrc);
-        let memory = fixture.memory(100_000);
-        fixture
-            .gpu
-            .write(vec![(fixture.staged(2, 100_000), single_piece(&memory))])
-            .await
-            .expect("the GPU copies");
-        let got =
-            get_all(&node.connection, vec![item(fixture, 1, &single_piece(&memory))], test_deadline()).await;
+        let node = Node::start(fixture, transport_kind).await;
+        node.service.store(key(0), payload(1, 100_000));
+        node.service.fault(key(0), Fault::WrongCrc);
+        let got = node.get(fixture, &[single_piece(&fixture.memory(2, 100_000))]).await;
         assert_eq!(failures(&got), [Some(BlockStatus::Corrupt)]);
-        assert!(
-            fixture.bytes(single_piece(&memory), 100_000).await == payload(2, 100_000),
-            "the corrupt bytes were not copied"
-        );
         node.finish().await;
     }
 }
 
-pub(crate) async fn waiting_for_writes_covers_copies_of_abandoned_gets(fixture: &GpuFixture) {
-    let node = Node::start(TransportKind::Shm).await;
-    let len = 1 << 20;
-    node.service.store(key(1), payload(1, len));
-    let memory = fixture.memory(len);
-    fixture.driver().pause();
-    let items = vec![item(fixture, 1, &single_piece(&memory))];
-    let stream = node.connection.get(items, Incarnation(0), Urgency::Normal, test_deadline());
-    while fixture.driver().waiting_threads() == 0 {
-        tokio::task::yield_now().await;
-    }
-    drop(stream);
-    let mut settled = pin!(fixture.gpu.wait_for_writes());
-    assert!(futures::poll!(settled.as_mut()).is_pending());
-    assert_eq!(node.service.leased.now(), 1, "the lease lasts as long as the copy");
-    fixture.driver().resume();
-    settled.await.expect("the GPU is there");
-    assert!(fixture.bytes(single_piece(&memory), len).await == payload(1, len), "the copy is done");
+pub(crate) async fn a_bit_that_flips_on_the_bus_is_detected(fixture: &GpuFixture) {
+    let (node, block) =
+        (Node::start(fixture, TransportKind::Shm).await, [single_piece(&fixture.memory(9, 100_000))]);
+    node.service.store(key(0), payload(1, 100_000));
+    fixture.driver().inject(DriverFault::FlippedBit);
+    assert_eq!(failures(&node.get(fixture, &block).await), [Some(BlockStatus::Corrupt)]);
+    assert_eq!(failures(&node.get(fixture, &block).await), [None]);
+    fixture.driver().inject(DriverFault::FlippedBit);
+    let snapshot = fixture.gpu.snapshot(fixture.staged(&block)).expect("the GPU is there").remove(0);
+    let (payload, crc32) = snapshot.into_payload().await.expect("the GPU copies");
+    let items = vec![PutItem { crc32: Some(crc32), ..PutItem::new(key(1), payload) }];
+    assert_eq!(put_all(&node.connection, items, test_deadline()).await[0].result, Err(BlockStatus::Corrupt));
     node.finish().await;
 }

@@ -7,123 +7,93 @@ mod support;
 mod copies;
 mod errors;
 mod gets_and_puts;
-mod processes;
+#[cfg(feature = "planted-bugs")]
+mod planted_bugs;
 mod test_gpu;
 
-/// The test cases, once with the fake driver and once with a GPU.
-macro_rules! on_both {
-    ($($module:ident::{$($case:ident),* $(,)?}),* $(,)?) => {
-        mod fake_cuda {
-            $($(
-                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                async fn $case() {
-                    let fixture = crate::test_gpu::GpuFixture::fake_cuda().await;
-                    crate::support::in_time(crate::$module::$case(&fixture)).await;
-                    fixture.finish().await;
-                }
-            )*)*
+/// Defines a module of tests, each of which runs a case on a new fixture.
+macro_rules! cases {
+    ($name:ident, $fixture:expr, $(#[$ignore:meta])?, $($module:ident::{$($case:ident),* $(,)?}),* $(,)?) => {
+        mod $name {
+            use super::*;
+            cases!(@each $fixture, [$(#[$ignore])?] $($($module $case)*)*);
         }
-
-        mod device {
-            $($(
-                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-                #[ignore = "needs a GPU: make test-gpu"]
-                async fn $case() {
-                    let fixture = crate::test_gpu::GpuFixture::device().await;
-                    crate::support::in_time(crate::$module::$case(&fixture)).await;
-                    fixture.finish().await;
-                }
-            )*)*
+    };
+    (@each $fixture:expr, $attributes:tt $($module:ident $case:ident)*) => {
+        $(cases!(@one $fixture, $attributes $module $case);)*
+    };
+    (@one $fixture:expr, [$(#[$ignore:meta])?] $module:ident $case:ident) => {
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        $(#[$ignore])?
+        async fn $case() {
+            let fixture = $fixture.await;
+            support::in_time($module::$case(&fixture)).await;
+            fixture.finish().await;
         }
     };
 }
+
+/// Defines the cases once with the fake driver and once with a GPU.
+macro_rules! on_both {
+    ($($cases:tt)*) => {
+        cases!(fake_cuda, GpuFixture::fake_cuda(|_| ()), , $($cases)*);
+        cases!(device, GpuFixture::device(), #[ignore = "needs a GPU: make test-gpu"], $($cases)*);
+    };
+}
+
+use hearth_fake_cuda::DriverFault;
+use test_gpu::GpuFixture;
 
 on_both!(
     copies::{
         blocks_of_any_size_round_trip,
         blocks_are_scattered_to_layers_and_gathered,
         unaligned_pieces_are_copied_bytewise,
-        more_pieces_than_one_launch_takes_are_moved,
-        payloads_are_read_with_and_without_pinned_memory,
+        a_short_block_fills_the_first_pieces,
+        the_null_page_is_verified_but_not_written,
+        more_blocks_than_the_ring_holds_are_moved,
     },
     errors::{
         what_is_not_memory_of_the_gpu_is_refused,
         a_region_smaller_than_the_block_is_refused,
-        memory_is_exported_to_other_devices_or_refused,
+        a_block_that_is_too_long_for_the_ring_is_refused,
     },
     gets_and_puts::{
-        a_get_by_shared_memory_lands_on_the_gpu,
-        a_get_by_tcp_lands_on_the_gpu,
-        a_put_by_shared_memory_comes_from_the_gpu,
-        a_put_by_tcp_comes_from_the_gpu,
+        no_cpu_reads_a_get_by_shared_memory,
+        a_cpu_copies_a_get_by_tcp_once,
+        a_new_connection_finds_the_arena_pinned,
+        a_put_by_shared_memory_is_copied_once,
+        a_put_by_tcp_is_copied_once_at_each_end,
         late_blocks_are_not_written_to_revoked_gpu_memory,
         small_gpu_memory_reports_the_block_length,
         bytes_that_fail_verification_complete_as_corrupt,
     },
-    processes::{memory_of_another_process_is_read_and_written},
 );
 
-/// Faults that only the fake driver can cause.
-mod faults {
-    use crate::test_gpu::GpuFixture;
-    use crate::{copies, errors, gets_and_puts, support};
+cases!(
+    only_fake_cuda, GpuFixture::fake_cuda(|_| ()), ,
+    copies::{each_gpu_has_its_own_memory_and_streams, the_kernel_is_faster_than_the_bus},
+    errors::{a_gpu_that_cannot_be_opened_names_the_fix, a_destroyed_context_fails_calls_and_leaks_nothing},
+    gets_and_puts::{a_stalled_gpu_keeps_the_lease_and_delays_the_revocation, a_bit_that_flips_on_the_bus_is_detected},
+);
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn unpinned_memory_is_copied_too() {
-        let fixture = GpuFixture::fake_cuda().await;
-        fixture.driver().refuse_pins();
-        support::in_time(copies::blocks_are_scattered_to_layers_and_gathered(&fixture)).await;
-        support::in_time(gets_and_puts::a_get_by_shared_memory_lands_on_the_gpu(&fixture)).await;
-        assert_eq!(fixture.driver().launch_count(), 0);
-        fixture.finish().await;
-    }
+cases!(
+    without_pins, GpuFixture::fake_cuda(|driver| driver.inject(DriverFault::NoPins)), ,
+    copies::{blocks_are_scattered_to_layers_and_gathered},
+    gets_and_puts::{memory_that_is_not_pinned_is_copied_and_reported},
+);
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn only_blocks_of_many_pieces_launch_the_kernel() {
-        let fixture = GpuFixture::fake_cuda().await;
-        support::in_time(copies::blocks_of_any_size_round_trip(&fixture)).await;
-        assert_eq!(fixture.driver().launch_count(), 0);
-        support::in_time(copies::blocks_are_scattered_to_layers_and_gathered(&fixture)).await;
-        assert_eq!(fixture.driver().launch_count(), 2, "one there and one back");
-        fixture.finish().await;
-    }
+cases!(
+    during_a_graph_capture, GpuFixture::fake_cuda(|driver| driver.inject(DriverFault::Capturing)), ,
+    errors::{a_captured_stream_is_not_used},
+    gets_and_puts::{no_cpu_reads_a_get_by_shared_memory, a_put_by_shared_memory_is_copied_once},
+);
 
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_stalled_gpu_keeps_the_lease_and_blocks_no_caller() {
-        let fixture = GpuFixture::fake_cuda().await;
-        support::in_time(gets_and_puts::waiting_for_writes_covers_copies_of_abandoned_gets(&fixture)).await;
-        fixture.finish().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn revoked_gpu_memory_is_not_written() {
-        let fixture = GpuFixture::fake_cuda().await;
-        support::in_time(gets_and_puts::revocation_waits_for_gpu_copies_in_flight(&fixture)).await;
-        fixture.finish().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_driver_without_dmabuf_support_returns_an_error() {
-        let fixture = GpuFixture::fake_cuda().await;
-        fixture.driver().refuse_dmabufs();
-        errors::dmabufs_are_refused(&fixture);
-        fixture.finish().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn graph_captures_of_the_engine_are_not_disturbed() {
-        let fixture = GpuFixture::fake_cuda().await;
-        fixture.driver().start_capture();
-        support::in_time(copies::blocks_are_scattered_to_layers_and_gathered(&fixture)).await;
-        support::in_time(gets_and_puts::a_get_by_shared_memory_lands_on_the_gpu(&fixture)).await;
-        errors::a_captured_stream_is_not_followed(&fixture);
-        fixture.finish().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_destroyed_context_fails_calls_and_leaks_nothing() {
-        let fixture = GpuFixture::fake_cuda().await;
-        support::in_time(errors::a_destroyed_context_is_detected(&fixture)).await;
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn transfers_are_ordered_with_an_engine_in_any_order_of_streams() {
+    for seed in 0..32 {
+        let fixture = GpuFixture::fake_cuda(|driver| driver.set_seed(seed)).await;
+        support::in_time(copies::transfers_are_ordered_with_the_steps_of_an_engine(&fixture)).await;
         fixture.finish().await;
     }
 }

@@ -187,7 +187,7 @@ faults! {
             assert!(begun.elapsed() < timeout + SLACK, "it took {:?}", begun.elapsed());
             for got in gets {
                 assert_eq!(got.result, Err(BlockStatus::DeadlineExceeded));
-                assert!([0, len].contains(&got.buffer.capacity()), "a buffer has all of its memory or none");
+                assert_eq!(got.buffer.capacity(), len, "the device writes to memory of the library");
             }
         }
         drop(cable);

@@ -5,12 +5,10 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 
-use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, ConnectionTimeouts, RdmaListener, serve_rdma,
-};
+use hearth_fabric::{ConnectError, Connection, ConnectionTimeouts, RdmaListener, serve_rdma};
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{CLUSTER, MemoryService, test_deadline};
+use crate::support::{MemoryService, rdma_options, test_deadline};
 
 const ADDRESS: &str = "10.8.0.2:7402";
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 8, 0, 1));
@@ -38,8 +36,7 @@ impl Node {
     }
 
     pub(crate) async fn connect(&self) -> Result<Connection, ConnectError> {
-        let options = ConnectionOptions { cluster: Some(CLUSTER), ..ConnectionOptions::default() };
-        Connection::rdma(ADDRESS, Some(CLIENT), options, test_deadline()).await
+        Connection::rdma(ADDRESS, Some(CLIENT), rdma_options(), test_deadline()).await
     }
 
     /// Kills the process, so that it cannot end its connections.

@@ -6,13 +6,14 @@ mod arena;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_fabric::{
-    Arena, BlockBuf, BlockService, BlockStatus, GetCompletion, GetHit, GetItem, GetRequest, PeerInfo, PutAck,
-    PutCompletion, PutItem, PutRequest, RequestSummary, TierBits, Transport,
+    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, GetCompletion, GetHit, GetItem,
+    GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest, RequestSummary, TierBits,
+    TransferMemory, Transport,
 };
 use hearth_proto::{
     AckLevel, BlockKey, ClusterId, Generation, Incarnation, NamespaceId, NodeId, Tier, Urgency,
@@ -354,6 +355,12 @@ pub fn payload(number: u32, len: usize) -> Bytes {
     }
     bytes.truncate(len);
     bytes.into()
+}
+
+/// Returns the options of an RDMA connection. All share their memory, whose registration is slow on emulated processors.
+pub fn rdma_options() -> ConnectionOptions {
+    static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
+    ConnectionOptions { cluster: Some(CLUSTER), memory: MEMORY.clone(), ..ConnectionOptions::default() }
 }
 
 pub fn test_deadline() -> Instant {

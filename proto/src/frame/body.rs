@@ -9,7 +9,7 @@ use super::error::FrameError;
 use super::fields::FieldReader;
 use super::header::Header;
 use super::kind::FrameKind;
-use super::rdma::{FetchBlock, GetInto, PlacedBlock};
+use super::rdma::{FetchBlock, FetchCopy, GetInto, PlacedBlock};
 use super::shared_memory::{LeasedBlock, OfferBlock, ReturnLeases};
 use crate::limits::FRAME_HEADER_BYTES;
 
@@ -54,6 +54,8 @@ pub enum Body {
     PlacedBlock(PlacedBlock),
     /// The body of a [`FrameKind::FetchBlock`].
     FetchBlock(FetchBlock),
+    /// The body of a [`FrameKind::FetchCopy`].
+    FetchCopy(FetchCopy),
     /// The body of a [`FrameKind::Received`].
     Received(ReceivedBytes),
     /// The body of a [`FrameKind::Demote`].
@@ -85,6 +87,7 @@ impl Body {
             Self::GetInto(_) => FrameKind::GetInto,
             Self::PlacedBlock(_) => FrameKind::PlacedBlock,
             Self::FetchBlock(_) => FrameKind::FetchBlock,
+            Self::FetchCopy(_) => FrameKind::FetchCopy,
             Self::Received(_) => FrameKind::Received,
             Self::Demote(_) => FrameKind::Demote,
             Self::Trace(_) => FrameKind::Trace,
@@ -117,6 +120,7 @@ impl Body {
             Self::GetInto(body) => body.write(out),
             Self::PlacedBlock(body) => body.write(out),
             Self::FetchBlock(body) => body.write(out),
+            Self::FetchCopy(body) => body.write(out),
             Self::Received(body) => body.write(out),
             Self::Trace(body) => body.write(out),
         }
@@ -171,6 +175,7 @@ impl Body {
             FrameKind::OfferBlock => Self::OfferBlock(OfferBlock::read(&mut fields)?),
             FrameKind::GetInto => Self::GetInto(GetInto::read(&mut fields)?),
             FrameKind::PlacedBlock => Self::PlacedBlock(PlacedBlock::read(&mut fields)?),
+            FrameKind::FetchCopy => Self::FetchCopy(FetchCopy::read(&mut fields)?),
             FrameKind::FetchBlock => Self::FetchBlock(FetchBlock::read(&mut fields)?),
             FrameKind::Received => Self::Received(ReceivedBytes::read(&mut fields)?),
             FrameKind::Demote => Self::Demote(KeysRequest::read(&mut fields)?),

@@ -53,11 +53,14 @@ pub enum FrameKind {
     Demote = 21,
     /// Client to server: the trace of the get or put that follows with the same request id.
     Trace = 22,
+    /// Node to node: a copy of one block to store, which the receiver's RDMA device reads from the sender's memory. The
+    /// answer is the same as for a put.
+    FetchCopy = 23,
 }
 
 impl FrameKind {
     /// All kinds, ordered by wire number, starting with 1.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 23] = [
         Self::Hello,
         Self::HelloAck,
         Self::Get,
@@ -80,6 +83,7 @@ impl FrameKind {
         Self::Received,
         Self::Demote,
         Self::Trace,
+        Self::FetchCopy,
     ];
 
     /// Reads the wire number; `None` if a newer version added the number.
@@ -102,6 +106,7 @@ impl FrameKind {
             Self::GetInto => (16, 16 + 48 * CHAIN_BLOCKS_MAX),
             Self::PlacedBlock => (64, 64),
             Self::FetchBlock => (76, 76),
+            Self::FetchCopy => (80, 80),
             Self::Received => (8, 8),
             Self::Trace => (28, 28),
             Self::PutDone => (4, 4 + 16 * CHAIN_BLOCKS_MAX),

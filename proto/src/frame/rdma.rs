@@ -3,9 +3,10 @@
 use super::blocks::{Get, GetBlock, PutBlock};
 use super::error::FrameError;
 use super::fields::FieldReader;
+use crate::NamespaceId;
 use crate::limits::BLOCK_BYTES_MAX;
 
-/// A part of the client's memory that the node's device may access during one transfer.
+/// A part of the client's memory that the node's device may access.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct RemoteMemory {
     /// Address of the first byte.
@@ -106,5 +107,25 @@ impl FetchBlock {
         }
         let memory = RemoteMemory::read(fields)?;
         Ok(Self { block, len, memory })
+    }
+}
+
+/// A copy of a block, which another node of the cluster reads from the sender's memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct FetchCopy {
+    /// The tenant that owns the block.
+    pub namespace: NamespaceId,
+    /// The other fields, as in a put of a client.
+    pub fetch: FetchBlock,
+}
+
+impl FetchCopy {
+    pub(super) fn write(&self, out: &mut Vec<u8>) {
+        out.extend_from_slice(&self.namespace.0.to_le_bytes());
+        self.fetch.write(out);
+    }
+
+    pub(super) fn read(fields: &mut FieldReader<'_>) -> Result<Self, FrameError> {
+        Ok(Self { namespace: NamespaceId(fields.u32("namespace")?), fetch: FetchBlock::read(fields)? })
     }
 }

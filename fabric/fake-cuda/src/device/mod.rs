@@ -1,72 +1,92 @@
-//! State of the fake device, and the pending operations of its streams.
+//! State of the fake devices: contexts, memory, and the execution of operations.
 
 mod program;
+mod streams;
 
-use std::cell::Cell;
-use std::collections::BTreeMap;
-use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::os::fd::OwnedFd;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
+use crate::{DriverFault, KernelWork};
 pub(crate) use program::Program;
+pub(crate) use streams::Clock;
+use streams::{Accesses, Streams};
 
 /// Result codes of the CUDA driver API, with the numbers that the real driver uses.
 pub(crate) const INVALID_VALUE: u32 = 1;
 pub(crate) const OUT_OF_MEMORY: u32 = 2;
 pub(crate) const INVALID_DEVICE: u32 = 101;
-pub(crate) const INVALID_CONTEXT: u32 = 201;
+pub(crate) const ILLEGAL_ADDRESS: u32 = 700;
 pub(crate) const CONTEXT_IS_DESTROYED: u32 = 709;
 pub(crate) const NOT_SUPPORTED: u32 = 801;
 pub(crate) const STREAM_CAPTURE_UNSUPPORTED: u32 = 900;
 
-/// First address of the fake device memory. No process has host memory in this address range.
-const FIRST_ADDRESS: u64 = 0xff00_0000_0000_0000;
+pub(crate) const DEVICE_COUNT: usize = 8;
+/// The handles up to this one name the default stream of the current device.
+const DEFAULT_STREAM_MAX: usize = 2;
+/// The default stream of a device has this number plus that of the device. Handles of objects follow.
+const FIRST_STREAM: usize = 16;
 
 thread_local! {
-    /// How often each thread has entered the only context.
-    pub(crate) static CONTEXT_DEPTH: Cell<usize> = const { Cell::new(0) };
+    /// The devices whose contexts this thread has entered. The last one is current.
+    pub(crate) static CONTEXT_STACK: RefCell<Vec<usize>> = const { RefCell::new(Vec::new()) };
     /// The capture mode of each thread: 0 refuses all calls that could invalidate a capture, and 2 refuses none.
     pub(crate) static CAPTURE_MODE: Cell<u32> = const { Cell::new(0) };
 }
 
-pub(crate) struct Device {
-    /// How often the context was retained without being released.
-    pub(crate) context_references: usize,
-    pub(crate) is_destroyed: bool,
-    /// Device memory by its address. It consists of files, which other processes can open.
-    pub(crate) memories: BTreeMap<u64, Memory>,
-    /// Pinned memory of the host by its address.
-    pub(crate) pinned: BTreeMap<u64, Pinned>,
-    /// The pending operations of each stream.
-    pub(crate) streams: BTreeMap<usize, Vec<StreamOperation>>,
-    /// The stream in which each event was recorded.
-    pub(crate) events: BTreeMap<usize, Option<usize>>,
-    pub(crate) programs: BTreeMap<usize, Arc<Program>>,
-    pub(crate) refuses_dmabufs: bool,
-    pub(crate) refuses_pins: bool,
-    pub(crate) is_captured: bool,
-    /// The device executes nothing, and threads that wait for it continue to wait.
+pub(crate) struct Driver {
+    /// How often the context of each device was retained without being released.
+    pub(crate) context_references: [u64; DEVICE_COUNT],
+    /// The result of all calls in a context that has failed.
+    pub(crate) failures: [Option<u32>; DEVICE_COUNT],
+    pub(crate) memories: Memories,
+    pub(crate) streams: Streams<Operation>,
+    /// The device and the content of each handle.
+    pub(crate) objects: BTreeMap<usize, (usize, Object)>,
+    pub(crate) faults: BTreeSet<String>,
+    /// The devices execute nothing, and threads that wait for them continue to wait.
     pub(crate) is_paused: bool,
-    pub(crate) waiting_threads: usize,
-    pub(crate) launch_count: usize,
-    next_address: u64,
+    pub(crate) waiting_threads: u64,
+    pub(crate) launch_count: u64,
+    pub(crate) last_kernel: Option<KernelWork>,
     next_handle: usize,
 }
 
+pub(crate) enum Object {
+    Stream,
+    Event(Clock),
+    Module(Arc<Program>),
+}
+
+/// The memory that devices can access, by its address.
+pub(crate) struct Memories(pub(crate) BTreeMap<u64, Memory>);
+
 pub(crate) struct Memory {
-    pub(crate) file: File,
+    pub(crate) device: usize,
     pub(crate) len: usize,
-    /// Whether it was allocated by this process.
-    pub(crate) is_own: bool,
+    pub(crate) kind: MemoryKind,
 }
 
-pub(crate) struct Pinned {
-    pub(crate) len: usize,
-    pub(crate) is_writable: bool,
+pub(crate) enum MemoryKind {
+    /// Memory of the device, which is a mapping of this file.
+    Device(OwnedFd),
+    /// Memory of the host that a test has declared to be on the device.
+    Adopted,
+    /// Memory of the host that the driver has allocated: a mapping of this file.
+    Allocated { _file: OwnedFd },
+    /// Memory of the host that all devices can access.
+    Registered { is_writable: bool },
 }
 
-pub(crate) enum StreamOperation {
+pub(crate) struct Operation {
+    pub(crate) device: usize,
+    pub(crate) kind: OperationKind,
+}
+
+pub(crate) enum OperationKind {
     Copy {
         to: u64,
         from: u64,
@@ -77,49 +97,45 @@ pub(crate) enum StreamOperation {
         to: u64,
         bytes: Vec<u8>,
     },
-    /// Executes the pending operations of another stream first.
-    WaitFor(usize),
+    /// To memory that is not pinned, while the thread that owns it waits.
+    Read {
+        to: u64,
+        from: u64,
+        len: usize,
+    },
     Run {
         program: Arc<Program>,
-        groups: [u32; 2],
+        groups: u32,
         threads: u32,
-        parameters: Vec<u8>,
+        parameters: Vec<u64>,
     },
 }
 
-static DEVICE: Mutex<Device> = Mutex::new(Device::new());
+static DRIVER: Mutex<Driver> = Mutex::new(Driver {
+    context_references: [0; DEVICE_COUNT],
+    failures: [None; DEVICE_COUNT],
+    memories: Memories(BTreeMap::new()),
+    streams: Streams::new(),
+    objects: BTreeMap::new(),
+    faults: BTreeSet::new(),
+    is_paused: false,
+    waiting_threads: 0,
+    launch_count: 0,
+    last_kernel: None,
+    next_handle: FIRST_STREAM + DEVICE_COUNT,
+});
 static RESUMED: Condvar = Condvar::new();
 
-impl Device {
-    const fn new() -> Self {
-        Self {
-            context_references: 0,
-            is_destroyed: false,
-            memories: BTreeMap::new(),
-            pinned: BTreeMap::new(),
-            streams: BTreeMap::new(),
-            events: BTreeMap::new(),
-            programs: BTreeMap::new(),
-            refuses_dmabufs: false,
-            refuses_pins: false,
-            is_captured: false,
-            is_paused: false,
-            waiting_threads: 0,
-            launch_count: 0,
-            next_address: FIRST_ADDRESS,
-            next_handle: 1,
-        }
-    }
-
+impl Driver {
     pub(crate) fn lock() -> MutexGuard<'static, Self> {
-        DEVICE.lock().unwrap_or_else(PoisonError::into_inner)
+        DRIVER.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits while the device is paused.
-    pub(crate) fn wait() {
-        let mut device = Self::lock();
-        device.waiting_threads += 1;
-        let resumed = RESUMED.wait_while(device, |device| device.is_paused);
+    /// Waits while the devices are paused.
+    pub(crate) fn wait_while_paused() {
+        let mut driver = Self::lock();
+        driver.waiting_threads += 1;
+        let resumed = RESUMED.wait_while(driver, |driver| driver.is_paused);
         resumed.unwrap_or_else(PoisonError::into_inner).waiting_threads -= 1;
     }
 
@@ -128,114 +144,168 @@ impl Device {
         RESUMED.notify_all();
     }
 
-    /// Removes all faults and resets the counter of launches.
-    pub(crate) fn reset(&mut self) {
-        (self.refuses_dmabufs, self.refuses_pins, self.is_captured, self.launch_count) =
-            (false, false, false, 0);
-        self.resume();
+    pub(crate) fn has(&self, fault: DriverFault) -> bool {
+        !self.faults.is_empty() && self.faults.contains(&format!("{fault:?}"))
     }
 
-    /// Destroys the context with everything in it.
-    pub(crate) fn destroy_context(&mut self) {
-        *self = Self {
-            context_references: self.context_references,
-            waiting_threads: self.waiting_threads,
-            is_destroyed: true,
-            ..Self::new()
-        };
+    /// Makes all later calls in a context fail, and removes everything in it. Its memory stays mapped, because the owners
+    /// do not know of the failure yet.
+    pub(crate) fn fail_context(&mut self, device: usize, result: u32) {
+        self.failures[device] = Some(result);
+        let handles = self.objects.iter().filter(|(_, (own, _))| *own == device).map(|(handle, _)| *handle);
+        for handle in handles.chain([FIRST_STREAM + device]).collect::<Vec<_>>() {
+            self.objects.remove(&handle);
+            self.streams.destroy(handle);
+        }
+        self.memories.0.retain(|_, memory| memory.device != device);
     }
 
-    /// Releases the context once. It must be empty at the last release. Retaining it again creates a new one.
-    pub(crate) fn release(&mut self) {
-        self.context_references -= 1;
-        if self.context_references == 0 {
-            let in_context = self.streams.len() + self.events.len() + self.programs.len();
-            let left = in_context + self.memories.len() + self.pinned.len();
-            assert_eq!(left, 0, "the context is released while it contains objects");
-            self.is_destroyed = false;
+    /// Releases a context once. It must be empty at the last release. Retaining it again creates a new one.
+    pub(crate) fn release(&mut self, device: usize) {
+        self.context_references[device] -= 1;
+        if self.context_references[device] == 0 {
+            self.memories
+                .0
+                .retain(|_, memory| memory.device != device || !matches!(memory.kind, MemoryKind::Adopted));
+            let is_left = self.objects.values().any(|(own, _)| *own == device)
+                || self.memories.0.values().any(|memory| memory.device == device);
+            assert!(!is_left, "a context is released while it contains objects");
+            self.streams.destroy(FIRST_STREAM + device);
+            self.failures[device] = None;
         }
     }
 
-    pub(crate) fn handle(&mut self) -> usize {
+    pub(crate) fn add_object(&mut self, device: usize, object: Object) -> usize {
         self.next_handle += 1;
+        self.objects.insert(self.next_handle, (device, object));
         self.next_handle
     }
 
-    /// Adds memory at a new address, followed by an unused range.
-    pub(crate) fn add_memory(&mut self, memory: Memory) -> u64 {
-        let address = self.next_address;
-        self.next_address += (memory.len as u64).next_multiple_of(4_096) + 4_096;
-        self.memories.insert(address, memory);
-        address
+    /// Returns an object of a device.
+    pub(crate) fn object(&mut self, device: usize, handle: usize) -> &mut Object {
+        let (own, object) = self.objects.get_mut(&handle).expect("a handle is used that does not exist");
+        assert_eq!(*own, device, "a handle is used in the context of another device");
+        object
     }
 
-    /// Returns the device memory that contains an address, and its start.
-    pub(crate) fn memory(&self, address: u64) -> Option<(u64, &Memory)> {
-        let (start, memory) = self.memories.range(..=address).next_back()?;
-        (address - start < memory.len as u64).then_some((*start, memory))
+    /// Returns the number of the stream that a handle names in the context of a device.
+    pub(crate) fn stream(&mut self, device: usize, handle: usize) -> usize {
+        let is_default = handle <= DEFAULT_STREAM_MAX;
+        assert!(
+            is_default || matches!(self.object(device, handle), Object::Stream),
+            "the handle is no stream"
+        );
+        let stream = if is_default { FIRST_STREAM + device } else { handle };
+        self.streams.create(stream);
+        stream
     }
 
-    /// Whether a range of host memory is pinned. Panics if a part of it is, because a driver does not copy such a
-    /// range.
-    pub(crate) fn is_pinned(&self, address: u64, len: usize) -> bool {
-        let end = address + len as u64;
-        let Some((start, pinned)) = self.pinned.range(..end).next_back() else { return false };
-        let is_touched = start + pinned.len as u64 > address;
-        let is_whole = *start <= address && end <= start + pinned.len as u64;
-        assert!(is_whole || !is_touched, "a range is copied that is only partly pinned");
-        is_touched
+    pub(crate) fn push(&mut self, device: usize, handle: usize, kind: OperationKind) {
+        let stream = self.stream(device, handle);
+        self.streams.push(stream, Operation { device, kind });
     }
 
-    /// Reads from an address that the device can access.
-    pub(crate) fn read(&self, address: u64, target: &mut [u8]) {
-        if let Some((start, memory)) = self.memory(address) {
-            return memory.file.read_exact_at(target, address - start).expect("the range is allocated");
-        }
-        assert!(self.is_pinned(address, target.len()), "the device reads memory that is not allocated");
-        let from = ptr::with_exposed_provenance::<u8>(address as usize);
-        // SAFETY: `copy_to_nonoverlapping` needs a valid source, which is pinned memory, and a valid target, which is
-        // borrowed.
-        unsafe { from.copy_to_nonoverlapping(target.as_mut_ptr(), target.len()) };
-    }
-
-    /// Writes to an address that the device can access.
-    pub(crate) fn write(&self, address: u64, bytes: &[u8]) {
-        if let Some((start, memory)) = self.memory(address) {
-            assert!(
-                address - start + bytes.len() as u64 <= memory.len as u64,
-                "the device writes beyond the end of an allocation"
-            );
-            return memory.file.write_all_at(bytes, address - start).expect("the file is writable");
-        }
-        assert!(self.is_pinned(address, bytes.len()), "the device writes to memory that is not allocated");
-        let (_, pinned) = self.pinned.range(..=address).next_back().expect("the range is pinned");
-        assert!(pinned.is_writable, "the device writes to memory that it may only read");
-        let to = ptr::with_exposed_provenance_mut::<u8>(address as usize);
-        // SAFETY: `copy_from_nonoverlapping` needs a valid target, which is memory pinned for writing, and a valid
-        // source, which is borrowed.
-        unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) };
-    }
-
-    pub(crate) fn enqueue(&mut self, stream: usize, operation: StreamOperation) {
-        self.streams.get_mut(&stream).expect("the stream exists").push(operation);
-    }
-
-    /// Executes all pending operations of a stream.
-    pub(crate) fn run(&mut self, stream: usize) {
-        let operations = std::mem::take(self.streams.get_mut(&stream).expect("the stream exists"));
-        for operation in operations {
-            match operation {
-                StreamOperation::Copy { to, from, len } => {
-                    let mut bytes = vec![0; len];
-                    self.read(from, &mut bytes);
-                    self.write(to, &bytes);
-                }
-                StreamOperation::Write { to, bytes } => self.write(to, &bytes),
-                StreamOperation::WaitFor(other) => self.run(other),
-                StreamOperation::Run { program, groups, threads, parameters } => {
-                    program.run(groups, threads, &parameters, self);
-                }
+    /// Executes operations until a point is reached, and returns the result for the context of a device.
+    pub(crate) fn run_until(&mut self, device: usize, point: &Clock) -> Result<(), u32> {
+        let (is_faulting, is_misplacing) =
+            (self.has(DriverFault::KernelFaults), self.has(DriverFault::KernelMisplaces));
+        let Self { streams, memories, faults, last_kernel, .. } = self;
+        let mut faulted = None;
+        streams.run_until(point, |Operation { device, kind }| match kind {
+            OperationKind::Run { .. } if is_faulting => {
+                faulted = Some(device);
+                Accesses::default()
             }
+            OperationKind::Run { program, groups, threads, parameters } => {
+                let (work, accesses) =
+                    program.run(groups, threads, &parameters, memories, device, is_misplacing);
+                *last_kernel = Some(work);
+                accesses
+            }
+            OperationKind::Copy { to, from, len } => {
+                let (reads, writes) =
+                    (memories.check(device, from, len, false), memories.check(device, to, len, true));
+                copy(to, from, len);
+                if len >= 64 << 10 && faults.remove(&format!("{:?}", DriverFault::FlippedBit)) {
+                    let byte = ptr::with_exposed_provenance_mut::<u8>(to as usize + len / 3);
+                    // SAFETY: the byte lies in the range that was checked above.
+                    *unsafe { &mut *byte } ^= 4;
+                }
+                Accesses { reads: vec![reads], writes: vec![writes] }
+            }
+            OperationKind::Write { to, bytes } => {
+                let writes = vec![memories.check(device, to, bytes.len(), true)];
+                copy(to, bytes.as_ptr().expose_provenance() as u64, bytes.len());
+                Accesses { reads: Vec::new(), writes }
+            }
+            OperationKind::Read { to, from, len } => {
+                let reads = vec![memories.check(device, from, len, false)];
+                copy(to, from, len);
+                Accesses { reads, writes: Vec::new() }
+            }
+        });
+        faulted.into_iter().for_each(|device| self.fail_context(device, ILLEGAL_ADDRESS));
+        self.failures[device].map_or(Ok(()), Err)
+    }
+}
+
+fn copy(to: u64, from: u64, len: usize) {
+    let (to, from) =
+        (ptr::with_exposed_provenance_mut::<u8>(to as usize), ptr::with_exposed_provenance(from as usize));
+    // SAFETY: `copy_from` needs valid ranges. The caller has checked those of devices, and owns the others.
+    unsafe { to.copy_from(from, len) };
+}
+
+impl Memories {
+    /// Returns the memory that contains an address, and its addresses.
+    pub(crate) fn find(&self, address: u64) -> Option<(Range<u64>, &Memory)> {
+        let (start, memory) = self.0.range(..=address).next_back()?;
+        (address - start < memory.len as u64).then_some((*start..start + memory.len as u64, memory))
+    }
+
+    /// Adds memory. Adopted memory at the same addresses was freed without notice.
+    pub(crate) fn insert(&mut self, address: u64, memory: Memory) {
+        let end = address + memory.len as u64;
+        self.0.retain(|start, other| {
+            let overlaps = *start < end && address < start + other.len as u64;
+            assert!(!overlaps || matches!(other.kind, MemoryKind::Adopted), "memory is pinned twice");
+            !overlaps
+        });
+        self.0.insert(address, memory);
+    }
+
+    /// Whether an address is in pinned memory of the host.
+    pub(crate) fn is_pinned(&self, address: u64) -> bool {
+        self.find(address).is_some_and(|(_, memory)| !memory.is_on_device())
+    }
+
+    /// Returns the addresses around `address` that a device may read, or also write.
+    pub(crate) fn accessible(&self, device: usize, address: u64, is_write: bool) -> Range<u64> {
+        let Some((addresses, memory)) = self.find(address) else {
+            panic!("a device accesses {address:#x}, which is neither allocated nor pinned");
+        };
+        match memory.kind {
+            MemoryKind::Registered { is_writable } => {
+                assert!(is_writable || !is_write, "the memory is read-only")
+            }
+            _ => assert_eq!(memory.device, device, "a device accesses the memory of another one"),
         }
+        addresses
+    }
+
+    /// Verifies that a device may access a range, and returns it.
+    fn check(&self, device: usize, address: u64, len: usize, is_write: bool) -> Range<u64> {
+        let end = address + len as u64;
+        assert!(
+            end <= self.accessible(device, address, is_write).end,
+            "a copy exceeds an allocation or a pinned range"
+        );
+        address..end
+    }
+}
+
+impl Memory {
+    pub(crate) fn is_on_device(&self) -> bool {
+        matches!(self.kind, MemoryKind::Device(_) | MemoryKind::Adopted)
     }
 }

@@ -1,53 +1,47 @@
-//! Completes received blocks: at once, or after copying them to a GPU.
+//! Completes received blocks: at once, or after a kernel has placed and verified them on a GPU.
 
 use std::sync::Arc;
 
 use super::state::SharedState;
-use crate::gpu::{ArrivedBlock, GpuError, GpuTarget};
+use crate::gpu::{ArrivedBlock, GpuPath, GpuTarget};
 use crate::session::IncomingBlock;
 
-/// Completes blocks whose payloads have arrived, each with its computed checksum. Blocks for a GPU complete after they
-/// were copied there.
-pub(super) fn deliver_blocks(state: &Arc<SharedState>, blocks: impl Iterator<Item = (IncomingBlock, u32)>) {
-    let mut refused = Vec::new();
+/// Completes blocks whose payloads are in their buffers, each with its computed checksum.
+pub(super) fn deliver_blocks(state: &SharedState, blocks: impl Iterator<Item = (IncomingBlock, u32)>) {
     let mut session = state.session();
-    for (mut incoming, crc32) in blocks {
-        let len = incoming.payload_len();
-        let is_wanted = session.is_wanted(&incoming, crc32);
-        let Some((block, target)) = is_wanted.then(|| incoming.buffer().take_for_gpu(len)).flatten() else {
-            session.finish_block(incoming, crc32);
-            continue;
-        };
-        let (callback_state, callback_target) = (Arc::clone(state), target.clone());
-        let on_copied = move |block, copied| {
-            finish_gpu_copy(&callback_state, incoming, crc32, block, &callback_target, copied);
-        };
-        // The copy is submitted under the session's lock. A caller that abandons the request can then wait for all its
-        // copies (INV-FENCE).
-        refused.extend(target.upload(block, on_copied).err());
-    }
-    drop(session);
-    refused.into_iter().for_each(|refused| refused.notify());
+    blocks.for_each(|(incoming, crc32)| session.finish_block(incoming, crc32));
 }
 
-/// Completes a block after its copy to the GPU has ended or failed.
-fn finish_gpu_copy(
-    state: &SharedState,
+/// Passes a block to its GPU, and completes it with the checksum that the kernel computes.
+pub(super) fn deliver_to_gpu(
+    state: &Arc<SharedState>,
     incoming: IncomingBlock,
-    crc32: u32,
+    target: GpuTarget,
     block: ArrivedBlock,
-    target: &GpuTarget,
-    copied: Result<(), GpuError>,
+    path: GpuPath,
 ) {
-    let was_current = block.is_current();
-    drop(block);
-    match copied {
-        // No caller awaits a block whose lease ended during the copy, or whose destination the engine has revoked.
-        Ok(()) if !was_current || target.is_revoked() => {}
-        Ok(()) => state.session().finish_block(incoming, crc32),
-        Err(error) => {
-            tracing::debug!(%error, "fabric: a block could not be copied to the GPU");
-            state.session().fail_block(incoming, error.status());
+    let (len, paths, callback_state) =
+        (incoming.payload_len(), Arc::clone(target.gpu().paths()), Arc::clone(state));
+    let session = state.session();
+    if !session.is_wanted(&incoming) {
+        return;
+    }
+    // The block is queued under the session's lock. It therefore precedes the blocks of any get that follows the end of
+    // its own (INV-FENCE).
+    let refused = target.place(block, len, move |placed| match placed {
+        Ok(Some(crc32)) => {
+            paths.record(path, len, incoming.has_checksum(crc32));
+            callback_state.session().finish_block(incoming, crc32);
         }
+        // No caller awaits a block whose destination the engine has revoked.
+        Ok(None) => {}
+        Err(error) => {
+            tracing::debug!(%error, "fabric: a block could not be placed on the GPU");
+            callback_state.session().fail_block(incoming, error.status());
+        }
+    });
+    drop(session);
+    if let Some(job) = refused {
+        job.refuse();
     }
 }

@@ -2,6 +2,7 @@
 
 mod delivery;
 mod durable_window;
+mod memory;
 mod put_job;
 mod state;
 mod tasks;
@@ -11,7 +12,6 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Instant;
 
-use bytes::Bytes;
 use hearth_proto::frame::{
     BlockStatus, Body, GetInto, Hello, RequestTrace, TierBits, TracedOperation, VERSION, VERSION_MIN,
 };
@@ -22,13 +22,13 @@ use tokio_util::task::TaskTracker;
 
 use super::frame_reader::FrameReader;
 use super::{ConnectError, ConnectionError, ConnectionTimeouts, ReadHalf, WriteBatch, WriteHalf};
-use crate::gpu::{Gpu, GpuError, ScatterList};
 use crate::rdma::ExposedMemory;
-use crate::shm::{ShmClient, StagingBuf};
+use crate::shm::ShmClient;
 use crate::topology::Locality;
 use crate::transport::{
     Call, GetItem, GetStream, PeerInfo, PutItem, PutStream, RequestOutcome, RequestTracker, Transport,
 };
+pub use memory::TransferMemory;
 use put_job::PutJob;
 use state::{ClientCommand, SharedState};
 use tasks::{run_reader, run_writer};
@@ -42,12 +42,14 @@ const CLIENT_QUEUE_MAX: usize = 2 * CONNECTION_REQUESTS_MAX + 2;
 const GET_FRAMES_BYTES: usize = 256;
 
 /// Options of a new connection.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ConnectionOptions {
     /// The cluster that the node must belong to; `None` accepts any.
     pub cluster: Option<ClusterId>,
     /// Timeouts for the peer, which apply in addition to the deadlines of requests.
     pub timeouts: ConnectionTimeouts,
+    /// The memory that blocks pass through. All connections of a client should share it, so that it is registered once.
+    pub memory: TransferMemory,
 }
 
 /// The client end of a connection to a node. Clones share the connection, which closes when the last clone and the last
@@ -121,15 +123,11 @@ struct ConnectionInner {
 
 impl Drop for ConnectionInner {
     fn drop(&mut self) {
-        self.state.end(BlockStatus::Disconnected);
+        self.state.close();
     }
 }
 
 impl RequestTracker for ConnectionInner {
-    fn cancel(&self, request_id: u64) -> bool {
-        self.state.cancel(request_id)
-    }
-
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome> {
         self.state.abandon(request_id, status)
     }
@@ -139,12 +137,12 @@ impl Connection {
     /// Establishes a connection and performs the handshake.
     pub(crate) async fn open<I: ReadHalf, O: WriteHalf>(
         connecting: impl Future<Output = Result<RawConnection<I, O>, ConnectError>>,
-        options: ConnectionOptions,
+        options: &ConnectionOptions,
         deadline: Instant,
     ) -> Result<Self, ConnectError> {
         let ready = async {
             let raw = connecting.await?;
-            handshake(raw, &options).await
+            handshake(raw, options).await
         };
         let ready = tokio::time::timeout_at(deadline.into(), ready).await;
         let ReadyConnection {
@@ -159,7 +157,7 @@ impl Connection {
             version,
         } = ready.map_err(|_| ConnectError::DeadlineExceeded)??;
         let (commands, command_receiver) = mpsc::channel(CLIENT_QUEUE_MAX);
-        let state = Arc::new(SharedState::new(commands, shm, exposed_memory));
+        let state = Arc::new(SharedState::new(commands, shm, exposed_memory, options.memory.clone()));
         tasks.spawn(run_reader(Arc::clone(&state), reader));
         tasks.spawn(run_writer(Arc::clone(&state), output, command_receiver, options.timeouts.stall));
         tasks.close();
@@ -202,35 +200,26 @@ impl Connection {
         self.inner.locality
     }
 
-    /// Allocates memory for the payload of a put, from which a node on this host reads it without a copy before. `None`
-    /// if the node is on another host, or if no such memory is free. `Bytes::from_owner` converts the memory to a
-    /// payload.
-    pub fn staging_buf(&self, len: usize) -> Option<StagingBuf> {
-        self.inner.state.shm.as_ref()?.staging_buf(len)
+    /// Returns the memory that its blocks pass through.
+    pub fn memory(&self) -> &TransferMemory {
+        &self.inner.state.memory
     }
 
-    /// Copies the payload of a put from GPU memory: all bytes of `scatter_list`. If the node is on this host, they are
-    /// copied to the memory that the node reads from.
+    /// Waits until registered memory is free for the blocks of a get over RDMA, and reserves it. Call this directly before
+    /// [`Transport::get`] of this connection, with blocks within [`crate::BlockBuf::rdma_request_bytes_max`]. Without it, the
+    /// node sends a block as messages if no memory is free. On other transports it returns at once.
     ///
-    /// # Errors
-    /// `Busy` if no memory is free for the copy, because too many payloads are in use. Otherwise as for [`Gpu::read`].
-    pub fn payload(
-        &self,
-        gpu: &Gpu,
-        scatter_list: ScatterList,
-    ) -> impl Future<Output = Result<Bytes, GpuError>> + Send + use<> {
-        let buf = self.staging_buf(scatter_list.len()).or_else(|| gpu.staging_buf(scatter_list.len()));
-        let copied = buf.map(|buf| gpu.read(vec![(buf, scatter_list)]));
-        async move {
-            let mut blocks = copied.ok_or(GpuError::Busy)?.await?;
-            Ok(Bytes::from_owner(blocks.pop().expect("every block is returned")))
+    /// *Cancel safety*: nothing is reserved before the future completes.
+    pub async fn reserve(&self, items: &mut [GetItem]) {
+        if let Some(exposed_memory) = &self.inner.state.exposed_memory {
+            exposed_memory.reserve(items).await;
         }
     }
 
     /// Closes the connection for all its users, and returns when its tasks have ended. All open requests complete with
     /// `Disconnected`.
     pub async fn close(&self) {
-        self.inner.state.end(BlockStatus::Disconnected);
+        self.inner.state.close();
         self.inner.tasks.wait().await;
     }
 
@@ -333,7 +322,8 @@ impl Transport for Connection {
     ) -> GetStream {
         GetStream(self.call(items.len(), deadline, |state, sink| {
             let now = Instant::now();
-            let places = if now < deadline { state.expose_buffers(&mut items) } else { Vec::new() };
+            let places =
+                state.exposed_memory.as_ref().map_or_else(Vec::new, |exposed| exposed.places(&mut items));
             let opened = state.session().open_get(items, expected, urgency, now, deadline, sink);
             opened.map(|(request_id, get)| {
                 let mut frames = Vec::with_capacity(GET_FRAMES_BYTES);

@@ -1,23 +1,21 @@
 //! The state that callers share with the reader and the writer task of a client connection.
 
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use hearth_proto::frame::{BlockStatus, PutDone, RemoteMemory};
-use hearth_proto::limits::CLIENT_RECEIVE_BYTES_MAX;
+use bytes::Bytes;
+use hearth_proto::frame::{BlockStatus, PutDone};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::durable_window::DurableWindow;
+use super::memory::TransferMemory;
 use super::put_job::PutJob;
 use crate::rdma::ExposedMemory;
 use crate::session::{OutcomeSink, Session};
 use crate::shm::{LeaseReturns, ShmClient};
-use crate::transport::{GetItem, RequestOutcome, RequestTracker};
-
-/// Time limit for registering the buffers of one get with an RDMA device. Blocks for the other buffers are sent as
-/// bytes.
-const CLIENT_OPENING_MS_MAX: u64 = 5;
+use crate::transport::{RequestOutcome, RequestTracker};
 
 /// Commands for the writer task.
 pub(crate) enum ClientCommand {
@@ -47,6 +45,9 @@ pub(super) struct SharedState {
     pub(super) shm: Option<ShmClient>,
     /// Memory of this process that the node's RDMA device may access.
     pub(super) exposed_memory: Option<ExposedMemory>,
+    pub(super) memory: TransferMemory,
+    /// Payloads that the node may still read in this process's memory, by request and index, until it has answered.
+    offered: Mutex<HashMap<(u64, u32), Bytes>>,
 }
 
 impl SharedState {
@@ -54,6 +55,7 @@ impl SharedState {
         commands: mpsc::Sender<ClientCommand>,
         shm: Option<ShmClient>,
         exposed_memory: Option<ExposedMemory>,
+        memory: TransferMemory,
     ) -> Self {
         let return_commands = commands.clone();
         // If the queue has no space for the command, the connection is unusable: see `SharedState::send`.
@@ -69,6 +71,8 @@ impl SharedState {
             returns,
             shm,
             exposed_memory,
+            memory,
+            offered: Mutex::default(),
         }
     }
 
@@ -81,8 +85,16 @@ impl SharedState {
         self.durable_window.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Passes the answers of a put to the window of durable puts, and removes those for blocks that it sends again.
-    pub(super) fn retry_refused_blocks(&self, request_id: u64, done: &mut PutDone) {
+    pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<(u64, u32), Bytes>> {
+        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Releases the payloads of answered blocks. Passes the answers to the window of durable puts, and removes those for
+    /// blocks that it sends again.
+    pub(super) fn take_put_answers(&self, request_id: u64, done: &mut PutDone) {
+        for entry in &done.entries {
+            self.offered().remove(&(request_id, entry.index));
+        }
         let mut window = self.durable_window();
         if window.awaits_answers() {
             let now = Instant::now();
@@ -97,29 +109,21 @@ impl SharedState {
         *self.durable_window() = DurableWindow::default();
         self.session().end(status);
         self.ended.cancel();
-        self.shm.iter().for_each(ShmClient::close);
-        self.exposed_memory.iter().for_each(ExposedMemory::close);
+        // A node that still reads a payload rejects changed bytes by their checksum.
+        self.offered().clear();
+        self.release_arena(false);
     }
 
-    /// Permits the node's device to write into the buffers of a get, and returns where they are. Empty if it may write
-    /// into none.
-    pub(super) fn expose_buffers(&self, items: &mut [GetItem]) -> Vec<Option<RemoteMemory>> {
-        let Some(exposed_memory) = &self.exposed_memory else { return Vec::new() };
-        // This limits the memory that is allocated before the first block arrives, and the time that the device may
-        // take.
-        let (mut allocated_bytes, until) = (0, Instant::now() + Duration::from_millis(CLIENT_OPENING_MS_MAX));
-        let expose = |item: &mut GetItem| {
-            item.buffer.clear();
-            let buffer_bytes = item.buffer.rdma_buffer_bytes();
-            allocated_bytes += buffer_bytes;
-            if (buffer_bytes > 0 && allocated_bytes > CLIENT_RECEIVE_BYTES_MAX) || until <= Instant::now() {
-                None
-            } else {
-                exposed_memory.expose_buffer(&mut item.buffer)
-            }
-        };
-        let places: Vec<_> = items.iter_mut().map(expose).collect();
-        if places.iter().any(Option::is_some) { places } else { Vec::new() }
+    /// Ends the connection although the node may be healthy, so that a new one may follow.
+    pub(super) fn close(&self) {
+        self.release_arena(true);
+        self.end(BlockStatus::Disconnected);
+    }
+
+    fn release_arena(&self, may_reconnect: bool) {
+        if let Some(arena) = self.shm.as_ref().and_then(ShmClient::close) {
+            self.memory.release_arena(arena, may_reconnect);
+        }
     }
 
     /// Queues a command for the writer task. The queue is full only if the peer has read nothing while hundreds of
@@ -140,14 +144,6 @@ impl OutcomeSink for mpsc::Sender<RequestOutcome> {
 }
 
 impl RequestTracker for SharedState {
-    fn cancel(&self, request_id: u64) -> bool {
-        let has_exposed_buffers = self.session().has_exposed_buffers(request_id);
-        if has_exposed_buffers {
-            self.send(ClientCommand::Cancel(request_id));
-        }
-        has_exposed_buffers
-    }
-
     fn abandon(&self, request_id: u64, status: BlockStatus) -> Vec<RequestOutcome> {
         let unanswered = self.session().abandon(request_id, status);
         if unanswered.is_some() {

@@ -1,26 +1,31 @@
 //! The reader and the writer task of a client connection.
 
 use std::collections::VecDeque;
+use std::future::pending;
 use std::iter;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, FetchBlock, LeasedBlock, OfferBlock, PlacedBlock, PutBlock, ReceivedBytes,
+    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, LeasedBlock, OfferBlock, PlacedBlock, PutBlock,
+    ReceivedBytes,
 };
 use hearth_proto::limits::RECEIVED_BYTES_STEP;
 use tokio::sync::mpsc;
 
-use super::delivery::deliver_blocks;
+use super::delivery::{deliver_blocks, deliver_to_gpu};
 use super::put_job::{OutgoingBlock, PutJob};
 use super::state::{ClientCommand, SharedState};
+use crate::buffer::TransitMemory;
 use crate::connection::frame_reader::FrameReader;
 use crate::connection::{ConnectionError, ReadHalf, WriteBatch, WriteHalf};
 use crate::copy_crc32;
-use crate::rdma::ExposedMemory;
+use crate::drivers::counters::count_cpu_bytes;
+use crate::gpu::{ArrivedBlock, GpuPath};
 use crate::session::{IncomingBlock, PayloadAction, remaining_ms};
-use crate::shm::ShmClient;
+use crate::shm::StagingBuf;
+use crate::transport::PutItem;
 
 /// Bytes of blocks that are received from shared memory before they are delivered together.
 const DELIVERY_BATCH_BYTES: usize = 512 << 10;
@@ -31,6 +36,10 @@ const LEASE_RETURN_BYTES: usize = 4 << 20;
 /// Maximum number of put payload bytes that are checksummed ahead of being written to the connection. The limit keeps
 /// these bytes in the CPU cache until the write.
 const CHECKSUM_AHEAD_BYTES: usize = 512 << 10;
+
+/// Interval of frames on an idle connection whose arena is pinned. The node would otherwise close it after ten minutes, and
+/// the next load would find the arena unpinned.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Ends the connection when its task ends, also by a panic.
 struct CloseOnDrop<'a>(&'a SharedState, BlockStatus);
@@ -56,23 +65,31 @@ pub(super) async fn run_reader(state: Arc<SharedState>, mut reader: FrameReader<
 
 async fn read_answers(state: &Arc<SharedState>, reader: &mut FrameReader<impl ReadHalf>) -> ConnectionError {
     let mut delivery = DeliveryBatch::default();
-    // Received payload bytes that were not reported to the node.
-    let mut unreported_bytes = 0;
+    let mut reports = ReceiptReports { state, unreported_bytes: 0 };
     loop {
         if !reader.has_frame() {
             delivery.flush(state);
         } else if delivery.bytes >= DELIVERY_BATCH_BYTES {
             delivery.deliver(state);
         }
-        match read_answer(state, reader, &mut delivery).await {
-            Ok(payload_len) => unreported_bytes += u64::from(payload_len),
-            Err(error) => {
-                delivery.flush(state);
-                return error;
-            }
+        if let Err(error) = read_answer(state, reader, &mut delivery, &mut reports).await {
+            delivery.flush(state);
+            return error;
         }
-        if unreported_bytes >= RECEIVED_BYTES_STEP {
-            state.send(ClientCommand::ReportReceived(std::mem::take(&mut unreported_bytes)));
+    }
+}
+
+/// Reports received payload bytes to the node, also during a long block, so that the next one follows without a pause.
+struct ReceiptReports<'a> {
+    state: &'a SharedState,
+    unreported_bytes: u64,
+}
+
+impl ReceiptReports<'_> {
+    fn record(&mut self, len: usize) {
+        self.unreported_bytes += len as u64;
+        if self.unreported_bytes >= RECEIVED_BYTES_STEP {
+            self.state.send(ClientCommand::ReportReceived(std::mem::take(&mut self.unreported_bytes)));
         }
     }
 }
@@ -115,12 +132,13 @@ impl DeliveryBatch {
     }
 }
 
-/// Handles the next answer and returns the length of its payload.
+/// Handles the next answer.
 async fn read_answer(
     state: &Arc<SharedState>,
     reader: &mut FrameReader<impl ReadHalf>,
     delivery: &mut DeliveryBatch,
-) -> Result<u32, ConnectionError> {
+    reports: &mut ReceiptReports<'_>,
+) -> Result<(), ConnectionError> {
     // There is no time limit, because each caller has its own deadline.
     let (header, body) = reader.read_frame(None).await?;
     let request_id = header.request_id;
@@ -131,48 +149,31 @@ async fn read_answer(
     match body {
         Body::GetBlock(block) => {
             let action = state.session().handle_get_block(request_id, &block, header.payload_len)?;
-            match action {
-                PayloadAction::Receive(mut incoming) => {
-                    let deadline = incoming.deadline();
-                    match reader.read_payload(&mut incoming, deadline).await? {
-                        Some(crc32) => deliver_blocks(state, iter::once((incoming, crc32))),
-                        // The caller's timer completes the block. Its memory is released now.
-                        None => {
-                            drop(incoming);
-                            reader.skip_payload().await?;
-                        }
-                    }
-                }
-                PayloadAction::Discard => reader.skip_payload().await?,
+            let mut left_bytes = header.payload_len as usize;
+            if let PayloadAction::Receive(incoming) = action {
+                let on_progress = |len| {
+                    left_bytes -= len;
+                    reports.record(len);
+                };
+                receive_payload(state, reader, incoming, on_progress).await?;
             }
+            reader.skip_payload().await?;
+            reports.record(left_bytes);
         }
         Body::LeasedBlock(leased) => receive_leased_block(state, request_id, &leased, delivery)?,
-        Body::PlacedBlock(PlacedBlock(block)) => {
-            let exposed_memory = state.exposed_memory.as_ref().ok_or(ConnectionError::Unexpected)?;
+        Body::PlacedBlock(PlacedBlock(block)) if state.exposed_memory.is_some() => {
             let action = state.session().handle_get_block(request_id, &block, block.block_len)?;
-            if let PayloadAction::Receive(mut incoming) = action
-                && let Some(crc32) = exposed_memory.take_written_block(&mut incoming)
-            {
-                deliver_blocks(state, iter::once((incoming, crc32)));
+            if let PayloadAction::Receive(incoming) = action {
+                receive_placed_block(state, incoming)?;
             }
         }
         Body::PutDone(mut done) => {
-            if let Some(shm) = &state.shm {
-                shm.release_payloads(request_id, &done);
-            }
-            if let Some(exposed_memory) = &state.exposed_memory {
-                exposed_memory.release_payloads(request_id, &done);
-            }
-            state.retry_refused_blocks(request_id, &mut done);
+            state.take_put_answers(request_id, &mut done);
             state.session().handle_put_done(request_id, &done)?;
         }
         Body::ContainsReply(tiers) => state.session().handle_contains_reply(request_id, tiers)?,
         Body::RemoveReply(reply) => state.session().handle_remove_reply(request_id, reply.statuses)?,
-        Body::Cancel if state.exposed_memory.is_some() => {
-            // The withheld buffers are dropped outside the session's lock.
-            let withheld = state.session().handle_cancel(request_id)?;
-            drop(withheld);
-        }
+        Body::Cancel if state.exposed_memory.is_some() => state.session().handle_cancel(request_id)?,
         Body::Goodbye(goodbye) => return Err(ConnectionError::Goodbye(goodbye)),
         Body::Hello(_)
         | Body::HelloAck(_)
@@ -185,17 +186,67 @@ async fn read_answer(
         | Body::ReturnLeases(_)
         | Body::OfferBlock(_)
         | Body::GetInto(_)
+        | Body::PlacedBlock(_)
         | Body::FetchBlock(_)
+        | Body::FetchCopy(_)
         | Body::Received(_)
         | Body::Trace(_)
         | Body::Cancel => return Err(ConnectionError::Unexpected),
     }
-    Ok(header.payload_len)
+    Ok(())
+}
+
+/// Receives the payload that follows the answer for a block.
+async fn receive_payload(
+    state: &Arc<SharedState>,
+    reader: &mut FrameReader<impl ReadHalf>,
+    mut incoming: IncomingBlock,
+    on_progress: impl FnMut(usize),
+) -> Result<(), ConnectionError> {
+    drop(incoming.take_transit());
+    let (len, deadline) = (incoming.payload_len(), incoming.deadline());
+    // If the deadline passes, the caller's timer completes the block.
+    let Some(target) = incoming.buffer().gpu_target() else {
+        let crc32 = reader.read_payload(&mut incoming, deadline, on_progress).await?;
+        deliver_blocks(state, crc32.map(|crc32| (incoming, crc32)).into_iter());
+        return Ok(());
+    };
+    let mut staged = state.memory.staging_buf(len);
+    let mut plain = vec![0; if staged.is_some() { 0 } else { len }];
+    let memory = staged.as_mut().map_or(&mut plain[..], AsMut::as_mut);
+    if reader.read_payload(memory, deadline, on_progress).await?.is_some() {
+        let block = staged.map_or(ArrivedBlock::Plain(plain), ArrivedBlock::Staged);
+        deliver_to_gpu(state, incoming, target, block, GpuPath::Tcp);
+    }
+    Ok(())
+}
+
+/// Receives a block that the node's RDMA device has written.
+fn receive_placed_block(
+    state: &Arc<SharedState>,
+    mut incoming: IncomingBlock,
+) -> Result<(), ConnectionError> {
+    match (incoming.take_transit(), incoming.buffer().gpu_target()) {
+        (Some(TransitMemory::InRing(slot)), Some(target)) => {
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::InRing(slot), GpuPath::GpuDirect);
+        }
+        (Some(TransitMemory::Staged(staged)), Some(target)) => {
+            deliver_to_gpu(state, incoming, target, ArrivedBlock::Staged(staged), GpuPath::RdmaHost);
+        }
+        (Some(TransitMemory::Staged(staged)), None) => {
+            let len = incoming.payload_len();
+            if let Some(crc32) = incoming.buffer().copy_from(&staged.as_ref()[..len]) {
+                deliver_blocks(state, iter::once((incoming, crc32)));
+            }
+        }
+        _ => return Err(ConnectionError::Unexpected),
+    }
+    Ok(())
 }
 
 /// Receives a block from the node's memory. The lease is returned, unless the caller reads the block in place.
 fn receive_leased_block(
-    state: &SharedState,
+    state: &Arc<SharedState>,
     request_id: u64,
     leased: &LeasedBlock,
     delivery: &mut DeliveryBatch,
@@ -208,6 +259,10 @@ fn receive_leased_block(
     };
     let bytes =
         shm.read_lease(leased, incoming.deadline(), &state.returns).ok_or(ConnectionError::Unexpected)?;
+    if let Some(target) = incoming.buffer().gpu_target() {
+        deliver_to_gpu(state, incoming, target, ArrivedBlock::Leased(bytes), GpuPath::Shm);
+        return Ok(());
+    }
     if delivery.leased_bytes == 0 {
         state.returns.hold();
     }
@@ -227,27 +282,38 @@ pub(super) async fn run_writer(
     mut commands: mpsc::Receiver<ClientCommand>,
     stall: Duration,
 ) {
+    // This also releases the payloads that this task offers while another one ends the connection.
     let _end = CloseOnDrop(&state, BlockStatus::Disconnected);
     let write = async {
         let mut batch = WriteBatch::new();
         let (mut puts, mut is_durable_turn) = (VecDeque::new(), false);
+        // A block that waits for staging memory, and holds back all others.
+        let mut waiting: Option<OutgoingBlock> = None;
         loop {
-            if puts.is_empty() {
+            if puts.is_empty() || waiting.is_some() {
                 tokio::select! {
                     biased;
                     command = commands.recv() => match command {
-                        Some(command) => handle_command(&state, command, &mut batch, &mut puts),
+                        Some(command) => handle_command(&state, command, &mut batch, &mut puts, stall),
                         None => return Ok(()),
                     },
-                    () = wait_for_durable_block(&state) => {}
+                    Some(staged) = wait_for_staging(&state, waiting.as_ref()) => {
+                        let mut block = waiting.take().expect("the memory is for a waiting block");
+                        stage(&mut block.item, staged);
+                        waiting = push_block(&state, &mut batch, block, Instant::now());
+                    }
+                    () = tokio::time::sleep(KEEPALIVE_INTERVAL), if state.shm.is_some() && state.memory.has_gpu() => {
+                        batch.push(0, &Body::Received(ReceivedBytes { bytes: 0 }), None);
+                    }
+                    () = wait_for_durable_block(&state), if waiting.is_none() => {}
                 }
             }
             // Short frames precede the next blocks, so that a long put does not delay a get.
             while !batch.is_full() {
                 let Ok(command) = commands.try_recv() else { break };
-                handle_command(&state, command, &mut batch, &mut puts);
+                handle_command(&state, command, &mut batch, &mut puts, stall);
             }
-            while !batch.is_full() && batch.payload_bytes() < CHECKSUM_AHEAD_BYTES {
+            while waiting.is_none() && !batch.is_full() && batch.payload_bytes() < CHECKSUM_AHEAD_BYTES {
                 // Durable puts and the others take turns.
                 is_durable_turn = !is_durable_turn;
                 let now = Instant::now();
@@ -257,7 +323,7 @@ pub(super) async fn run_writer(
                     false => next_block(&mut puts, now).or_else(durable),
                 };
                 let Some(block) = block else { break };
-                push_block(&state, &mut batch, block, now);
+                waiting = push_block(&state, &mut batch, block, now);
             }
             batch.write(&socket, stall).await?;
         }
@@ -273,10 +339,11 @@ pub(super) async fn run_writer(
 }
 
 fn handle_command(
-    state: &SharedState,
+    state: &Arc<SharedState>,
     command: ClientCommand,
     batch: &mut WriteBatch<Bytes>,
     puts: &mut VecDeque<PutJob>,
+    stall: Duration,
 ) {
     match command {
         ClientCommand::Frame(frame) => batch.push_bytes(&frame, None),
@@ -286,10 +353,28 @@ fn handle_command(
             puts.retain(|job| job.request_id != request_id);
             state.durable_window().cancel(request_id);
             batch.push(request_id, &Body::Cancel, None);
+            if state.session().is_withheld(request_id) {
+                tokio::spawn(end_unless_confirmed(Arc::clone(state), request_id, stall));
+            }
         }
         ClientCommand::ReturnLeases => batch.push_bytes(&state.returns.take_frames(), None),
         ClientCommand::ReportReceived(bytes) => batch.push(0, &Body::Received(ReceivedBytes { bytes }), None),
     }
+}
+
+/// Ends the connection unless the node confirms a cancellation in time. That frees its slots for the gets from other nodes.
+async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout: Duration) {
+    if tokio::time::timeout(timeout, state.ended.cancelled()).await.is_err()
+        && state.session().is_withheld(request_id)
+    {
+        state.end(BlockStatus::Disconnected);
+    }
+}
+
+/// Waits for the staging memory of a block that is sent by RDMA. Without a block it never returns.
+async fn wait_for_staging(state: &SharedState, block: Option<&OutgoingBlock>) -> Option<StagingBuf> {
+    let Some(block) = block else { return pending().await };
+    state.memory.wait_for_staging_bufs(&[block.item.payload.len()]).await?.pop()
 }
 
 /// Waits until a block of a durable put may be sent.
@@ -316,8 +401,27 @@ fn next_block(puts: &mut VecDeque<PutJob>, now: Instant) -> Option<OutgoingBlock
     }
 }
 
-/// Appends the frame of a block, and its payload unless the node reads that from this process's memory.
-fn push_block(state: &SharedState, batch: &mut WriteBatch<Bytes>, block: OutgoingBlock, now: Instant) {
+/// Appends the frame of a block, and its payload unless the node reads that from this process's memory. Returns a block
+/// that has to wait for staging memory.
+fn push_block(
+    state: &SharedState,
+    batch: &mut WriteBatch<Bytes>,
+    mut block: OutgoingBlock,
+    now: Instant,
+) -> Option<OutgoingBlock> {
+    let (len, item) = (block.item.payload.len(), &mut block.item);
+    let shared =
+        state.shm.as_ref().filter(|_| item.copy_of.is_none()).and_then(|_| state.memory.staging().ok());
+    if let Some(staging) = shared.as_ref().filter(|staging| staging.offset_of(&item.payload).is_none()) {
+        // If no memory is free, the socket is hardly slower.
+        staging.try_allocate(len).into_iter().for_each(|staged| stage(item, staged));
+    }
+    if let Some(staging) =
+        state.exposed_memory.as_ref().and_then(|exposed| exposed.staging_for(&item.payload))
+    {
+        let Some(staged) = staging.try_allocate(len) else { return Some(block) };
+        stage(item, staged);
+    }
     let OutgoingBlock { request_id, index, item, deadline, trace } = block;
     if let Some(trace) = trace {
         batch.push(request_id, &Body::Trace(trace), None);
@@ -331,28 +435,28 @@ fn push_block(state: &SharedState, batch: &mut WriteBatch<Bytes>, block: Outgoin
         key: item.key,
         crc32: item.crc32.unwrap_or_else(|| copy_crc32::checksum(0, &item.payload)),
     };
-    let staged = |shm: &ShmClient| shm.stage_payload(request_id, index, &item.payload);
-    if item.copy_of.is_none()
-        && let Some(offset) = state.shm.as_ref().and_then(staged)
-    {
-        let len = item.payload.len();
-        let offer = OfferBlock { block, len: len as u32, offset };
-        batch.push_out_of_band(request_id, &Body::OfferBlock(offer), len);
-        return;
-    }
-    let exposed =
-        |exposed_memory: &ExposedMemory| exposed_memory.expose_payload(request_id, index, &item.payload);
-    if item.copy_of.is_none()
-        && let Some(memory) = state.exposed_memory.as_ref().and_then(exposed)
-    {
-        let len = item.payload.len();
-        let fetch = FetchBlock { block, len: len as u32, memory };
-        batch.push_out_of_band(request_id, &Body::FetchBlock(fetch), len);
-        return;
-    }
-    let body = match item.copy_of {
-        None => Body::PutBlock(block),
-        Some(namespace) => Body::CopyBlock(CopyBlock { namespace, block }),
+    let offset = shared.and_then(|staging| staging.offset_of(&item.payload));
+    let remote = state.exposed_memory.as_ref().and_then(|exposed| exposed.remote_payload(&item.payload));
+    let fetch = remote.map(|memory| FetchBlock { block, len: len as u32, memory });
+    let body = match (offset, fetch, item.copy_of) {
+        (Some(offset), ..) => Body::OfferBlock(OfferBlock { block, len: len as u32, offset: offset as u64 }),
+        (None, Some(fetch), None) => Body::FetchBlock(fetch),
+        (None, Some(fetch), Some(namespace)) => Body::FetchCopy(FetchCopy { namespace, fetch }),
+        (None, None, None) => Body::PutBlock(block),
+        (None, None, Some(namespace)) => Body::CopyBlock(CopyBlock { namespace, block }),
     };
-    batch.push(request_id, &body, Some(item.payload));
+    if offset.is_some() || fetch.is_some() {
+        state.offered().insert((request_id, index), item.payload);
+        batch.push_out_of_band(request_id, &body, len);
+    } else {
+        count_cpu_bytes(len);
+        batch.push(request_id, &body, Some(item.payload));
+    }
+    None
+}
+
+/// Replaces the payload of a block by a copy in staging memory.
+fn stage(item: &mut PutItem, mut staged: StagingBuf) {
+    let crc32 = copy_crc32::copy(0, staged.as_mut(), &item.payload);
+    (item.payload, item.crc32) = (Bytes::from_owner(staged), item.crc32.or(Some(crc32)));
 }

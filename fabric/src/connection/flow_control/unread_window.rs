@@ -55,8 +55,8 @@ impl UnreadWindow {
         self.max.map_or(0, |_| usize::try_from(self.unread_blocks).unwrap_or(usize::MAX))
     }
 
-    /// Records that the kernel has accepted all sent bytes. A client reports a block after it has received all of it,
-    /// so its time to do so begins here, however long the write took.
+    /// Records that the kernel has accepted all sent bytes. A client may report a block only after it has received all
+    /// of it, so its time to do so begins here, however long the write took.
     pub(in crate::connection) fn record_written(&mut self, now: Instant) {
         if std::mem::take(&mut self.is_writing) {
             self.open_at = now;

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use futures::FutureExt;
 use futures::future::Either;
 use hearth_proto::frame::{
-    BlockStatus, Body, CopyBlock, FetchBlock, Get, GetInto, Goodbye, GoodbyeReason, Header, Hello, HelloAck,
-    KeysRequest, OfferBlock, PutBlock, PutEntry, ReceivedBytes, RemoteMemory, RemoveReply, ReturnLeases,
-    negotiate,
+    BlockStatus, Body, CopyBlock, FetchBlock, FetchCopy, Get, GetInto, Goodbye, GoodbyeReason, Header, Hello,
+    HelloAck, KeysRequest, OfferBlock, PutBlock, PutEntry, ReceivedBytes, RemoteMemory, RemoveReply,
+    ReturnLeases, negotiate,
 };
 use hearth_proto::limits::{
     BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CONNECTION_BLOCKS_IN_FLIGHT_MAX, DEADLINE_GRACE_MS,
@@ -301,9 +301,15 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
                 )
                 .await
             }
-            Body::CopyBlock(_) if !self.caller.may_copy() => Err(ConnectionError::Unexpected),
+            Body::CopyBlock(_) | Body::FetchCopy(_) if !self.caller.may_copy() => {
+                Err(ConnectionError::Unexpected)
+            }
             Body::CopyBlock(CopyBlock { namespace, block }) => {
                 let put = self.incoming_put(block, payload_len, PayloadSource::Stream);
+                self.receive_put(request_id, IncomingPut { namespace, is_copy: true, ..put }).await
+            }
+            Body::FetchCopy(FetchCopy { namespace, fetch }) if self.rdma.is_some() => {
+                let put = self.incoming_put(fetch.block, fetch.len, PayloadSource::Rdma(fetch.memory));
                 self.receive_put(request_id, IncomingPut { namespace, is_copy: true, ..put }).await
             }
             Body::ReturnLeases(ReturnLeases { lease_ids }) => {
@@ -334,6 +340,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
             | Body::GetInto(_)
             | Body::PlacedBlock(_)
             | Body::FetchBlock(_)
+            | Body::FetchCopy(_)
             | Body::PutDone(_)
             | Body::ContainsReply(_)
             | Body::RemoveReply(_) => Err(ConnectionError::Unexpected),
@@ -383,7 +390,7 @@ impl<S: BlockService, I: ReadHalf> RequestReader<S, I> {
         let computed_crc32 = match source {
             PayloadSource::Stream => {
                 self.connection.start_receiving();
-                let computed_crc32 = self.reader.read_payload(slot.as_mut(), late).await?;
+                let computed_crc32 = self.reader.read_payload(slot.as_mut(), late, drop).await?;
                 if computed_crc32.is_none() {
                     // This releases the memory and keeps the connection for the frames behind the payload.
                     drop((slot, permit, held));

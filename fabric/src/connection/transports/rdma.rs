@@ -15,9 +15,10 @@ use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts, ReadHalf,
     WriteHalf,
 };
-use crate::drivers::verbs::{CmId, ProtectionDomain, VerbsError};
+use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
     ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaListener, RdmaTransfers, connect,
+    resolve,
 };
 use crate::service::{BlockService, Caller};
 use crate::shm::Arena;
@@ -54,7 +55,7 @@ impl RdmaAcceptor {
     ) -> Result<Arc<ProtectionDomain>, VerbsError> {
         self.listener.domain(id, |domain| {
             if let Some(Arena { address, len, .. }) = service.arena() {
-                domain.set_arena(address, len);
+                domain.set_arena(address..address + len, Access::Write);
             }
         })
     }
@@ -121,15 +122,23 @@ impl Connection {
             let address = tokio::net::lookup_host(addr).await?.next();
             let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
             let source = from.map(|ip| (ip, 0).into());
-            let channel = connect(address, source, options.cluster.unwrap_or_default()).await?;
+            let id = resolve(address, source).await?;
+            let (memory, local) = (options.memory.clone(), id.local_address().unwrap_or(address));
+            let device = tokio::task::spawn_blocking(move || memory.device_at(local)).await;
+            let device = device.map_err(io::Error::other)?.map_err(ConnectError::NoRdma)?;
+            let channel = connect(id, device.domain(), options.cluster.unwrap_or_default()).await?;
             let (input, output) = split(&channel);
-            let exposed_memory = Some(ExposedMemory::new(&channel));
+            let exposed_memory = Some(ExposedMemory::new(&channel, device));
             let locality = Locality::of_rdma_device(&channel.pair().domain().device_name());
             let tasks = TaskTracker::new();
-            tasks.spawn(channel.run());
+            let memory = options.memory.clone();
+            tasks.spawn(async move {
+                channel.run().await;
+                memory.release_removed_devices();
+            });
             Ok(RawConnection { input, output, shm: None, exposed_memory, locality, tasks })
         };
-        Self::open(connecting, options, deadline).await
+        Self::open(connecting, &options, deadline).await
     }
 }
 

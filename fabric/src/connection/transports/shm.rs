@@ -16,7 +16,7 @@ use crate::connection::{
     AcceptGuard, ConnectError, Connection, ConnectionOptions, ConnectionOwner, ConnectionTimeouts,
 };
 use crate::service::{BlockService, Caller};
-use crate::shm::{ByteQuota, ShmClientSetup, ShmServer, check_sealed, handshake};
+use crate::shm::{ByteQuota, ShmClient, ShmServer, check_sealed, handshake};
 use crate::topology::Locality;
 
 /// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
@@ -104,9 +104,8 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
-            let shm = ShmClientSetup::new()?;
-            handshake::send(&stream, shm.memfd()).await?;
-            let shm = shm.with_arena(&handshake::receive(&stream).await?)?;
+            handshake::send(&stream, options.memory.staging()?.memfd()).await?;
+            let shm = ShmClient::new(options.memory.map_arena(&handshake::receive(&stream).await?)?);
             let (input, output) = stream.into_split();
             let tasks = TaskTracker::new();
             Ok(RawConnection {
@@ -118,6 +117,6 @@ impl Connection {
                 tasks,
             })
         };
-        Self::open(connecting, options, deadline).await
+        Self::open(connecting, &options, deadline).await
     }
 }

@@ -104,6 +104,6 @@ impl Connection {
                 tasks: TaskTracker::new(),
             })
         };
-        Self::open(connecting, options, deadline).await
+        Self::open(connecting, &options, deadline).await
     }
 }

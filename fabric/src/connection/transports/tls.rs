@@ -128,7 +128,7 @@ impl Connection {
                 tasks: TaskTracker::new(),
             })
         };
-        Self::open(connecting, options, deadline).await.map_err(|error| match error {
+        Self::open(connecting, &options, deadline).await.map_err(|error| match error {
             ConnectError::Handshake(ConnectionError::Io(error)) => {
                 ConnectError::Handshake(tls.explain_error(error).into())
             }

@@ -15,6 +15,8 @@ use super::{check, load};
 pub(crate) struct Context {
     raw: sys::CUcontext,
     device: sys::CUdevice,
+    /// The process that opened it. The driver does not work in a forked child.
+    process_id: u32,
 }
 
 // SAFETY: the driver permits a context to be current in any thread.
@@ -49,7 +51,7 @@ impl Context {
         // to `raw`.
         let answer = unsafe { sys::cuDevicePrimaryCtxRetain(&raw mut raw, device) };
         check("cuDevicePrimaryCtxRetain", answer)?;
-        Ok(Arc::new(Self { raw, device }))
+        Ok(Arc::new(Self { raw, device, process_id: std::process::id() }))
     }
 
     /// Makes the context current in this thread for some calls.
@@ -58,11 +60,17 @@ impl Context {
     /// allocate, in any thread, and would invalidate the capture. The relaxed capture mode states that the calls of
     /// this thread are unrelated.
     pub(crate) fn enter(&self) -> Result<CurrentContext<'_>, GpuError> {
+        self.check_process()?;
         // SAFETY: `cuCtxPushCurrent` needs a context of the driver, which `self` has retained. The driver refuses a
         // context that the engine has destroyed.
         check("cuCtxPushCurrent", unsafe { sys::cuCtxPushCurrent_v2(self.raw) })?;
         let captures = exchange_capture_mode(sys::CUstreamCaptureMode::CU_STREAM_CAPTURE_MODE_RELAXED);
         Ok(CurrentContext { _context: self, captures, _thread: PhantomData })
+    }
+
+    /// Verifies that this process was not forked from the one that opened the context.
+    pub(crate) fn check_process(&self) -> Result<(), GpuError> {
+        if self.process_id == std::process::id() { Ok(()) } else { Err(GpuError::Forked) }
     }
 
     pub(super) fn device(&self) -> sys::CUdevice {
@@ -120,6 +128,9 @@ impl PartialEq for Context {
 
 impl Drop for Context {
     fn drop(&mut self) {
+        if self.check_process().is_err() {
+            return;
+        }
         // SAFETY: `cuDevicePrimaryCtxRelease` needs a context that was retained. `open` did so once, and this releases
         // it once.
         let answer = unsafe { sys::cuDevicePrimaryCtxRelease_v2(self.device) };

@@ -9,6 +9,17 @@ pub enum GpuError {
     /// The library of the CUDA driver is not installed.
     #[error("no CUDA driver is installed: libcuda.so was not found")]
     NoDriver,
+    /// The driver lacks functions that the transport calls.
+    #[error(
+        "the CUDA driver has the version {version}, which is too old: install one for CUDA 11.1 or newer"
+    )]
+    OldDriver {
+        /// A thousand times the major version, plus ten times the minor version.
+        version: i32,
+    },
+    /// This process was forked from the one that opened the GPU.
+    #[error("a forked process cannot use the GPU of its parent: start it with `spawn` instead")]
+    Forked,
     /// The driver has no GPU with this number.
     #[error("the CUDA driver finds no GPU {ordinal} ({code})")]
     NoDevice {
@@ -28,14 +39,29 @@ pub enum GpuError {
         /// Length of the region in bytes.
         len: usize,
     },
-    /// The memory is longer than the longest block.
-    #[error("{len} bytes of GPU memory are longer than the longest block")]
+    /// The memory is longer than the longest block, or than the ring of the GPU allows.
+    #[error(
+        "a block has {len} bytes on the GPU, but the limit is {limit}: use fewer tokens for a block, or a ring of \
+         four times its size"
+    )]
     TooLong {
         /// Length of all pieces in bytes.
         len: usize,
+        /// The limit in bytes.
+        limit: usize,
+    },
+    /// The memory of a block has no bytes, or too many pieces.
+    #[error("a block has {count} pieces on the GPU: it needs 1 to {limit}, so use fewer tokens for a block")]
+    PieceCount {
+        /// Number of pieces that are not adjacent.
+        count: usize,
+        /// The limit.
+        limit: usize,
     },
     /// The GPU has too little free memory.
-    #[error("the GPU has less than {len} bytes of free memory")]
+    #[error(
+        "the GPU has less than {len} bytes of free memory: let the engine take less of it, or use a smaller ring"
+    )]
     OutOfMemory {
         /// The requested bytes.
         len: usize,
@@ -59,8 +85,8 @@ pub enum GpuError {
         "the stream is being captured into a graph, which cannot contain copies of blocks: retry after the capture"
     )]
     Capturing,
-    /// The limit of waiting copies is reached.
-    #[error("too many copies wait for the GPU: retry later")]
+    /// The limit of waiting blocks is reached, or the memory that they pass through is in use.
+    #[error("too many blocks wait for the GPU: retry later")]
     Busy,
     /// Any other error of a driver function.
     #[error("{call} failed: {code}")]
@@ -86,11 +112,17 @@ impl Classified for GpuError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Busy | Self::Capturing | Self::OutOfMemory { .. } => ErrorKind::Retry,
-            Self::NotDeviceMemory | Self::TooSmall { .. } | Self::TooLong { .. } => ErrorKind::FixRequest,
+            Self::NotDeviceMemory
+            | Self::TooSmall { .. }
+            | Self::TooLong { .. }
+            | Self::PieceCount { .. } => ErrorKind::FixRequest,
             Self::NoDmabuf { .. } => ErrorKind::Reroute,
-            Self::NoDriver | Self::NoDevice { .. } | Self::ContextGone { .. } | Self::Call { .. } => {
-                ErrorKind::Stop
-            }
+            Self::NoDriver
+            | Self::OldDriver { .. }
+            | Self::Forked
+            | Self::NoDevice { .. }
+            | Self::ContextGone { .. }
+            | Self::Call { .. } => ErrorKind::Stop,
         }
     }
 }

@@ -1,13 +1,13 @@
 //! Safe wrappers of the CUDA driver API.
 //!
-//! The driver's library is loaded when a GPU is first opened. Without it, that call fails and everything else works. A
-//! [`CopyJob`] owns the memory that its copies read or write until the device has finished with it.
+//! The driver's library is loaded when a GPU is first opened. Without it, that call fails and everything else works.
 //!
 //! *Source*: the CUDA Driver API reference, sections 6.5 (initialisation), 6.8 (contexts), 6.10 (modules), 6.13 (memory),
 //! 6.18 (streams) and 6.19 (events).
 
 #![allow(unsafe_code)]
 
+mod checksum;
 mod context;
 mod error;
 mod kernel;
@@ -19,10 +19,10 @@ use cudarc::driver::sys;
 
 pub(crate) use context::Context;
 pub use error::GpuError;
-pub(crate) use kernel::{Direction, Piece};
+pub(crate) use kernel::{Direction, Kernel, Launch, LaunchMemory, PIECES_MAX, Piece};
 pub(crate) use pinned::PinnedRegion;
-pub(crate) use region::{DeviceRegion, IPC_HANDLE_BYTES, IpcHandle, ordinal_of};
-pub(crate) use stream::{CopyJob, CudaEvent, HostCopy, Stream, make_stream_wait};
+pub(crate) use region::{DeviceRegion, ordinal_of};
+pub(crate) use stream::{CudaEvent, Stream};
 
 /// Converts the result of a driver function.
 fn check(call: &'static str, answer: sys::CUresult) -> Result<(), GpuError> {
@@ -54,6 +54,14 @@ fn failure(call: &'static str, answer: sys::CUresult) -> GpuError {
 
 /// Loads the driver's library, once for the process.
 fn load() -> Result<(), GpuError> {
+    /// CUDA 11.1 has all functions that this crate calls without asking for them first.
+    const VERSION_MIN: i32 = 11_010;
     // SAFETY: `is_culib_present` runs the initialisation code of the library, which the driver permits at any time.
-    if unsafe { sys::is_culib_present() } { Ok(()) } else { Err(GpuError::NoDriver) }
+    if !unsafe { sys::is_culib_present() } {
+        return Err(GpuError::NoDriver);
+    }
+    let mut version = 0;
+    // SAFETY: `cuDriverGetVersion` may be called at any time, and writes a number.
+    check("cuDriverGetVersion", unsafe { sys::cuDriverGetVersion(&raw mut version) })?;
+    if version < VERSION_MIN { Err(GpuError::OldDriver { version }) } else { Ok(()) }
 }

@@ -1,23 +1,24 @@
 //! Host memory that the GPU can access directly, because its pages are pinned.
 
-use std::ptr::NonNull;
+use std::ops::Range;
+use std::ptr::{self, NonNull};
 use std::sync::{Arc, OnceLock};
 
 use cudarc::driver::sys;
-use hearth_proto::limits::EXTENT_BYTES;
 
 use super::check;
 use super::context::Context;
 use super::error::GpuError;
+use crate::drivers::counters::count_registration;
 
-/// Memory of this process that many copies use. Each piece is pinned when it is first used, and stays pinned as long as
-/// it is mapped.
+/// Memory of this process that many copies use. It is pinned ahead of them piece by piece, because the engine's calls of
+/// the driver may have to wait for each piece. It stays pinned as long as it is mapped.
 pub(crate) struct PinnedRegion {
     start: NonNull<u8>,
     len: usize,
+    piece_bytes: usize,
     is_writable: bool,
-    /// One for each [`EXTENT_BYTES`]; `None` inside if the driver cannot pin it.
-    pieces: Vec<OnceLock<Option<PinnedPages>>>,
+    pieces: Vec<OnceLock<Result<PinnedPages, GpuError>>>,
 }
 
 // SAFETY: the region is an address and a length, which any thread may pass to the driver.
@@ -30,9 +31,9 @@ impl PinnedRegion {
     ///
     /// # Safety
     /// The memory stays mapped until [`PinnedRegion::clear`], and it is writable if `is_writable` is true.
-    pub(crate) unsafe fn new(start: NonNull<u8>, len: usize, is_writable: bool) -> Self {
-        let pieces = (0..len.div_ceil(EXTENT_BYTES)).map(|_| OnceLock::new()).collect();
-        Self { start, len, is_writable, pieces }
+    pub(crate) unsafe fn new(start: NonNull<u8>, len: usize, piece_bytes: usize, is_writable: bool) -> Self {
+        let pieces = (0..len.div_ceil(piece_bytes)).map(|_| OnceLock::new()).collect();
+        Self { start, len, piece_bytes, is_writable, pieces }
     }
 
     /// Unpins everything, before the memory is unmapped.
@@ -40,29 +41,79 @@ impl PinnedRegion {
         self.pieces.clear();
     }
 
-    /// Pins the pages of a range. False if the GPU cannot access the range directly, because it is not within one piece
-    /// or the driver cannot pin it. The range can still be copied, through memory of the driver.
-    pub(crate) fn pin(&self, context: &Arc<Context>, offset: usize, len: usize) -> bool {
-        let index = offset / EXTENT_BYTES;
-        let last = offset + len.max(1) - 1;
-        if last >= self.len || last / EXTENT_BYTES != index {
-            return false;
-        }
-        let piece = self.pieces[index].get_or_init(|| {
-            let (start, end) = (index * EXTENT_BYTES, self.len.min((index + 1) * EXTENT_BYTES));
-            let first = NonNull::new(self.start.as_ptr().wrapping_add(start))?;
-            let memory = NonNull::slice_from_raw_parts(first, end - start);
+    /// Pins the next piece, and returns whether there was one.
+    ///
+    /// *Errors*: the driver has refused a piece, now or earlier. Copies then pass through memory of the driver.
+    pub(crate) fn pin_next(&self, context: &Arc<Context>) -> Result<bool, GpuError> {
+        let is_pinned = |piece: &OnceLock<Result<_, _>>| piece.get().is_some_and(Result::is_ok);
+        let index = self.pieces.partition_point(is_pinned);
+        let Some(piece) = self.pieces.get(index) else { return Ok(false) };
+        let pinned = piece.get_or_init(|| {
+            let start = index * self.piece_bytes;
+            // SAFETY: `add` needs an offset within the allocation, which every piece has.
+            let first = unsafe { self.start.add(start) };
+            let memory = NonNull::slice_from_raw_parts(first, self.piece_bytes.min(self.len - start));
             // SAFETY: `PinnedPages::new` needs memory that stays mapped. The range is part of the region, and is
             // unpinned by `clear` before it is unmapped.
-            match unsafe { PinnedPages::new(context, memory, self.is_writable) } {
-                Ok(pin) => Some(pin),
-                Err(error) => {
-                    tracing::warn!(%error, len = end - start, "gpu: memory is not pinned, copies are slower");
-                    None
-                }
-            }
+            unsafe { PinnedPages::new(context, memory, self.is_writable) }
         });
-        piece.is_some()
+        pinned.as_ref().map(|_| true).map_err(GpuError::clone)
+    }
+
+    /// Splits a range at the ends of pieces, which one copy must not cross. Returns whether each part is pinned.
+    pub(crate) fn parts(&self, range: Range<usize>) -> impl Iterator<Item = (Range<usize>, bool)> {
+        (range.start / self.piece_bytes..range.end.div_ceil(self.piece_bytes)).map(move |index| {
+            let part =
+                range.start.max(index * self.piece_bytes)..range.end.min((index + 1) * self.piece_bytes);
+            (part, self.pieces[index].get().is_some_and(Result::is_ok))
+        })
+    }
+
+    /// Returns the address at which kernels access a range; `None` unless it lies in one pinned piece. The context must be
+    /// current.
+    pub(crate) fn device_address(&self, range: Range<usize>) -> Option<u64> {
+        self.parts(range.clone()).next().filter(|(part, is_pinned)| *is_pinned && *part == range)?;
+        let (mut address, host) = (0, self.start.as_ptr().wrapping_add(range.start));
+        // SAFETY: `cuMemHostGetDevicePointer` accepts any address, and writes an address.
+        let answer = unsafe { sys::cuMemHostGetDevicePointer_v2(&raw mut address, host.cast(), 0) };
+        check("cuMemHostGetDevicePointer", answer).ok().map(|()| address)
+    }
+}
+
+/// Pinned memory that the driver has allocated. Kernels access it at the host's address.
+pub(super) struct PinnedAllocation {
+    context: Arc<Context>,
+    start: *mut u8,
+}
+
+// SAFETY: this is an address, which any thread may pass to the driver.
+unsafe impl Send for PinnedAllocation {}
+// SAFETY: shared references only return the address.
+unsafe impl Sync for PinnedAllocation {}
+
+impl PinnedAllocation {
+    pub(super) fn new(context: &Arc<Context>, len: usize) -> Result<Self, GpuError> {
+        let (_entered, mut start) = (context.enter()?, ptr::null_mut());
+        // SAFETY: `cuMemHostAlloc` needs a current context, which was entered above, and writes an address.
+        let answer = unsafe { sys::cuMemHostAlloc(&raw mut start, len, sys::CU_MEMHOSTALLOC_DEVICEMAP) };
+        check("cuMemHostAlloc", answer)?;
+        Ok(Self { context: Arc::clone(context), start: start.cast() })
+    }
+
+    pub(super) fn start(&self) -> *mut u8 {
+        self.start
+    }
+}
+
+impl Drop for PinnedAllocation {
+    fn drop(&mut self) {
+        let freed = self.context.enter().and_then(|_entered| {
+            // SAFETY: `cuMemFreeHost` needs an allocation without work in flight. Every launch keeps it.
+            check("cuMemFreeHost", unsafe { sys::cuMemFreeHost(self.start.cast()) })
+        });
+        if let Err(error) = freed {
+            tracing::debug!(%error, "gpu: pinned memory could not be freed");
+        }
     }
 }
 
@@ -92,6 +143,7 @@ impl PinnedPages {
             flags |= sys::CU_MEMHOSTREGISTER_READ_ONLY;
         }
         let address = memory.cast::<u8>();
+        count_registration();
         // SAFETY: `cuMemHostRegister` needs mapped memory that is not registered yet. The caller keeps it mapped, and
         // its only `PinnedRegion` registers each piece once.
         let answer = unsafe { sys::cuMemHostRegister_v2(address.as_ptr().cast(), memory.len(), flags) };

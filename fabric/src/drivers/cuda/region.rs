@@ -1,7 +1,6 @@
-//! GPU memory that was allocated here, by an engine in this process, or by another process.
+//! GPU memory that was allocated here, or by an engine in this process.
 
 use std::any::Any;
-use std::ffi::c_char;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::Arc;
 
@@ -10,31 +9,17 @@ use cudarc::driver::sys::CUpointer_attribute as Attribute;
 
 use super::context::Context;
 use super::error::GpuError;
+use super::stream::Stream;
 use super::{check, load};
-
-/// Length of the driver's handle for an allocation, in bytes.
-pub(crate) const IPC_HANDLE_BYTES: usize = 64;
-
-/// Identifies an allocation to other processes of this host.
-pub(crate) type IpcHandle = [u8; IPC_HANDLE_BYTES];
 
 /// Memory on a GPU. Every copy to it or from it keeps it alive.
 pub(crate) struct DeviceRegion {
     pub(crate) context: Arc<Context>,
     pub(crate) address: u64,
     pub(crate) len: usize,
-    origin: Origin,
-}
-
-/// Origin of the memory, which determines how it is released.
-enum Origin {
-    /// Allocated here.
-    Own,
-    /// Allocated by another process and mapped here.
-    Shared,
-    /// Allocated by an engine in this process. Dropping the owner notifies the engine that the memory is not used any
+    /// `None` if the memory was allocated here. Dropping the owner notifies the engine that its memory is not used any
     /// more.
-    Adopted { _owner: Box<dyn Any + Send + Sync> },
+    owner: Option<Box<dyn Any + Send + Sync>>,
 }
 
 impl DeviceRegion {
@@ -47,7 +32,7 @@ impl DeviceRegion {
             sys::CUresult::CUDA_ERROR_OUT_OF_MEMORY => return Err(GpuError::OutOfMemory { len }),
             answer => check("cuMemAlloc", answer)?,
         }
-        Ok(Self { context: Arc::clone(context), address, len, origin: Origin::Own })
+        Ok(Self { context: Arc::clone(context), address, len, owner: None })
     }
 
     /// Refers to memory that an engine in this process has allocated on the GPU.
@@ -75,51 +60,40 @@ impl DeviceRegion {
             }
             available += next_len;
         }
-        Ok(Self { context: Arc::clone(context), address, len, origin: Origin::Adopted { _owner: owner } })
+        Ok(Self { context: Arc::clone(context), address, len, owner: Some(owner) })
     }
 
-    /// Maps an allocation of another process of this host: all of it, even if only a part was shared.
-    pub(crate) fn import(context: &Arc<Context>, handle: &IpcHandle) -> Result<Self, GpuError> {
-        let _entered = context.enter()?;
-        let raw = sys::CUipcMemHandle { reserved: handle.map(|byte| c_char::from_ne_bytes([byte])) };
-        let flags = sys::CUipcMem_flags::CU_IPC_MEM_LAZY_ENABLE_PEER_ACCESS as u32;
-        let mut address = 0;
-        // SAFETY: `cuIpcOpenMemHandle` needs a current context, which was entered above. It verifies the handle, maps
-        // the allocation at an unused address, and writes that address.
-        match unsafe { sys::cuIpcOpenMemHandle_v2(&raw mut address, raw, flags) } {
-            // The driver returns this for memory of this process. The context itself is valid, because it was entered.
-            answer @ sys::CUresult::CUDA_ERROR_INVALID_CONTEXT => {
-                return Err(GpuError::Call { call: "cuIpcOpenMemHandle", code: format!("{answer:?}") });
-            }
-            answer => check("cuIpcOpenMemHandle", answer)?,
-        }
-        // From here on, dropping the region unmaps the memory.
-        let mut region = Self { context: Arc::clone(context), address, len: 0, origin: Origin::Shared };
-        region.len = Allocation::of(address)?.len_from(address);
-        Ok(region)
+    /// Copies bytes to the region and waits for the copy. The range must lie in the region.
+    pub(crate) fn write(&self, offset: usize, bytes: &[u8]) -> Result<(), GpuError> {
+        let (_entered, stream) = (self.context.enter()?, Stream::new(&self.context)?);
+        let address = self.address_of(offset, bytes.len());
+        // SAFETY: `upload` needs memory that is valid during the copy, which ends before this function does.
+        unsafe { stream.upload(address, bytes.as_ptr(), bytes.len()) }?;
+        stream.synchronize()
     }
 
-    /// Returns a handle for the allocation that contains `address`, and the offset of `address` in it.
-    ///
-    /// *Errors*: memory from a CUDA memory pool, such as that of `cudaMallocAsync`, has no handle.
-    pub(crate) fn share(&self, address: u64) -> Result<(IpcHandle, u64), GpuError> {
-        let _entered = self.context.enter()?;
-        let Allocation { start, .. } = Allocation::of(address)?;
-        let mut raw = sys::CUipcMemHandle { reserved: [0; IPC_HANDLE_BYTES] };
-        // SAFETY: `cuIpcGetMemHandle` needs the start of an allocation, which `Allocation::of` returned, and writes the
-        // handle.
-        check("cuIpcGetMemHandle", unsafe { sys::cuIpcGetMemHandle(&raw mut raw, start) })?;
-        Ok((raw.reserved.map(|byte| byte.to_ne_bytes()[0]), address - start))
+    /// Copies bytes from the region and waits for the copy. The range must lie in the region.
+    pub(crate) fn read(&self, offset: usize, bytes: &mut [u8]) -> Result<(), GpuError> {
+        let (_entered, stream) = (self.context.enter()?, Stream::new(&self.context)?);
+        let address = self.address_of(offset, bytes.len());
+        // SAFETY: `download` needs memory without other users during the copy, which ends before this function does.
+        unsafe { stream.download(bytes.as_mut_ptr(), address, bytes.len()) }?;
+        stream.synchronize()
     }
 
-    /// Returns a file descriptor by which other devices access whole pages of the region.
-    pub(crate) fn dmabuf(&self, address: u64, len: usize) -> Result<OwnedFd, GpuError> {
+    fn address_of(&self, offset: usize, len: usize) -> u64 {
+        assert!(offset + len <= self.len, "the range lies in the region");
+        self.address + offset as u64
+    }
+
+    /// Returns a file descriptor by which other devices access the region, which must consist of whole pages.
+    pub(crate) fn dmabuf(&self) -> Result<OwnedFd, GpuError> {
         let _entered = self.context.enter()?;
         // Drivers without this property lack the function as well, and calling it would end the process.
         if self.context.attribute(sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED) == 0 {
             return Err(GpuError::NoDmabuf { code: "the GPU does not support dma-buf".to_owned() });
         }
-        let mut fd: libc::c_int = -1;
+        let (mut fd, address, len): (libc::c_int, _, _) = (-1, self.address, self.len);
         let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
         // SAFETY: `cuMemGetHandleForAddressRange` needs space for a handle of this kind, which is a file descriptor. It
         // verifies the range.
@@ -187,20 +161,13 @@ impl Allocation {
 
 impl Drop for DeviceRegion {
     fn drop(&mut self) {
-        if matches!(self.origin, Origin::Adopted { .. }) {
-            // There is nothing to free, and a forked process must not call the driver.
+        if self.owner.is_some() {
             return;
         }
-        let freed = self.context.enter().and_then(|_entered| match self.origin {
+        let freed = self.context.enter().and_then(|_entered| {
             // SAFETY: `cuMemFree` needs an allocation without a copy in flight. It was allocated once, and every copy
             // keeps the region.
-            Origin::Own => check("cuMemFree", unsafe { sys::cuMemFree_v2(self.address) }),
-            Origin::Shared => {
-                // SAFETY: `cuIpcCloseMemHandle` needs a mapping without a copy in flight. It was mapped once, and every
-                // copy keeps the region.
-                check("cuIpcCloseMemHandle", unsafe { sys::cuIpcCloseMemHandle(self.address) })
-            }
-            Origin::Adopted { .. } => Ok(()),
+            check("cuMemFree", unsafe { sys::cuMemFree_v2(self.address) })
         });
         if let Err(error) = freed {
             // The driver frees all memory of a context that is destroyed.

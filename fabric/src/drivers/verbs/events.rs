@@ -99,6 +99,11 @@ impl CmEventChannel {
         }
     }
 
+    /// Takes all events without waiting, and returns whether one of them reports the removal of a device.
+    pub(super) fn take_removal(self: &Arc<Self>) -> bool {
+        std::iter::from_fn(|| self.take_event().ok()).any(|event| matches!(event, CmEvent::DeviceRemoved(_)))
+    }
+
     fn take_event(self: &Arc<Self>) -> Result<CmEvent, VerbsError> {
         let mut raw = null_mut();
         // SAFETY: `rdma_get_cm_event` needs an existing channel, which `self` owns, and writes a pointer to `raw`.
@@ -217,12 +222,17 @@ impl CmId {
         Ok(())
     }
 
-    /// Accepts connections at `address`. Up to `backlog` of them may wait.
-    pub(crate) fn listen(&self, address: SocketAddr, backlog: i32) -> Result<(), VerbsError> {
+    /// Binds the id to a local address, and thereby to the device that has the address.
+    pub(super) fn bind(&self, address: SocketAddr) -> Result<(), VerbsError> {
         let address = SockAddr::from(address);
         // SAFETY: `rdma_bind_addr` needs an existing id and a complete address, which it only reads.
         let answer = unsafe { sys::rdma_bind_addr(self.raw.as_ptr(), address.as_ptr().cast_mut().cast()) };
-        check_errno("rdma_bind_addr", answer)?;
+        check_errno("rdma_bind_addr", answer)
+    }
+
+    /// Accepts connections at `address`. Up to `backlog` of them may wait.
+    pub(crate) fn listen(&self, address: SocketAddr, backlog: i32) -> Result<(), VerbsError> {
+        self.bind(address)?;
         // SAFETY: `rdma_listen` needs an existing id, which was bound above.
         check_errno("rdma_listen", unsafe { sys::rdma_listen(self.raw.as_ptr(), backlog) })
     }
@@ -274,15 +284,15 @@ impl CmId {
         let id = unsafe { self.raw.as_ref() };
         // SAFETY: reading a union needs an initialised member. This one covers all others, and the library initialises
         // it with the id.
-        let storage = unsafe { id.route.addr.dst_addr_union.dst_storage };
-        let mut address_storage = SockAddrStorage::zeroed();
-        // SAFETY: `view_as` needs a type of the same layout. Both are the system's storage for an address of any
-        // family.
-        *unsafe { address_storage.view_as::<libc::sockaddr_storage>() } = storage;
-        let len = address_storage.size_of();
-        // SAFETY: `SockAddr::new` needs an address in the first `len` bytes of the storage, which is all of it.
-        let address = unsafe { SockAddr::new(address_storage, len) };
-        address.as_socket()
+        socket_address(unsafe { id.route.addr.dst_addr_union.dst_storage })
+    }
+
+    /// Returns the address of the device that the id was resolved to.
+    pub(crate) fn local_address(&self) -> Option<SocketAddr> {
+        // SAFETY: `as_ref` needs a valid pointer. The id exists as long as `self`.
+        let id = unsafe { self.raw.as_ref() };
+        // SAFETY: reading a union needs an initialised member, as in `peer_address`.
+        socket_address(unsafe { id.route.addr.src_addr_union.src_storage })
     }
 
     pub(super) fn connect(&self, private_data: &[u8]) -> Result<(), VerbsError> {
@@ -304,6 +314,15 @@ impl CmId {
         // intended state.
         unsafe { sys::rdma_disconnect(self.raw.as_ptr()) };
     }
+}
+
+fn socket_address(storage: libc::sockaddr_storage) -> Option<SocketAddr> {
+    let mut address_storage = SockAddrStorage::zeroed();
+    // SAFETY: `view_as` needs a type of the same layout. Both are the system's storage for an address of any family.
+    *unsafe { address_storage.view_as::<libc::sockaddr_storage>() } = storage;
+    let len = address_storage.size_of();
+    // SAFETY: `SockAddr::new` needs an address in the first `len` bytes of the storage, which is all of it.
+    unsafe { SockAddr::new(address_storage, len) }.as_socket()
 }
 
 /// Returns the parameters of a connection for both ends: as many concurrent reads as the devices support, and seven

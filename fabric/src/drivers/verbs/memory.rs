@@ -1,17 +1,25 @@
 //! Memory that an RDMA device may access, and on whose behalf.
 
-use std::ptr::NonNull;
+use std::io;
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::ptr::{self, NonNull};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_proto::frame::RemoteMemory;
-use hearth_proto::limits::EXTENT_BYTES;
+use hearth_proto::limits::BLOCK_BYTES_MAX;
 use rdma_mummy_sys as sys;
 use sys::ibv_access_flags as flags;
 
-use super::events::CmId;
+use super::events::{CmEventChannel, CmId};
 use super::{VerbsError, check_pointer};
+use crate::drivers::counters::count_registration;
 
+/// Distance between the pieces in which an arena is registered, by several threads. Each piece is longer by the longest
+/// block, so that every block lies within one.
+const ARENA_PIECE_BYTES: usize = 2 << 30;
 /// Maximum number of attempts to deregister memory from an RDMA device.
 const DEREGISTER_ATTEMPTS_MAX: u32 = 20;
 /// Pause between two attempts to deregister memory from an RDMA device.
@@ -19,22 +27,22 @@ const DEREGISTER_PAUSE_MS: u64 = 50;
 
 /// A protection domain: a device, and the memory of this process that it may access.
 ///
-/// A peer can access all memory of the domain that is open to peers, if it has the key. A client, which opens memory,
-/// therefore has a domain for each connection. A node opens none, and has one domain for all connections of a device.
+/// A peer can access all memory of the domain that is open to peers, if it has the key. The domain in which a node
+/// accepts connections therefore has no such memory. Connections to nodes use another one.
 pub(crate) struct ProtectionDomain {
     raw: NonNull<sys::ibv_pd>,
     arena: OnceLock<RegisteredArena>,
     /// Keeps the device open. The library closes a removed device with its last id.
-    _id: Arc<CmId>,
+    id: Arc<CmId>,
 }
 
-/// Memory of this process that most transfers use. Each piece is registered when it is first used, and stays
-/// registered.
+/// Memory of this process that most transfers use. A piece that was not registered ahead is registered when it is
+/// first used.
 struct RegisteredArena {
-    start: usize,
-    len: usize,
-    /// One for each [`EXTENT_BYTES`]; `None` inside if the device cannot register it.
-    pieces: Vec<OnceLock<Option<Registration>>>,
+    addresses: Range<usize>,
+    access: Access,
+    /// The system's error inside if the device cannot register the piece.
+    pieces: Vec<OnceLock<Result<Registration, io::ErrorKind>>>,
 }
 
 // SAFETY: the verbs may be called in any thread.
@@ -49,7 +57,25 @@ impl ProtectionDomain {
         // SAFETY: `ibv_alloc_pd` needs an open device. The id keeps it open.
         let raw = unsafe { sys::ibv_alloc_pd(device.as_ptr()) };
         let raw = check_pointer("ibv_alloc_pd", raw)?;
-        Ok(Arc::new(Self { raw, arena: OnceLock::new(), _id: Arc::clone(id) }))
+        Ok(Arc::new(Self { raw, arena: OnceLock::new(), id: Arc::clone(id) }))
+    }
+
+    /// Creates a domain for the device with a local address, whose port is ignored. It needs a tokio runtime.
+    pub(crate) fn at(mut address: SocketAddr) -> Result<Arc<Self>, VerbsError> {
+        let id = CmId::new(&CmEventChannel::open()?)?;
+        address.set_port(0);
+        id.bind(address)?;
+        Self::new(&Arc::new(id))
+    }
+
+    /// Whether the device was removed since the last call, for a domain of [`ProtectionDomain::at`].
+    pub(crate) fn take_removal(&self) -> bool {
+        self.id.events().take_removal()
+    }
+
+    /// Whether both belong to the same device.
+    pub(crate) fn has_device_of(&self, other: &Self) -> bool {
+        self.device() == other.device()
     }
 
     /// Whether it belongs to the device that `id` was resolved to.
@@ -67,33 +93,62 @@ impl ProtectionDomain {
     }
 
     /// Records the memory that most transfers use. It must stay mapped as long as the domain is used.
-    pub(crate) fn set_arena(&self, start: usize, len: usize) {
-        let pieces = (0..len.div_ceil(EXTENT_BYTES)).map(|_| OnceLock::new()).collect();
-        self.arena.get_or_init(|| RegisteredArena { start, len, pieces });
+    ///
+    /// A wrong address does no harm: registration pins the pages that are mapped at the time, and a device writes only
+    /// to the parts that a transfer names.
+    pub(crate) fn set_arena(&self, addresses: Range<usize>, access: Access) {
+        assert!(matches!(access, Access::Write | Access::PeerReads), "no peer writes to an arena");
+        let pieces = (0..addresses.len().div_ceil(ARENA_PIECE_BYTES)).map(|_| OnceLock::new()).collect();
+        self.arena.get_or_init(|| RegisteredArena { addresses, access, pieces });
     }
 
-    /// Returns the device's key for memory that lies in one piece of the arena.
-    ///
-    /// A wrong address of the arena does no harm: registration pins the pages that are mapped at the time, and only the
-    /// local device can use the key.
-    pub(super) fn arena_key(&self, memory: NonNull<[u8]>) -> Option<u32> {
-        let arena = self.arena.get()?;
-        let first = memory.cast::<u8>().as_ptr().addr().checked_sub(arena.start)?;
-        let last = first + memory.len().checked_sub(1)?;
-        let index = first / EXTENT_BYTES;
-        if last >= arena.len || last / EXTENT_BYTES != index {
-            return None;
-        }
+    /// Registers all of the arena, with a thread for each processor.
+    pub(crate) fn register_arena(&self) -> Result<(), VerbsError> {
+        let Some(arena) = self.arena.get() else { return Ok(()) };
+        let threads = std::thread::available_parallelism().map_or(1, usize::from);
+        let register_from = |first| {
+            (first..arena.pieces.len())
+                .step_by(threads)
+                .try_for_each(|index| self.piece(arena, index).map(drop))
+        };
+        std::thread::scope(|scope| {
+            for first in 1..threads.min(arena.pieces.len()) {
+                // The loop below registers the pieces of a thread that does not start.
+                let _started = std::thread::Builder::new().spawn_scoped(scope, move || register_from(first));
+            }
+            (0..threads).try_for_each(register_from)
+        })
+        .map_err(|kind| VerbsError::Registration { len: arena.addresses.len(), source: kind.into() })
+    }
+
+    fn piece<'a>(&self, arena: &'a RegisteredArena, index: usize) -> Result<&'a Registration, io::ErrorKind> {
         let piece = arena.pieces[index].get_or_init(|| {
-            let (start, end) = (index * EXTENT_BYTES, arena.len.min((index + 1) * EXTENT_BYTES));
-            let start = memory.cast::<u8>().as_ptr().wrapping_sub(first).wrapping_add(start);
-            let piece = NonNull::slice_from_raw_parts(NonNull::new(start)?, end - (index * EXTENT_BYTES));
+            let start = arena.addresses.start + index * ARENA_PIECE_BYTES;
+            let len = (arena.addresses.end - start).min(ARENA_PIECE_BYTES + BLOCK_BYTES_MAX);
             // SAFETY: `Registration::new` needs valid memory that nothing else accesses while the device uses it. Only
             // transfers use the key, and their callers guarantee that for the part that they use. The domain drops its
             // arena before itself.
-            unsafe { Registration::new(self, piece, Access::Write) }.ok()
+            unsafe { Registration::new(self, start as u64, len, arena.access) }.map_err(|error| error.kind())
         });
-        piece.as_ref().map(|piece| piece.region().lkey)
+        piece.as_ref().map_err(|kind| *kind)
+    }
+
+    fn arena_region(&self, memory: NonNull<[u8]>) -> Option<&sys::ibv_mr> {
+        let (arena, start) = (self.arena.get()?, memory.addr().get());
+        let is_inside = arena.addresses.contains(&start) && start + memory.len() <= arena.addresses.end;
+        let index = is_inside.then(|| (start - arena.addresses.start) / ARENA_PIECE_BYTES)?;
+        self.piece(arena, index).ok().map(Registration::region)
+    }
+
+    /// Returns the device's key for a block in the arena.
+    pub(super) fn arena_key(&self, block: NonNull<[u8]>) -> Option<u32> {
+        self.arena_region(block).map(|region| region.lkey)
+    }
+
+    /// Returns the address and the key with which a peer reads a block in the arena.
+    pub(crate) fn arena_remote(&self, block: &[u8]) -> Option<RemoteMemory> {
+        let key = self.arena_region(NonNull::from(block))?.rkey;
+        Some(RemoteMemory { address: block.as_ptr().addr() as u64, key })
     }
 
     pub(super) fn raw(&self) -> *mut sys::ibv_pd {
@@ -123,7 +178,7 @@ impl Drop for ProtectionDomain {
 
 /// The devices that may access a region, and how.
 #[derive(Clone, Copy)]
-pub(super) enum Access {
+pub(crate) enum Access {
     /// The local device may read.
     Read,
     /// The local device may read and write.
@@ -132,6 +187,8 @@ pub(super) enum Access {
     PeerReads,
     /// The peer's device may write.
     PeerWrites,
+    /// The peer's device may read and write.
+    PeerReadsAndWrites,
 }
 
 /// Memory that a device may access. After this was dropped, no device writes there, whatever a peer requests.
@@ -148,21 +205,29 @@ unsafe impl Sync for Registration {}
 impl Registration {
     /// # Safety
     /// As for [`MemoryRegion::register`]; and the domain outlives it.
-    unsafe fn new(
-        domain: &ProtectionDomain,
-        memory: NonNull<[u8]>,
-        access: Access,
-    ) -> Result<Self, VerbsError> {
+    unsafe fn new(domain: &ProtectionDomain, address: u64, len: usize, access: Access) -> io::Result<Self> {
+        let start = ptr::without_provenance_mut(address as usize);
+        Self::with_flags(access, |allowed| {
+            // SAFETY: `ibv_reg_mr_iova2` needs valid memory and an existing domain. The caller guarantees both.
+            unsafe { sys::ibv_reg_mr_iova2(domain.raw(), start, len, address, allowed) }
+        })
+    }
+
+    /// Registers memory with relaxed ordering, without which a device reaches a fraction of the bandwidth of many PCI
+    /// Express hierarchies. Completions stay ordered after the data. Libraries before rdma-core 28 refuse the flag.
+    fn with_flags(access: Access, register: impl Fn(u32) -> *mut sys::ibv_mr) -> io::Result<Self> {
+        let peer_writes = flags::IBV_ACCESS_LOCAL_WRITE | flags::IBV_ACCESS_REMOTE_WRITE;
         let allowed = match access {
             Access::Read => flags(0),
             Access::Write => flags::IBV_ACCESS_LOCAL_WRITE,
             Access::PeerReads => flags::IBV_ACCESS_REMOTE_READ,
-            Access::PeerWrites => flags::IBV_ACCESS_LOCAL_WRITE | flags::IBV_ACCESS_REMOTE_WRITE,
+            Access::PeerWrites => peer_writes,
+            Access::PeerReadsAndWrites => peer_writes | flags::IBV_ACCESS_REMOTE_READ,
         };
-        let allowed = allowed.0.cast_signed();
-        // SAFETY: `ibv_reg_mr` needs valid memory and an existing domain. The caller guarantees both.
-        let raw = unsafe { sys::ibv_reg_mr(domain.raw(), memory.cast().as_ptr(), memory.len(), allowed) };
-        check_pointer("ibv_reg_mr", raw).map(|region| Self { region, access })
+        count_registration();
+        let region = NonNull::new(register((allowed | flags::IBV_ACCESS_RELAXED_ORDERING).0))
+            .or_else(|| NonNull::new(register(allowed.0)));
+        region.map(|region| Self { region, access }).ok_or_else(io::Error::last_os_error)
     }
 
     fn region(&self) -> &sys::ibv_mr {
@@ -198,7 +263,7 @@ impl Drop for Registration {
 }
 
 /// A [`Registration`] that keeps its domain.
-pub(super) struct MemoryRegion {
+pub(crate) struct MemoryRegion {
     registration: Registration,
     _domain: Arc<ProtectionDomain>,
 }
@@ -209,15 +274,44 @@ impl MemoryRegion {
     /// # Safety
     /// The memory stays valid at its address as long as the region exists. While a device may write, nothing else
     /// accesses the memory. While a device may read, nothing else writes there.
-    pub(super) unsafe fn register(
+    pub(crate) unsafe fn register(
         domain: &Arc<ProtectionDomain>,
         memory: NonNull<[u8]>,
         access: Access,
     ) -> Result<Self, VerbsError> {
+        let (address, len) = (memory.addr().get() as u64, memory.len());
         // SAFETY: `Registration::new` needs valid memory, which the caller guarantees, and a domain that outlives it,
         // which the region keeps.
-        let registration = unsafe { Registration::new(domain, memory, access) }?;
+        let registration = unsafe { Registration::new(domain, address, len, access) };
+        let registration = registration.map_err(|source| VerbsError::Registration { len, source })?;
         Ok(Self { registration, _domain: Arc::clone(domain) })
+    }
+
+    /// Lets peers write to memory of a GPU: through its dma-buf, or else by its address, which needs the kernel module
+    /// nvidia-peermem.
+    ///
+    /// *Errors*: the system's error for the address.
+    ///
+    /// # Safety
+    /// The memory stays allocated as long as the region exists. `dmabuf` refers to exactly this memory.
+    pub(crate) unsafe fn register_gpu(
+        domain: &Arc<ProtectionDomain>,
+        address: u64,
+        len: usize,
+        dmabuf: Option<BorrowedFd<'_>>,
+    ) -> io::Result<Self> {
+        let by_dmabuf = dmabuf.and_then(|dmabuf| {
+            let register = |allowed: u32| {
+                let (fd, allowed) = (dmabuf.as_raw_fd(), allowed.cast_signed());
+                // SAFETY: `ibv_reg_dmabuf_mr` needs an existing domain, and verifies the descriptor and the range.
+                unsafe { sys::ibv_reg_dmabuf_mr(domain.raw(), 0, len, address, fd, allowed) }
+            };
+            Registration::with_flags(Access::PeerWrites, register).ok()
+        });
+        // SAFETY: `Registration::new` needs valid memory, which the caller guarantees, and a domain that outlives it,
+        // which the region keeps.
+        let by_address = || unsafe { Registration::new(domain, address, len, Access::PeerWrites) };
+        Ok(Self { registration: by_dmabuf.map_or_else(by_address, Ok)?, _domain: Arc::clone(domain) })
     }
 
     /// Returns the key for the local device.
@@ -225,9 +319,8 @@ impl MemoryRegion {
         self.registration.region().lkey
     }
 
-    /// Returns the address and the key for a peer.
-    pub(super) fn remote(&self) -> RemoteMemory {
-        let region = self.registration.region();
-        RemoteMemory { address: region.addr as u64, key: region.rkey }
+    /// Returns what a peer needs to access the region at an address.
+    pub(crate) fn remote(&self, address: u64) -> RemoteMemory {
+        RemoteMemory { address, key: self.registration.region().rkey }
     }
 }

@@ -10,7 +10,6 @@
 
 mod completions;
 mod events;
-mod exposure;
 mod memory;
 mod message;
 mod queue_pair;
@@ -21,10 +20,11 @@ use std::ptr::{NonNull, null_mut};
 use rdma_mummy_sys as sys;
 
 pub(crate) use events::{CmEvent, CmEventChannel, CmId, CmIdKey};
-pub(crate) use exposure::{BounceBuffer, ReadGrant, WriteGrant};
-pub(crate) use memory::ProtectionDomain;
+pub(crate) use memory::{Access, MemoryRegion, ProtectionDomain};
 pub(crate) use message::Message;
-pub(crate) use queue_pair::{PostOutcome, QueueDepths, QueuePair, WorkCompletion, WorkError, WorkRequest};
+pub(crate) use queue_pair::{
+    PostOutcome, QueueDepths, QueuePair, WithheldMemory, WorkCompletion, WorkError, WorkRequest,
+};
 
 /// Why an RDMA operation failed.
 #[derive(Debug, thiserror::Error)]
@@ -38,6 +38,17 @@ pub enum VerbsError {
     /// The kernel has no RDMA connection manager, or does not permit its use.
     #[error("the kernel's RDMA connection manager (rdma_ucm) is not available")]
     NoKernelSupport(#[source] io::Error),
+    /// The device or the kernel refused to register memory.
+    #[error(
+        "the RDMA device cannot register {len} bytes ({source}): raise the limit of locked memory (`ulimit -l \
+         unlimited`; for a container the capability IPC_LOCK)"
+    )]
+    Registration {
+        /// Length of the memory in bytes.
+        len: usize,
+        /// The system's error.
+        source: io::Error,
+    },
     /// A function of a library failed.
     #[error("{call} failed")]
     Call {
@@ -52,7 +63,7 @@ pub enum VerbsError {
 impl VerbsError {
     /// Whether this host has no RDMA, as opposed to an RDMA device that failed.
     pub fn is_absence(&self) -> bool {
-        !matches!(self, Self::Call { .. })
+        !matches!(self, Self::Call { .. } | Self::Registration { .. })
     }
 
     fn last(call: &'static str) -> Self {

@@ -1,9 +1,10 @@
 //! One end of a reliable RDMA connection: work requests for the device, and their completions.
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use hearth_proto::frame::RemoteMemory;
 use rdma_mummy_sys as sys;
@@ -91,12 +92,26 @@ pub(crate) struct QueueDepths {
 }
 
 /// One end of a connection. Dropping it destroys the queue pair first, and then the fields in this order, so that the
-/// memory of posted requests outlives the queue pair.
+/// memory of posted requests and withheld memory outlive the queue pair.
 pub(crate) struct QueuePair {
     posted: Mutex<PostedRequests>,
+    withheld: Arc<Mutex<Vec<Box<dyn Any + Send>>>>,
     completions: CompletionQueue,
     domain: Arc<ProtectionDomain>,
     id: Arc<CmId>,
+}
+
+/// Keeps memory that a peer may still write to until the queue pair was destroyed, after which no write arrives.
+#[derive(Clone, Default)]
+pub(crate) struct WithheldMemory(Weak<Mutex<Vec<Box<dyn Any + Send>>>>);
+
+impl WithheldMemory {
+    /// Drops `memory` with the queue pair, or at once if that no longer exists.
+    pub(crate) fn push(&self, memory: impl Any + Send) {
+        if let Some(withheld) = self.0.upgrade() {
+            withheld.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(memory));
+        }
+    }
 }
 
 impl Drop for QueuePair {
@@ -127,7 +142,11 @@ impl QueuePair {
         // queue pair.
         let answer = unsafe { sys::rdma_create_qp(id.raw.as_ptr(), domain.raw(), &raw mut wanted) };
         check_errno("rdma_create_qp", answer)?;
-        Ok(Self { posted: Mutex::default(), completions, domain, id })
+        Ok(Self { posted: Mutex::default(), withheld: Arc::default(), completions, domain, id })
+    }
+
+    pub(crate) fn withheld_memory(&self) -> WithheldMemory {
+        WithheldMemory(Arc::downgrade(&self.withheld))
     }
 
     pub(crate) fn id(&self) -> &CmId {

@@ -27,7 +27,7 @@ async fn listener() -> (TcpListener, String) {
 /// A client, and the script's end of its connection.
 async fn pair(timeouts: ConnectionTimeouts) -> (Connection, RawPeer) {
     let (listener, addr) = listener().await;
-    let options = ConnectionOptions { cluster: Some(CLUSTER), timeouts };
+    let options = ConnectionOptions { cluster: Some(CLUSTER), timeouts, ..ConnectionOptions::default() };
     let (connection, raw) =
         tokio::join!(Connection::tcp(&addr, options, test_deadline()), RawPeer::accept(&listener));
     (connection.expect("the handshake succeeds"), raw)

@@ -44,6 +44,7 @@ fn samples() -> Vec<(Body, u32)> {
         places: vec![Some(memory), None],
     };
     let entry = |index, status, existed, generation| PutEntry { index, status, existed, generation };
+    let fetch = FetchBlock { block: put, len: 0x9192, memory };
     vec![
         (Body::Hello(Hello { version_min: 1, version_max: 2, cluster_id: ClusterId([0xc1; 16]) }), 0),
         (
@@ -99,7 +100,7 @@ fn samples() -> Vec<(Body, u32)> {
         (Body::OfferBlock(OfferBlock { block: put, len: 0x9192, offset: 0xa1a2_a3a4_a5a6 }), 0),
         (Body::GetInto(into), 0),
         (Body::PlacedBlock(PlacedBlock(block)), 0),
-        (Body::FetchBlock(FetchBlock { block: put, len: 0x9192, memory }), 0),
+        (Body::FetchBlock(fetch), 0),
         (Body::Received(ReceivedBytes { bytes: 0xd1d2_d3d4_d5d6 }), 0),
         (Body::Demote(KeysRequest { deadline_ms: 12, keys: vec![key(5)] }), 0),
         (
@@ -110,6 +111,7 @@ fn samples() -> Vec<(Body, u32)> {
             }),
             0,
         ),
+        (Body::FetchCopy(FetchCopy { namespace: NamespaceId(0x5152_5354), fetch }), 0),
     ]
 }
 
@@ -376,9 +378,11 @@ fn any_remote() -> impl Strategy<Value = Body> {
             Body::GetBlock(block) if payload_len > 0 => Some(Body::PlacedBlock(PlacedBlock(block))),
             _ => None,
         }),
-        (any_put_block(), any_memory()).prop_map(|((put, len), memory)| {
+        (any_put_block(), any_memory(), any::<Option<u32>>()).prop_map(|((put, len), memory, namespace)| {
             let Body::PutBlock(block) = put else { unreachable!("the strategy creates puts") };
-            Body::FetchBlock(FetchBlock { block, len, memory })
+            let fetch = FetchBlock { block, len, memory };
+            let copy = |namespace| Body::FetchCopy(FetchCopy { namespace: NamespaceId(namespace), fetch });
+            namespace.map_or(Body::FetchBlock(fetch), copy)
         }),
     ]
 }

@@ -1,0 +1,53 @@
+//! Registered memory through which a block passes from a node's RDMA device to its destination.
+
+use crate::drivers::verbs::WithheldMemory;
+use crate::gpu::RingSlot;
+use crate::shm::StagingBuf;
+
+/// Memory of this library that an RDMA device can write to.
+pub(crate) enum TransitMemory {
+    Staged(StagingBuf),
+    InRing(RingSlot),
+}
+
+/// Memory for one block of a get over RDMA.
+///
+/// *Invariants* (INV-FENCE): memory that a node may still write to is not reused. If the slot is dropped before the node
+/// has confirmed its last write, the memory is withheld until the queue pair of the connection was destroyed.
+pub(crate) struct TransitSlot {
+    /// `None` after it was taken out.
+    memory: Option<TransitMemory>,
+    withheld: WithheldMemory,
+    is_exposed: bool,
+}
+
+impl TransitSlot {
+    /// Creates a slot for the connection with this list of withheld memory.
+    pub(crate) fn new(memory: TransitMemory, withheld: WithheldMemory) -> Self {
+        Self { memory: Some(memory), withheld, is_exposed: false }
+    }
+
+    /// Records that the node is asked to write to the slot.
+    pub(crate) fn expose(&mut self) {
+        self.is_exposed = true;
+    }
+
+    /// Returns the memory, after the node has confirmed that it writes there no more.
+    pub(crate) fn into_memory(mut self) -> TransitMemory {
+        self.memory.take().expect("only this method and `drop` take it")
+    }
+}
+
+impl Drop for TransitSlot {
+    fn drop(&mut self) {
+        if let Some(memory) = self.memory.take().filter(|_| self.is_exposed) {
+            self.withheld.push(memory);
+        }
+    }
+}
+
+impl std::fmt::Debug for TransitMemory {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(if matches!(self, Self::Staged(_)) { "Staged" } else { "InRing" })
+    }
+}

@@ -1,0 +1,172 @@
+//! Allocation of ranges within memory that is registered with a device once.
+
+use std::collections::BTreeMap;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use hearth_proto::limits::SECTOR_BYTES;
+use tokio::sync::Notify;
+
+/// Start and end of the free ranges. Adjacent ranges are merged.
+type FreeRanges = BTreeMap<usize, usize>;
+
+/// Offsets within some memory, allocated by first fit, so that few pages are used. Ranges are aligned to 4 KiB.
+pub(crate) struct RangePool {
+    len: usize,
+    free: Mutex<FreeRanges>,
+    released: Notify,
+    /// Serves waiting callers in their order, so that short ranges do not starve a long one.
+    turn: tokio::sync::Mutex<()>,
+}
+
+/// A range that is free again when this is dropped.
+pub(crate) struct PoolRange {
+    pool: Arc<RangePool>,
+    start: usize,
+    end: usize,
+}
+
+impl RangePool {
+    pub(crate) fn new(len: usize) -> Arc<Self> {
+        let free = Mutex::new(FreeRanges::from([(0, len)]));
+        Arc::new(Self { len, free, released: Notify::new(), turn: tokio::sync::Mutex::new(()) })
+    }
+
+    /// Returns the bytes of the pool that a range of `len` bytes occupies.
+    pub(crate) fn occupied_bytes(len: usize) -> usize {
+        len.max(1).checked_next_multiple_of(SECTOR_BYTES).unwrap_or(usize::MAX)
+    }
+
+    /// Returns the size of the whole pool in bytes.
+    pub(crate) fn len(&self) -> usize {
+        self.len
+    }
+
+    pub(crate) fn free_bytes(&self) -> usize {
+        self.free().iter().map(|(start, end)| end - start).sum()
+    }
+
+    /// Allocates `len` bytes; `None` if no free range is long enough.
+    pub(crate) fn try_take(self: &Arc<Self>, len: usize) -> Option<PoolRange> {
+        let (start, end) = take_from(&mut self.free(), len)?;
+        Some(PoolRange { pool: Arc::clone(self), start, end })
+    }
+
+    /// Waits until ranges of all these lengths are free, and allocates them together. Callers hold none of them
+    /// meanwhile, so that they cannot deadlock. `None` if the ranges are longer than the pool.
+    ///
+    /// *Cancel safety*: nothing is allocated before the future completes.
+    pub(crate) async fn take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
+        if lens.iter().map(|len| Self::occupied_bytes(*len)).fold(0, usize::saturating_add) > self.len {
+            return None;
+        }
+        let _turn = self.turn.lock().await;
+        loop {
+            let mut released = pin!(self.released.notified());
+            released.as_mut().enable();
+            if let Some(ranges) = self.try_take_all(lens) {
+                return Some(ranges);
+            }
+            released.await;
+        }
+    }
+
+    /// Waits for one range, as [`RangePool::take_all`] does.
+    pub(crate) async fn take(self: &Arc<Self>, len: usize) -> Option<PoolRange> {
+        self.take_all(&[len]).await?.pop()
+    }
+
+    fn try_take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
+        let mut free = self.free();
+        let mut left = free.clone();
+        let taken: Vec<_> = lens.iter().map(|len| take_from(&mut left, *len)).collect::<Option<_>>()?;
+        *free = left;
+        Some(taken.into_iter().map(|(start, end)| PoolRange { pool: Arc::clone(self), start, end }).collect())
+    }
+
+    fn free(&self) -> MutexGuard<'_, FreeRanges> {
+        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn take_from(free: &mut FreeRanges, len: usize) -> Option<(usize, usize)> {
+    let wanted = RangePool::occupied_bytes(len);
+    let (&start, &end) = free.iter().find(|(start, end)| *end - *start >= wanted)?;
+    free.remove(&start);
+    if start + wanted < end {
+        free.insert(start + wanted, end);
+    }
+    Some((start, start + wanted))
+}
+
+impl PoolRange {
+    /// Returns its offset in bytes.
+    pub(crate) fn start(&self) -> usize {
+        self.start
+    }
+}
+
+impl Drop for PoolRange {
+    fn drop(&mut self) {
+        let mut free = self.pool.free();
+        let before = free.range(..self.start).next_back().filter(|(_, end)| **end == self.start);
+        let start = before.map_or(self.start, |(start, _)| *start);
+        let end = free.remove(&self.end).unwrap_or(self.end);
+        free.insert(start, end);
+        drop(free);
+        self.pool.released.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    const LEN: usize = 64 * SECTOR_BYTES;
+
+    #[test]
+    fn allocations_beyond_the_free_space_are_refused() {
+        let pool = RangePool::new(LEN);
+        assert!(pool.try_take(LEN + 1).is_none() && pool.try_take(usize::MAX).is_none());
+        assert!(pool.take_all(&[LEN, 1]).now_or_never().is_some_and(|taken| taken.is_none()));
+        let all = pool.try_take(LEN).expect("it is empty");
+        assert!(pool.try_take(1).is_none());
+        drop(all);
+        assert!(pool.try_take(LEN).is_some());
+    }
+
+    #[test]
+    fn waiting_callers_hold_nothing_and_keep_their_order() {
+        let pool = RangePool::new(LEN);
+        let half = pool.try_take(LEN / 2);
+        let (mut long, mut short) = (Box::pin(pool.take_all(&[LEN / 2, LEN / 4])), Box::pin(pool.take(1)));
+        assert!(long.as_mut().now_or_never().is_none() && short.as_mut().now_or_never().is_none());
+        assert_eq!(pool.free_bytes(), LEN / 2);
+        drop(half);
+        assert!(long.now_or_never().flatten().is_some() && short.now_or_never().flatten().is_some());
+    }
+
+    proptest! {
+        #[test]
+        fn ranges_never_overlap_and_are_all_released(
+            steps in proptest::collection::vec((1..LEN / 8, any::<prop::sample::Index>(), any::<bool>()), 1..200)
+        ) {
+            let pool = RangePool::new(LEN);
+            let mut taken: Vec<PoolRange> = Vec::new();
+            for (len, at, releases) in steps {
+                if releases && !taken.is_empty() {
+                    taken.swap_remove(at.index(taken.len()));
+                } else if let Some(range) = pool.try_take(len) {
+                    prop_assert!(range.end - range.start >= len && range.end <= LEN);
+                    prop_assert!(taken.iter().all(|other| other.end <= range.start || range.end <= other.start));
+                    taken.push(range);
+                }
+            }
+            taken.clear();
+            prop_assert_eq!(&*pool.free(), &FreeRanges::from([(0, LEN)]));
+        }
+    }
+}

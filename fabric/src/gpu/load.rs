@@ -1,0 +1,227 @@
+//! Loads: a thread copies arrived blocks to the ring, and launches the kernel that places them in the engine's pages.
+//!
+//! A driver function may take long, because it waits for a lock that the engine holds. Therefore no thread of an async
+//! runtime calls the driver for a load.
+//!
+//! *Invariants*: kernels run in the order in which their blocks were queued. A block of an abandoned get therefore never
+//! overwrites that of a later get (INV-FENCE).
+#![allow(unsafe_code)] // Guarantees that memory stays valid while a device uses it.
+
+use std::sync::Arc;
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+
+use super::memory::ScatterList;
+use super::planted_bugs::PlantedBug;
+use super::revocation::{InFlightCopy, WritePermission};
+use super::ring::{Ring, RingSlot};
+use super::waiter::{Waiter, spawn};
+use crate::drivers::counters::count_cpu_bytes;
+use crate::drivers::cuda::{Context, Direction, GpuError, Kernel, Launch, LaunchMemory, Stream};
+use crate::drivers::range_pool::{PoolRange, RangePool};
+use crate::shm::{LeasedBytes, Mapping, StagingBuf};
+
+/// Maximum number of queued blocks for one GPU. It allows all blocks of two chains of maximum length.
+const QUEUED_BLOCKS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
+/// Queued blocks share the event of their end until they have this many bytes, which take the bus 0.1 ms.
+const BATCH_BYTES: usize = 4 << 20;
+
+/// The memory in which a block has arrived. The block is at its start.
+pub(crate) enum ArrivedBlock {
+    /// The arena of a node on this host.
+    Leased(LeasedBytes),
+    Staged(StagingBuf),
+    /// The ring of the GPU, into which a node's RDMA device has written.
+    InRing(RingSlot),
+    /// Memory that is not pinned.
+    Plain(Vec<u8>),
+}
+
+/// Takes the crc32 of the bytes that were placed. It is `None` if the engine has revoked its memory.
+pub(super) type OnPlaced = Box<dyn FnOnce(Result<Option<u32>, GpuError>) + Send>;
+
+/// A block to place.
+pub(crate) struct LoadJob {
+    pub(super) block: ArrivedBlock,
+    /// Length of the block in bytes. It is not zero, and fits into the ring and the scatter list.
+    pub(super) len: usize,
+    pub(super) scatter_list: ScatterList,
+    pub(super) permission: Arc<WritePermission>,
+    pub(super) on_placed: OnPlaced,
+}
+
+impl LoadJob {
+    /// Fails a job that was not queued.
+    pub(crate) fn refuse(self) {
+        (self.on_placed)(Err(GpuError::Busy));
+    }
+}
+
+/// The queue of the thread, which ends after this was dropped and all jobs are done.
+pub(super) struct LoadQueue(SyncSender<LoadJob>);
+
+impl LoadQueue {
+    /// Starts the threads. `ring_bytes` are allocated for blocks that arrive on the host. The context must be current.
+    pub(super) fn start(
+        context: &Arc<Context>,
+        kernel: &Arc<Kernel>,
+        ordinal: u32,
+        ring_bytes: usize,
+    ) -> Result<Self, GpuError> {
+        let loader = Loader {
+            uploads: Stream::new(context)?,
+            kernels: Stream::new(context)?,
+            kernel: Arc::clone(kernel),
+            ring: Ring::new(context, ring_bytes)?,
+            launch_memory: LaunchMemory::new(context)?,
+            waiter: Waiter::start(format!("gpu{ordinal}-loaded"), PlantedBug::LoadEndsBeforeKernel)?,
+            batch: Vec::new(),
+        };
+        let ((queue, queued), context) = (sync_channel(QUEUED_BLOCKS_MAX), Arc::clone(context));
+        spawn(format!("gpu{ordinal}-load"), move || loader.run(&context, &queued))?;
+        Ok(Self(queue))
+    }
+
+    /// Queues a job behind all earlier ones, or returns it if too many are waiting.
+    pub(super) fn push(&self, job: LoadJob) -> Option<LoadJob> {
+        let (TrySendError::Full(job) | TrySendError::Disconnected(job)) = self.0.try_send(job).err()?;
+        Some(job)
+    }
+}
+
+/// The state of the thread. The streams are first, because dropping them waits for their work.
+struct Loader {
+    uploads: Stream,
+    /// Apart from the uploads, so that the bus is busy while a kernel runs.
+    kernels: Stream,
+    kernel: Arc<Kernel>,
+    ring: Arc<Ring>,
+    launch_memory: Arc<LaunchMemory>,
+    waiter: Waiter,
+    /// Jobs that were submitted to the device and have no event yet.
+    batch: Vec<SubmittedLoad>,
+}
+
+/// A job with all memory that the device uses for it.
+struct SubmittedLoad {
+    job: LoadJob,
+    launch: Launch,
+    /// `None` if the block has arrived in a slot.
+    slot: Option<RingSlot>,
+    /// `None` if the engine has revoked its memory, so that no kernel was launched.
+    in_flight: Option<InFlightCopy>,
+}
+
+impl Loader {
+    fn run(mut self, context: &Context, queued: &Receiver<LoadJob>) {
+        for first in queued {
+            let _entered = match context.enter() {
+                Ok(entered) => entered,
+                Err(error) => {
+                    (first.on_placed)(Err(error));
+                    continue;
+                }
+            };
+            for job in std::iter::once(first).chain(queued.try_iter()) {
+                let mut load = self.reserve(job);
+                let submitted = self.submit(&mut load);
+                self.batch.push(load);
+                if submitted.is_err()
+                    || self.batch.iter().map(|load| load.job.len).sum::<usize>() >= BATCH_BYTES
+                {
+                    self.end_batch(submitted);
+                }
+            }
+            self.end_batch(Ok(()));
+        }
+    }
+
+    /// Allocates the memory of a job. Only earlier jobs hold such memory, so the wait for it ends with their kernels.
+    fn reserve(&mut self, job: LoadJob) -> SubmittedLoad {
+        let (ring, launch_memory) = (Arc::clone(&self.ring), Arc::clone(&self.launch_memory));
+        let mut take = |pool: &Arc<RangePool>, len: usize| -> Option<PoolRange> {
+            pool.try_take(len).or_else(|| {
+                self.end_batch(Ok(()));
+                futures::executor::block_on(pool.take(len))
+            })
+        };
+        let slot = (!matches!(job.block, ArrivedBlock::InRing(_)))
+            .then(|| ring.slot(take(&ring.pool, job.len).expect("a block fits into the ring")));
+        let launch = launch_memory.prepare(job.scatter_list.pieces(), job.len, take);
+        SubmittedLoad {
+            job,
+            launch: launch.expect("the pieces of a block are limited"),
+            slot,
+            in_flight: None,
+        }
+    }
+
+    /// Submits the copies and the kernel. The caller passes `load` to the waiter afterwards, also after an error.
+    fn submit(&self, load: &mut SubmittedLoad) -> Result<(), GpuError> {
+        let SubmittedLoad { job, launch, slot, in_flight } = load;
+        // SAFETY: `upload` needs a launch that outlives the copy. The waiter keeps the load until then.
+        unsafe { launch.upload(&self.uploads) }?;
+        let mut address = slot.as_ref().map_or(0, RingSlot::address);
+        match &job.block {
+            ArrivedBlock::InRing(slot) => address = slot.address(),
+            ArrivedBlock::Leased(leased) => self.upload_mapped(address, leased.position(), job.len)?,
+            ArrivedBlock::Staged(staged) => self.upload_mapped(address, staged.position(), job.len)?,
+            ArrivedBlock::Plain(bytes) => self.upload(address, bytes[..job.len].as_ptr(), job.len, false)?,
+        }
+        if !PlantedBug::KernelBeforeUpload.is_on() {
+            self.kernels.wait_for(&self.uploads)?;
+        }
+        *in_flight = job.permission.begin_copy();
+        if in_flight.is_none() {
+            return Ok(());
+        }
+        // SAFETY: `launch` needs valid memory, and a stream that waits for the upload of the pieces. The waiter keeps the
+        // load with its slot and its scatter list, and this loader waits for its streams before it drops the kernel.
+        unsafe { self.kernel.launch(&self.kernels, launch, address, Direction::Scatter) }
+    }
+
+    fn upload_mapped(
+        &self,
+        to: u64,
+        (mapping, offset): (&Mapping, usize),
+        len: usize,
+    ) -> Result<(), GpuError> {
+        let start = mapping.memory().cast::<u8>().as_ptr();
+        mapping.pinned().parts(offset..offset + len).try_for_each(|(part, is_pinned)| {
+            self.upload(
+                to + (part.start - offset) as u64,
+                start.wrapping_add(part.start),
+                part.len(),
+                is_pinned,
+            )
+        })
+    }
+
+    /// Copies bytes of a job's block to the job's slot.
+    fn upload(&self, to: u64, from: *const u8, len: usize, is_pinned: bool) -> Result<(), GpuError> {
+        if !is_pinned {
+            // The driver first copies the bytes to pinned memory of its own.
+            count_cpu_bytes(len);
+        }
+        // SAFETY: `upload` needs memory that stays valid during the copy. The waiter keeps the block and the slot.
+        unsafe { self.uploads.upload(to, from, len) }
+    }
+
+    fn end_batch(&mut self, submitted: Result<(), GpuError>) {
+        if self.batch.is_empty() {
+            return;
+        }
+        let batch = std::mem::take(&mut self.batch);
+        self.waiter.complete_after(&[&self.uploads, &self.kernels], submitted, |completed| {
+            // All memory is released first, because a callback may wait for a thread that revokes a later block.
+            let placed: Vec<_> = batch
+                .into_iter()
+                .map(|load| (load.job.on_placed, load.in_flight.map(|_| load.launch.crc32())))
+                .collect();
+            for (on_placed, crc32) in placed {
+                on_placed(completed.clone().map(|()| crc32));
+            }
+        });
+    }
+}

@@ -1,0 +1,92 @@
+//! The paths on which blocks reach a GPU, and which of them are in use.
+
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+
+/// GPUDirect is given up after this many corrupt blocks without an intact one. Single blocks may be corrupt on their node.
+const CORRUPT_BLOCKS_MAX: u32 = 8;
+
+/// How a block reaches the ring of a GPU.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GpuPath {
+    /// The GPU's copy engine reads the arena of a node on this host.
+    Shm,
+    /// The RDMA device of a node writes into the ring.
+    GpuDirect,
+    /// The RDMA device of a node writes into staging memory, which the copy engine reads.
+    RdmaHost,
+    /// A CPU copies the block from a socket into staging memory, which the copy engine reads.
+    Tcp,
+}
+
+impl GpuPath {
+    /// All paths, in the order of preference.
+    pub const ALL: [Self; 4] = [Self::Shm, Self::GpuDirect, Self::RdmaHost, Self::Tcp];
+
+    /// Returns the name for output and metric labels.
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Shm => "shm",
+            Self::GpuDirect => "gpudirect",
+            Self::RdmaHost => "rdma_host",
+            Self::Tcp => "tcp",
+        }
+    }
+}
+
+/// The use of the paths of one GPU.
+#[derive(Default)]
+pub struct GpuPaths {
+    loaded_bytes: [AtomicU64; GpuPath::ALL.len()],
+    corrupt_direct_blocks: AtomicU32,
+    direct_problem: OnceLock<String>,
+}
+
+impl GpuPaths {
+    /// Returns the bytes of the blocks that have arrived intact on a path.
+    pub fn loaded_bytes(&self, path: GpuPath) -> u64 {
+        self.loaded_bytes[path as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns why GPUDirect is not used, and how to fix that; `None` if nothing is known against it.
+    pub fn gpudirect_problem(&self) -> Option<&str> {
+        self.direct_problem.get().map(String::as_str)
+    }
+
+    /// Makes all later RDMA transfers pass through staging memory. The first reason is kept and logged.
+    pub fn disable_gpudirect(&self, reason: &str) {
+        if self.direct_problem.set(reason.to_owned()).is_ok() {
+            tracing::warn!("gpu: RDMA passes through host memory: {reason}");
+        }
+    }
+
+    /// Records a block of `len` bytes whose checksum the kernel has computed.
+    pub(crate) fn record(&self, path: GpuPath, len: usize, is_intact: bool) {
+        if is_intact {
+            self.loaded_bytes[path as usize].fetch_add(len as u64, Ordering::Relaxed);
+        } else if path == GpuPath::GpuDirect
+            && self.loaded_bytes(path) == 0
+            && self.corrupt_direct_blocks.fetch_add(1, Ordering::Relaxed) + 1 >= CORRUPT_BLOCKS_MAX
+        {
+            self.disable_gpudirect(
+                "all blocks that the RDMA device wrote to the GPU were corrupt; turn off ACS and the translation of \
+                 the IOMMU (iommu=pt) between them",
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gpudirect_is_given_up_only_if_it_has_never_worked() {
+        for has_worked in [false, true] {
+            let paths = GpuPaths::default();
+            paths.record(GpuPath::GpuDirect, 1, has_worked);
+            (0..CORRUPT_BLOCKS_MAX).for_each(|_| paths.record(GpuPath::GpuDirect, 1, false));
+            assert_eq!(paths.gpudirect_problem().is_none(), has_worked);
+        }
+    }
+}

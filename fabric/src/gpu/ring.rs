@@ -1,0 +1,45 @@
+//! GPU memory of this library, through which blocks pass on their way to or from an engine's pages.
+
+use std::sync::Arc;
+
+use crate::drivers::cuda::{Context, DeviceRegion, GpuError};
+use crate::drivers::range_pool::{PoolRange, RangePool};
+
+/// One part of a GPU's ring. Slots have the length of their block, and are freed in any order.
+pub(crate) struct Ring {
+    pub(crate) region: DeviceRegion,
+    pub(crate) pool: Arc<RangePool>,
+}
+
+/// Memory for one block in a ring.
+pub(crate) struct RingSlot {
+    ring: Arc<Ring>,
+    range: PoolRange,
+}
+
+impl Ring {
+    pub(super) fn new(context: &Arc<Context>, len: usize) -> Result<Arc<Self>, GpuError> {
+        Ok(Arc::new(Self { region: DeviceRegion::allocate(context, len)?, pool: RangePool::new(len) }))
+    }
+
+    /// Returns the slot for a range of this ring's pool.
+    pub(crate) fn slot(self: &Arc<Self>, range: PoolRange) -> RingSlot {
+        RingSlot { ring: Arc::clone(self), range }
+    }
+
+    /// Allocates a slot; `None` if no free range is long enough.
+    pub(crate) fn try_allocate(self: &Arc<Self>, len: usize) -> Option<RingSlot> {
+        self.pool.try_take(len).map(|range| self.slot(range))
+    }
+}
+
+impl RingSlot {
+    pub(crate) fn is_in(&self, ring: &Arc<Ring>) -> bool {
+        Arc::ptr_eq(&self.ring, ring)
+    }
+
+    /// Returns its address on the GPU.
+    pub(crate) fn address(&self) -> u64 {
+        self.ring.region.address + self.range.start() as u64
+    }
+}

@@ -1,0 +1,94 @@
+//! The memory of a client that one RDMA device has registered, for all connections through that device.
+#![allow(unsafe_code)] // Keeps memory for as long as it is registered.
+
+use std::net::SocketAddr;
+use std::ops::Range;
+use std::os::fd::AsFd;
+use std::sync::{Arc, PoisonError, RwLock};
+
+use hearth_proto::frame::RemoteMemory;
+
+use crate::drivers::verbs::{Access, MemoryRegion, ProtectionDomain, VerbsError};
+use crate::gpu::{Gpu, Ring, RingSlot};
+use crate::shm::StagingMemory;
+
+/// A device, and the memory that nodes may access through it. Each region precedes its memory, so that it is dropped first.
+pub(crate) struct RegisteredDevice {
+    domain: Arc<ProtectionDomain>,
+    staging: Option<(MemoryRegion, Arc<StagingMemory>)>,
+    rings: RwLock<Vec<(MemoryRegion, Arc<Ring>)>>,
+}
+
+impl RegisteredDevice {
+    /// Opens the device with a local address, without any memory.
+    pub(crate) fn open(address: SocketAddr) -> Result<Self, VerbsError> {
+        Ok(Self { domain: ProtectionDomain::at(address)?, staging: None, rings: RwLock::default() })
+    }
+
+    pub(crate) fn domain(&self) -> &Arc<ProtectionDomain> {
+        &self.domain
+    }
+
+    /// Lets nodes read and write the staging memory.
+    pub(crate) fn add_staging(&mut self, staging: Arc<StagingMemory>) -> Result<(), VerbsError> {
+        let memory = staging.mapping().memory();
+        // SAFETY: `register` needs valid memory, which is kept with the region. A node accesses only the buffers that a
+        // request names, and their bytes count only with a checksum that was computed after they were copied.
+        let region = unsafe { MemoryRegion::register(&self.domain, memory, Access::PeerReadsAndWrites) }?;
+        self.staging = Some((region, staging));
+        Ok(())
+    }
+
+    /// Lets other nodes read the arena of this one.
+    pub(crate) fn add_arena(&mut self, addresses: Range<usize>) -> Result<(), VerbsError> {
+        self.domain.set_arena(addresses, Access::PeerReads);
+        self.domain.register_arena()
+    }
+
+    /// Lets nodes write to the ring of a GPU. If the device cannot, blocks for that GPU pass through staging memory.
+    pub(crate) fn add_gpu(&self, gpu: &Gpu) {
+        let ring = Arc::clone(gpu.remote_ring());
+        let dmabuf = ring.region.dmabuf();
+        let (address, len, fd) =
+            (ring.region.address, ring.region.len, dmabuf.as_ref().ok().map(AsFd::as_fd));
+        // SAFETY: `register_gpu` needs allocated memory, which is kept with the region. The descriptor refers to it.
+        match unsafe { MemoryRegion::register_gpu(&self.domain, address, len, fd) } {
+            Ok(region) => self.rings.write().unwrap_or_else(PoisonError::into_inner).push((region, ring)),
+            Err(error) => {
+                let device = self.domain.device_name();
+                let export = dmabuf.err().map_or_else(String::new, |error| format!(", and {error}"));
+                gpu.paths().disable_gpudirect(&format!(
+                    "{device} cannot register memory of the GPU ({error}){export}; install NVIDIA's open kernel \
+                     modules with Linux 5.12 and rdma-core 34 or newer, or run `modprobe nvidia-peermem`"
+                ));
+            }
+        }
+    }
+
+    pub(super) fn staging(&self) -> Option<&Arc<StagingMemory>> {
+        self.staging.as_ref().map(|(_, staging)| staging)
+    }
+
+    /// Returns the ring of a GPU if nodes are to write there.
+    pub(super) fn ring_of<'a>(&self, gpu: &'a Gpu) -> Option<&'a Arc<Ring>> {
+        let (ring, rings) = (gpu.remote_ring(), self.rings.read().unwrap_or_else(PoisonError::into_inner));
+        let is_registered = rings.iter().any(|(_, known)| Arc::ptr_eq(known, ring));
+        (is_registered && gpu.paths().gpudirect_problem().is_none()).then_some(ring)
+    }
+
+    /// Returns what a node needs to access bytes in the staging memory or the arena; `None` if they lie elsewhere.
+    pub(super) fn remote_bytes(&self, bytes: &[u8]) -> Option<RemoteMemory> {
+        match &self.staging {
+            Some((region, staging)) => {
+                staging.offset_of(bytes).map(|_| region.remote(bytes.as_ptr().addr() as u64))
+            }
+            None => self.domain.arena_remote(bytes),
+        }
+    }
+
+    /// Returns what a node needs to write to a slot of a ring.
+    pub(super) fn remote_slot(&self, slot: &RingSlot) -> Option<RemoteMemory> {
+        let rings = self.rings.read().unwrap_or_else(PoisonError::into_inner);
+        rings.iter().find(|(_, ring)| slot.is_in(ring)).map(|(region, _)| region.remote(slot.address()))
+    }
+}
