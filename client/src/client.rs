@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_fabric::{BlockBuf, TransportKind};
+use hearth_fabric::{BlockBuf, GpuPath, TransportKind};
 use hearth_proto::{BlockKey, Retention, v1};
 
 use crate::blocks::{
-    ChangeResult, Freshness, GetOptions, GetResult, LookupResult, PrefetchResult, PrefetchTarget, ProbeError,
-    ProbeOptions, PutBlock, PutOptions, PutResult, TransportProbe,
+    ChangeResult, Freshness, GetOptions, GetResult, GpuProbe, LookupResult, PrefetchResult, PrefetchTarget,
+    ProbeError, ProbeOptions, PutBlock, PutOptions, PutResult, TransportProbe,
 };
 use crate::chain::Chain;
 use crate::config::ClientConfig;
@@ -80,6 +80,19 @@ impl Client {
     /// As [`Client::nodes`]. The error of a single transport is in its [`TransportProbe::speed`].
     pub async fn probe(&self, options: ProbeOptions) -> Result<Vec<TransportProbe>, DiscoveryError> {
         self.state.probe(options).await
+    }
+
+    /// Sends a block from a GPU to a node and back, through each device that the node has for a transport, and returns the
+    /// path on which it has arrived. The node is the caller's own if that has the transport; the result is `None` if no
+    /// node has it. The devices have registered the client's memory afterwards.
+    ///
+    /// # Errors
+    /// As [`Client::nodes`]. The error of the transport is inside the result.
+    pub async fn probe_gpu(
+        &self,
+        probe: &GpuProbe,
+    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
+        self.state.probe_gpu(probe).await
     }
 
     /// Connects to a node over each transport that both ends support, within the default deadline, and transfers no

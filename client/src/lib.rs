@@ -47,17 +47,19 @@ mod store_breaker;
 mod trace;
 
 pub use blocks::{
-    ChangeResult, Freshness, GetOptions, GetResult, Hit, LookupResult, LookupSource, MissReason,
+    ChangeResult, Freshness, GetOptions, GetResult, GpuProbe, Hit, LookupResult, LookupSource, MissReason,
     NotStoredReason, PrefetchResult, PrefetchTarget, ProbeError, ProbeOptions, PutBlock, PutOptions,
     PutResult, Replica, TransportProbe, TransportSpeed,
 };
 pub use chain::Chain;
 pub use client::Client;
-pub use config::{ClientConfig, RdmaDevices};
+pub use config::ClientConfig;
 pub use error::{DiscoveryError, LookupError, RequestError, StatusError};
 pub use health::Outage;
 pub use hearth_fabric::{
-    BlockBuf, DeviceMemory, EngineBuf, Gpu, GpuError, ScatterList, TransportKind, default_socket_dir,
+    BlockBuf, DeviceMemory, EngineBuf, Gpu, GpuError, GpuPath, PageRun, PagedCache, ProcessCounters,
+    RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, TransferMemory, TransportKind,
+    default_socket_dir,
 };
 pub use hearth_proto::{TraceId, TraceParent, Urgency};
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};

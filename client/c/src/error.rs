@@ -55,17 +55,21 @@ impl std::fmt::Display for InputError {
     }
 }
 
-/// Moves the result of `make` to the heap and returns its pointer, or NULL and sets the last error. A panic
-/// becomes an error too.
+/// Moves the result of `make` to the heap and returns its pointer, or NULL and sets the last error.
 pub(crate) fn into_pointer<T>(make: impl FnOnce() -> Result<T, InputError>) -> *mut T {
+    record_error(make).map_or(null_mut(), |made| Box::into_raw(Box::new(made)))
+}
+
+/// Returns the result of `make`, or `None` and sets the last error. A panic becomes an error too.
+pub(crate) fn record_error<T>(make: impl FnOnce() -> Result<T, InputError>) -> Option<T> {
     // No state that a panic leaves inconsistent remains reachable: it is dropped with the closure.
     let made = catch_unwind(AssertUnwindSafe(make));
     let made = made.unwrap_or_else(|_| {
         Err(InputError::Other("internal error in libhearth; see the panic message on stderr".into()))
     });
     let (made, why) = match made {
-        Ok(made) => (Box::into_raw(Box::new(made)), String::new()),
-        Err(refusal) => (null_mut(), refusal.to_string().replace('\0', " ")),
+        Ok(made) => (Some(made), String::new()),
+        Err(refusal) => (None, refusal.to_string().replace('\0', " ")),
     };
     LAST_ERROR.set(CString::new(why).unwrap_or_default());
     made

@@ -2,7 +2,7 @@
 
 use std::ffi::{CStr, c_char};
 use std::slice;
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError};
 
 use hearth_ffi::JobRequest;
 use hearth_proto::{Layout, PrefixHash};
@@ -82,9 +82,11 @@ pub(crate) unsafe fn read_request<'a>(
 /// # Safety
 /// The arrays of pieces are readable. The pieces fulfill the conditions of [`EngineMemory::new`].
 pub(crate) unsafe fn block_memory(
+    client: &hearth_client,
     blocks: &[hearth_block],
     access: &Arc<ReadAccess>,
 ) -> Result<Vec<EngineMemory>, InputError> {
+    let registered = client.gpu_memory.read().unwrap_or_else(PoisonError::into_inner);
     let memory_of = |(index, block): (usize, &hearth_block)| {
         let refuse = |why| Err(InputError::Block(index, why));
         // SAFETY: the caller guarantees a readable array of pieces.
@@ -100,7 +102,8 @@ pub(crate) unsafe fn block_memory(
         }
         let pieces = pieces.iter().map(|piece| (piece.start, piece.len)).collect();
         // SAFETY: the caller guarantees the conditions of `EngineMemory::new`.
-        Ok(unsafe { EngineMemory::new(pieces, access) })
+        let memory = unsafe { EngineMemory::new(pieces, access, &registered) };
+        memory.map_err(|error| InputError::Other(format!("block {index}: {error}")))
     };
     blocks.iter().enumerate().map(memory_of).collect()
 }

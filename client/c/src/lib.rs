@@ -19,15 +19,15 @@ mod input;
 mod memory;
 
 use std::ffi::{c_char, c_void};
-use std::sync::Arc;
+use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
-use ::hearth_client::{ClientConfig, PrefetchTarget, Tls}; // The crate, not the struct below.
-use hearth_ffi::{BlockOperation, BlockOutcome, JobClient, JobHandle, PutJobOptions};
+use ::hearth_client::{ClientConfig, DeviceMemory, Gpu, PrefetchTarget, Tls}; // The crate, not the struct below.
+use hearth_ffi::{BlockOperation, BlockOutcome, JobClient, JobError, JobHandle, PutJobOptions};
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::{AckLevel, LayoutId, NodeId, Priority, Retention, Urgency};
 
-use error::{InputError, into_pointer, last_error};
+use error::{InputError, into_pointer, last_error, record_error};
 use input::{block_memory, read_layout, read_request, read_text};
 use memory::{EngineMemory, ReadAccess};
 
@@ -35,6 +35,7 @@ use memory::{EngineMemory, ReadAccess};
 pub struct hearth_client {
     jobs: JobClient<EngineMemory>,
     layout: LayoutId,
+    gpu_memory: RwLock<Vec<(Gpu, DeviceMemory)>>,
 }
 
 /// A running or completed operation on blocks.
@@ -74,7 +75,7 @@ pub struct hearth_layout {
 /// One contiguous piece of memory.
 #[repr(C)]
 pub struct hearth_piece {
-    /// Start address.
+    /// Start address, on the host or in memory that was passed to `hearth_register_gpu_memory`.
     pub start: *mut c_void,
     /// Length in bytes.
     pub len: usize,
@@ -143,7 +144,7 @@ pub unsafe extern "C" fn hearth_open(
         if !tls_dir.is_empty() {
             config.tls = Some(Tls::read(tls_dir.as_ref())?);
         }
-        Ok(hearth_client { jobs: JobClient::new(config)?, layout })
+        Ok(hearth_client { jobs: JobClient::new(config)?, layout, gpu_memory: RwLock::default() })
     })
 }
 
@@ -157,6 +158,53 @@ pub unsafe extern "C" fn hearth_close(client: *mut hearth_client) {
         // SAFETY: the pointer is from `hearth_open`, and the caller returns it only once.
         drop(unsafe { Box::from_raw(client) });
     }
+}
+
+/// Registers memory of the CUDA GPU with this ordinal, such as the KV cache of the engine. Blocks whose pieces lie in it are
+/// then loaded without a copy by the CPU. The first call for a GPU allocates 272 MiB on it, so make it before the engine
+/// takes the remaining memory; `len` may be 0 for that. Returns false, with `hearth_last_error`, if that is not possible.
+///
+/// # Safety
+/// The client is open. The memory stays allocated until the client is closed and the deadlines of its jobs have passed.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hearth_register_gpu_memory(
+    client: *const hearth_client,
+    ordinal: u32,
+    start: *mut c_void,
+    len: usize,
+) -> bool {
+    let register = || {
+        // SAFETY: the caller guarantees an open client.
+        let client = unsafe { client.as_ref() }.ok_or(InputError::Null("client"))?;
+        let gpu = client.jobs.gpu(ordinal)?;
+        if len > 0 {
+            // SAFETY: the caller guarantees that the memory outlives all jobs.
+            let memory = unsafe { gpu.adopt(start.addr() as u64, len, ()) }.map_err(JobError::from)?;
+            client.gpu_memory.write().unwrap_or_else(PoisonError::into_inner).push((gpu, memory));
+        }
+        Ok(())
+    };
+    record_error(register).is_some()
+}
+
+/// Makes later gets and puts on a GPU wait for the work that was submitted to `stream` so far. The calling thread does not
+/// wait. When a get has ended, its blocks are visible to all streams. Returns false, with `hearth_last_error`, on failure.
+///
+/// # Safety
+/// The client is open, and `stream` is a `cudaStream_t` of that GPU.
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn hearth_wait_for_stream(
+    client: *const hearth_client,
+    ordinal: u32,
+    stream: *mut c_void,
+) -> bool {
+    let wait = || {
+        // SAFETY: the caller guarantees an open client.
+        let gpu = unsafe { client.as_ref() }.ok_or(InputError::Null("client"))?.jobs.gpu(ordinal)?;
+        // SAFETY: the caller guarantees a stream of this GPU.
+        Ok(unsafe { gpu.wait_for_stream(stream.expose_provenance() as u64) }.map_err(JobError::from)?)
+    };
+    record_error(wait).is_some()
 }
 
 /// Returns whether the store is unavailable, so that every block is a miss. Useful for a log message.
@@ -208,7 +256,7 @@ pub unsafe extern "C" fn hearth_get(
         // SAFETY: the caller guarantees an open client and readable blocks.
         let (client, request, blocks) = unsafe { read_request(client, blocks, count, deadline_ms) }?;
         // SAFETY: as above.
-        let memory = unsafe { block_memory(blocks, &access) }?;
+        let memory = unsafe { block_memory(client, blocks, &access) }?;
         let urgency = read_urgency(urgency)?;
         Ok(hearth_job { handle: client.jobs.submit_get(request, memory, urgency)?, access })
     })
@@ -233,7 +281,7 @@ pub unsafe extern "C" fn hearth_put(
         // SAFETY: the caller guarantees an open client and readable blocks.
         let (client, request, blocks) = unsafe { read_request(client, blocks, count, deadline_ms) }?;
         // SAFETY: as above.
-        let memory = unsafe { block_memory(blocks, &access) }?;
+        let memory = unsafe { block_memory(client, blocks, &access) }?;
         // SAFETY: as above.
         let put_options = unsafe { options.as_ref() }.map_or(Ok(PutJobOptions::default()), put_options)?;
         Ok(hearth_job { handle: client.jobs.submit_put(request, memory, put_options)?, access })

@@ -5,7 +5,7 @@ use std::ptr::NonNull;
 use std::slice;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use hearth_client::EngineBuf;
+use hearth_client::{DeviceMemory, EngineBuf, Gpu, GpuError, ScatterList};
 use hearth_ffi::{BlockMemory, Payload, PayloadLease};
 
 /// Read access to the memory of a put. True once it is revoked.
@@ -30,19 +30,44 @@ pub(crate) struct EngineMemory {
     pieces: Vec<(*mut c_void, usize)>,
     len: usize,
     access: Arc<ReadAccess>,
+    /// The same pieces, if they are on a GPU.
+    on_gpu: Option<(Gpu, ScatterList)>,
 }
 
 // SAFETY: the memory is not bound to a thread.
 unsafe impl Send for EngineMemory {}
 
 impl EngineMemory {
-    /// Refers to the given pieces of memory.
+    /// Refers to the given pieces of memory. They are on a GPU if one of them begins in `registered` memory.
+    ///
+    /// # Errors
+    /// Not all of such pieces lie in the registered memory of one GPU, or they are too long for its ring.
     ///
     /// # Safety
     /// The pieces stay valid, and only this library writes to them, until the job that uses them ends.
-    pub(crate) unsafe fn new(pieces: Vec<(*mut c_void, usize)>, access: &Arc<ReadAccess>) -> Self {
+    pub(crate) unsafe fn new(
+        pieces: Vec<(*mut c_void, usize)>,
+        access: &Arc<ReadAccess>,
+        registered: &[(Gpu, DeviceMemory)],
+    ) -> Result<Self, GpuError> {
         let len = pieces.iter().map(|(_, len)| len).sum();
-        Self { pieces, len, access: Arc::clone(access) }
+        let locate = |(start, len): &(*mut c_void, usize)| {
+            registered.iter().find_map(|(gpu, memory)| {
+                let offset = start
+                    .addr()
+                    .checked_sub(memory.address() as usize)
+                    .filter(|offset| *offset < memory.len())?;
+                Some((gpu, memory.slice(offset..offset.saturating_add(*len))))
+            })
+        };
+        let mut on_gpu = None;
+        if let Some((gpu, _)) = pieces.iter().find_map(locate) {
+            let memory = |piece| locate(piece).ok_or(GpuError::NotDeviceMemory)?.1;
+            let list = ScatterList::new(pieces.iter().map(memory).collect::<Result<_, _>>()?)?;
+            gpu.check(&list)?;
+            on_gpu = Some((gpu.clone(), list));
+        }
+        Ok(Self { pieces, len, access: Arc::clone(access), on_gpu })
     }
 }
 
@@ -51,11 +76,18 @@ impl BlockMemory for EngineMemory {
         self.len
     }
 
+    fn gpu(&self) -> Option<&Gpu> {
+        self.on_gpu.as_ref().map(|(gpu, _)| gpu)
+    }
+
     fn is_copied(&self) -> bool {
         true
     }
 
     fn lease(&mut self) -> EngineBuf {
+        if let Some((gpu, list)) = &self.on_gpu {
+            return EngineBuf::on_gpu(gpu, list.clone()).expect("the memory was checked when it was created");
+        }
         let piece = |(start, len): &(*mut c_void, usize)| {
             NonNull::new(start.cast()).map(|start| NonNull::slice_from_raw_parts(start, *len))
         };
@@ -67,6 +99,10 @@ impl BlockMemory for EngineMemory {
     /// Copies the bytes: an engine may free its memory when the job has ended, and connections may read the
     /// payload a little longer.
     fn into_payload(self, _lease: PayloadLease) -> Option<Payload> {
+        if let Some((gpu, list)) = self.on_gpu {
+            // Registered memory stays allocated, and a job that has ended discards what it reads.
+            return Some(Payload::Gpu(gpu, list));
+        }
         let copy = || {
             let mut bytes = Vec::with_capacity(self.len);
             for (start, len) in &self.pieces {

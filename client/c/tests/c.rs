@@ -29,7 +29,7 @@ fn build(compiler: &str, language: &[&str], folder: &Path) -> PathBuf {
     command.args(language).args(["-Wall", "-Wextra", "-Wpedantic", "-Werror", "-O1"]);
     command.args(["-Iinclude", "tests/engine.c"]);
     command.arg("-L").arg(&libraries).arg(format!("-Wl,-rpath,{}", libraries.display()));
-    succeed(command.arg("-lhearth").arg("-o").arg(&program));
+    succeed(command.args(["-lhearth", "-ldl"]).arg("-o").arg(&program));
     program
 }
 
@@ -46,6 +46,9 @@ async fn an_engine_in_c_or_cpp_puts_blocks_and_gets_them_back() {
     for engine in &engines {
         succeed(Command::new(engine).args([&addr, "there"]));
     }
+    // The fake driver has the name of the real one, so the library finds it once it is loaded.
+    let fake_cuda = libraries().join("libhearth_fake_cuda.so");
+    succeed(Command::new(&engines[0]).args([&addr, "gpu"]).env("LD_PRELOAD", fake_cuda));
     cluster.nodes[0].kill().expect("the node was running");
     succeed(Command::new(&engines[0]).args([&addr, "gone"]));
 }

@@ -1,7 +1,8 @@
-/* An engine that puts blocks, gets them back and compares every byte. Usage: engine ADDR there|gone */
+/* An engine that puts blocks, gets them back and compares every byte. Usage: engine ADDR there|gone|gpu */
 
 #include "hearth.h"
 
+#include <dlfcn.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -147,6 +148,33 @@ static void work(const hearth_client *client) {
     CHECK(strstr(hearth_last_error(), "block 6"));
 }
 
+/* The pieces are in a cache on a GPU of the fake driver, which the host can access too. */
+static void work_on_gpu(const hearth_client *client) {
+    void (*adopt)(size_t, void *, size_t);
+    void *symbol = dlsym(dlopen(NULL, RTLD_NOW), "hearth_fake_cuda_adopt"), *on_host = pieces[0][1].start;
+    uint8_t *cache = (uint8_t *)malloc(2 * BLOCKS * PIECE);
+    CHECK(symbol && cache);
+    memcpy(&adopt, &symbol, sizeof adopt);
+    CHECK(!hearth_register_gpu_memory(client, 3, cache, PIECE) && strstr(hearth_last_error(), "not in memory"));
+    adopt(3, cache, 2 * BLOCKS * PIECE);
+    CHECK(hearth_register_gpu_memory(client, 3, cache, 2 * BLOCKS * PIECE));
+    for (size_t at = 0; at < 2 * BLOCKS; at++) {
+        hearth_piece *piece = &pieces[at % BLOCKS][at / BLOCKS];
+        piece->start = memcpy(cache + at * PIECE, piece->start, PIECE);
+    }
+    CHECK(hearth_wait_for_stream(client, 3, NULL));
+    hearth_job *job = hearth_put(client, blocks, BLOCKS, 20000, NULL);
+    CHECK(hearth_job_result(job, NULL, 0) == BLOCKS);
+    hearth_job_free(job);
+    wipe();
+    job = hearth_get(client, blocks, BLOCKS, 20000, HEARTH_NORMAL);
+    CHECK(hearth_job_result(job, NULL, 0) == BLOCKS);
+    hearth_job_free(job);
+    for (size_t block = 0; block < BLOCKS; block++) CHECK(is_whole(block));
+    pieces[0][1].start = on_host;
+    CHECK(!hearth_get(client, blocks, BLOCKS, 100, HEARTH_NORMAL) && strstr(hearth_last_error(), "block 0"));
+}
+
 /* Without a node every block is a miss, by the deadline. */
 static void go_without(const hearth_client *client) {
     struct timespec begun, ended;
@@ -176,6 +204,7 @@ int main(int count, char **arguments) {
     CHECK(!*hearth_last_error());
     lay_out((unsigned)time(NULL) ^ (unsigned)clock());
     if (strcmp(arguments[2], "there") == 0) work(client);
+    else if (strcmp(arguments[2], "gpu") == 0) work_on_gpu(client);
     else go_without(client);
     hearth_close(client);
     return 0;

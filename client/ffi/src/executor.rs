@@ -5,12 +5,11 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_client::{
-    CallError, Chain, ChangeResult, GetOptions, GetResult, Gpu, LookupResult, MissReason, NotStoredReason,
-    PrefetchResult, PrefetchTarget, PrefillDecision, PutBlock, PutOptions, PutResult, RequestError,
-    StoreBreaker,
+    CallError, Chain, ChangeResult, GetOptions, GetResult, Gpu, GpuError, LookupResult, MissReason,
+    NotStoredReason, PrefetchResult, PrefetchTarget, PrefillDecision, PutBlock, PutOptions, PutResult,
+    RequestError, ScatterList, Snapshot, StoreBreaker,
 };
 use hearth_proto::AckLevel;
-use hearth_proto::limits::CANCEL_WAIT_MS;
 
 use crate::job::{BlockOutcome, JobHandle, WRONG_SIZE};
 use crate::memory::{BlockMemory, Payload, PayloadRelease, gpus_of, payload_lease};
@@ -18,6 +17,9 @@ use crate::request::{BlockOperation, PutJobOptions};
 
 /// Maximum total size of the payload copies that one put holds at a time. A single block may exceed the limit.
 const COPIES_BYTES_MAX: usize = 64 << 20;
+
+/// How long a put waits for its connection to release the caller's memory, within the grace period of its deadline.
+const RELEASE_WAIT_MS: u64 = 25;
 
 /// The state that all jobs of a client share.
 pub(crate) struct JobExecutor {
@@ -117,31 +119,39 @@ impl JobExecutor {
         if !wait_for_gpus(gpus_of(&memory), until).await {
             return;
         }
-        let block = |index, payload: Bytes| {
-            let crc32 = Some(crc32fast::hash(&payload));
-            PutBlock { retention: options.retention, crc32, ..PutBlock::new(index, payload) }
+        let block = |index, payload: Bytes, crc32| PutBlock {
+            retention: options.retention,
+            crc32: Some(crc32),
+            ..PutBlock::new(index, payload)
         };
         let mut memory = memory.into_iter().enumerate().peekable();
         while memory.peek().is_some() {
             let (payload_lease, release) = payload_lease();
-            let (mut blocks, mut gpu_payloads, mut copied_bytes) = (Vec::new(), Vec::new(), 0);
+            let (mut blocks, mut on_gpus, mut snapshots, mut copied_bytes) =
+                (Vec::new(), Vec::new(), Vec::new(), 0);
             while let Some((index, place)) = memory.next_if(|(_, place)| {
                 copied_bytes += if place.is_copied() { place.block_bytes() } else { 0 };
-                (blocks.is_empty() && gpu_payloads.is_empty()) || copied_bytes <= COPIES_BYTES_MAX
+                (blocks.is_empty() && on_gpus.is_empty()) || copied_bytes <= COPIES_BYTES_MAX
             }) {
                 let payload =
                     if Instant::now() < until { place.into_payload(payload_lease.clone()) } else { None };
                 match payload {
-                    Some(Payload::Host(bytes)) => blocks.push(block(index, bytes)),
-                    // All GPU copies are started before the first one is awaited.
-                    Some(Payload::Gpu(gpu, list)) => gpu_payloads.push((index, gpu.payload(list))),
+                    Some(Payload::Host(bytes)) => {
+                        blocks.push(block(index, bytes.clone(), crc32fast::hash(&bytes)))
+                    }
+                    Some(Payload::Gpu(gpu, list)) => on_gpus.push((index, gpu, list)),
+                    Some(Payload::Snapshot(snapshot)) => snapshots.push((index, Ok(snapshot))),
                     None => return,
                 }
             }
             drop(payload_lease);
-            for (index, payload) in gpu_payloads {
-                match tokio::time::timeout_at(until.into(), payload).await {
-                    Ok(Ok(bytes)) => blocks.push(block(index, bytes)),
+            // All copies from GPUs are started before the first one is awaited.
+            let Ok(taken) = tokio::time::timeout_at(until.into(), self.snapshot(on_gpus)).await else {
+                return;
+            };
+            for (index, snapshot) in snapshots.into_iter().chain(taken) {
+                match tokio::time::timeout_at(until.into(), async { snapshot?.into_payload().await }).await {
+                    Ok(Ok((bytes, crc32))) => blocks.push(block(index, bytes, crc32)),
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "cannot copy a block from its GPU");
                         job.set_outcome(index, Err(NotStoredReason::Failed.as_str()));
@@ -157,6 +167,24 @@ impl JobExecutor {
                 self.put_blocks(chain, blocks, job, options.ack, until, release).await;
             }
         }
+    }
+
+    /// Waits for staging memory, and starts to copy blocks from their GPUs to it. Each has its position.
+    async fn snapshot(
+        &self,
+        blocks: Vec<(usize, Gpu, ScatterList)>,
+    ) -> Vec<(usize, Result<Snapshot, GpuError>)> {
+        if blocks.is_empty() {
+            return Vec::new();
+        }
+        let lens: Vec<usize> = blocks.iter().map(|(.., list)| list.len()).collect();
+        let staged = self.breaker.client().config().memory.wait_for_staging_bufs(&lens).await;
+        let mut staged = staged.into_iter().flatten();
+        let take = move |(index, gpu, list): (usize, Gpu, ScatterList)| {
+            let taken = staged.next().map_or(Ok(Vec::new()), |staged| gpu.snapshot(vec![(list, staged)]));
+            (index, taken.and_then(|mut taken| taken.pop().ok_or(GpuError::Busy)))
+        };
+        tokio::task::spawn_blocking(move || blocks.into_iter().map(take).collect()).await.unwrap_or_default()
     }
 
     /// Stores blocks with known checksums. If the caller changes the memory before it is sent, the node
@@ -181,7 +209,7 @@ impl JobExecutor {
         });
         put.await.expect("the job request has validated sizes and positions");
         drop(blocks);
-        let timeout = Duration::from_millis(CANCEL_WAIT_MS);
+        let timeout = Duration::from_millis(RELEASE_WAIT_MS);
         let _all_dropped = tokio::time::timeout(timeout, release.wait()).await;
         if !was_answered {
             self.breaker.report_failure();

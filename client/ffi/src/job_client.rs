@@ -8,7 +8,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    Chain, Client, ClientConfig, GetOptions, Gpu, MissReason, Outage, StoreBreaker, with_trace,
+    Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, Outage, ProbeError,
+    RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
 use hearth_proto::{Urgency, router, v1};
 use tokio::runtime::Runtime;
@@ -148,10 +149,41 @@ impl<M: BlockMemory> JobClient<M> {
     /// [`JobError::Closed`] and [`JobError::Gpu`].
     pub fn gpu(&self, ordinal: u32) -> Result<Gpu, JobError> {
         let mut state = self.state();
-        Ok(match self.current_state(&mut state)?.gpus.entry(ordinal) {
+        let gpu = match self.current_state(&mut state)?.gpus.entry(ordinal) {
             Entry::Occupied(open) => open.get().clone(),
-            Entry::Vacant(free) => free.insert(Gpu::open(ordinal)?).clone(),
-        })
+            Entry::Vacant(free) => free.insert(Gpu::open(ordinal, RING_BYTES_DEFAULT)?).clone(),
+        };
+        drop(state);
+        self.attach(&gpu)?;
+        Ok(gpu)
+    }
+
+    /// Prepares transfers to and from a GPU that the caller has opened, unless that was done before.
+    ///
+    /// # Errors
+    /// [`JobError::Closed`], and [`JobError::Gpu`] in a process that was forked from the one that opened the GPU.
+    pub fn attach(&self, gpu: &Gpu) -> Result<(), JobError> {
+        gpu.check_process()?;
+        let mut state = self.state();
+        let ProcessState { gpus, executor, .. } = self.current_state(&mut state)?;
+        gpus.entry(gpu.ordinal()).or_insert_with(|| gpu.clone());
+        let memory = executor.breaker.client().config().memory.clone();
+        drop(state);
+        memory.attach(gpu);
+        Ok(())
+    }
+
+    /// Runs [`Client::probe_gpu`] and waits for it. The result is `None` also if no node answers.
+    ///
+    /// # Errors
+    /// As [`JobClient::attach`].
+    pub fn probe_gpu(&self, probe: &GpuProbe) -> Result<Option<Result<GpuPath, ProbeError>>, JobError> {
+        self.attach(&probe.gpu)?;
+        let mut state = self.state();
+        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
+        let (runtime, executor) = (*runtime, Arc::clone(executor));
+        drop(state);
+        Ok(runtime.block_on(executor.breaker.client().probe_gpu(probe)).ok().flatten())
     }
 
     /// Starts an operation that needs no memory of the caller.
@@ -304,7 +336,11 @@ impl<M: BlockMemory> JobClient<M> {
     ) -> Result<&'a mut ProcessState, JobError> {
         let current_state = state.as_mut().ok_or(JobError::Closed)?;
         if current_state.process_id != std::process::id() {
-            *current_state = ProcessState::new(&self.config)?;
+            // The staging memory is shared with the parent process, which still allocates from it.
+            *current_state = ProcessState::new(&ClientConfig {
+                memory: TransferMemory::default(),
+                ..self.config.clone()
+            })?;
             let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).clone();
             worker.into_iter().for_each(|worker| current_state.start_reports(worker));
         }

@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use bytes::Bytes;
-use hearth_client::{EngineBuf, Gpu, ScatterList};
+use hearth_client::{EngineBuf, Gpu, ScatterList, Snapshot};
 use tokio::sync::mpsc;
 
 /// The caller's memory for one block.
@@ -33,8 +33,10 @@ pub trait BlockMemory: Send + 'static {
 pub enum Payload {
     /// Bytes in host memory.
     Host(Bytes),
-    /// Bytes on a GPU, which are copied to the host before they are sent.
+    /// Bytes on a GPU, of which a snapshot is taken.
     Gpu(Gpu, ScatterList),
+    /// Bytes that a GPU is copying to staging memory.
+    Snapshot(Snapshot),
 }
 
 /// Returns the distinct GPUs of some memory.

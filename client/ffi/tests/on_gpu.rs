@@ -73,18 +73,14 @@ impl GpuCache {
         (0..BLOCKS).map(place).collect()
     }
 
-    fn all(&self) -> ScatterList {
-        ScatterList::new(vec![self.memory.clone()]).expect("the memory is on one GPU")
+    fn fill(&self, salt: usize) {
+        self.memory.write(&content(salt)).expect("the GPU copies");
     }
 
-    async fn fill(&self, salt: usize) {
-        let mut staging = self.gpu.staging_buf(self.memory.len()).expect("the host has enough memory");
-        staging.as_mut().copy_from_slice(&content(salt));
-        self.gpu.write(vec![(staging, self.all())]).await.expect("the GPU copies");
-    }
-
-    async fn bytes(&self) -> Vec<u8> {
-        self.gpu.payload(self.all()).await.expect("the GPU copies").to_vec()
+    fn bytes(&self) -> Vec<u8> {
+        let mut bytes = vec![0; self.memory.len()];
+        self.memory.read(&mut bytes).expect("the GPU copies");
+        bytes
     }
 }
 
@@ -115,27 +111,27 @@ async fn cancelled_gpu_jobs_no_longer_write_to_memory() {
         let client = JobClient::new(config).expect("the address is valid");
         let gpu = client.gpu(0).expect("the fake driver has one GPU");
         let (from, to) = (GpuCache::new(&gpu), GpuCache::new(&gpu));
-        from.fill(1).await;
+        from.fill(1);
         let put =
             wait_for_outcomes(client.submit_put(job_request(), from.blocks(), PutJobOptions::default()));
         assert!(put.iter().all(Result::is_ok), "{put:?}");
         let get = |cache: &GpuCache| client.submit_get(job_request(), cache.blocks(), Urgency::Normal);
         assert_eq!(wait_for_outcomes(get(&to)), [Ok("host"); BLOCKS]);
-        assert!(to.bytes().await == content(1));
+        assert!(to.bytes() == content(1));
 
         // A job that is cancelled at any moment no longer writes to the memory.
-        for turn in 0..30 {
-            to.fill(2).await;
+        for turn in 0..12 {
+            to.fill(2);
             let job = get(&to).expect("every block has memory");
-            job.wait_until(Instant::now() + Duration::from_micros(turn * 100));
+            job.wait_until(Instant::now() + Duration::from_micros(turn * turn * 200));
             job.cancel();
-            let left = to.bytes().await;
+            let left = to.bytes();
             assert_eq!(
                 wait_for_outcomes(get(&from)),
                 [Ok("host"); BLOCKS],
                 "earlier transfers have finished"
             );
-            assert!(to.bytes().await == left, "turn {turn}");
+            assert!(to.bytes() == left, "turn {turn}");
         }
 
         let short = from.blocks().into_iter().map(|place| {

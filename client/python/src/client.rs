@@ -4,14 +4,19 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_client::{ClientConfig, PrefetchTarget, TENANT_URI_PREFIX, Tls, TraceParent, Urgency};
+use hearth_client::{
+    ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent, TransportKind,
+    Urgency,
+};
 use hearth_ffi::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
+use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::error::ClientError;
+use crate::gpu::{Gpu, GpuBlock};
 use crate::job::Job;
 use crate::kv_events::BlockNames;
 use crate::memory::{AccessMode, FloatType, MemoryRequirements, PythonMemory};
@@ -67,11 +72,12 @@ impl NativeClient {
 #[pymethods]
 impl NativeClient {
     #[new]
-    #[pyo3(signature = (seeds, namespace, tls_dir))]
+    #[pyo3(signature = (seeds, namespace, tls_dir, gpu=None))]
     fn new(
         seeds: Vec<String>,
         namespace: Option<&str>,
         tls_dir: Option<PathBuf>,
+        gpu: Option<&Gpu>,
     ) -> Result<Self, ClientError> {
         let mut config = ClientConfig::new(seeds);
         config.tls = tls_dir.as_deref().map(Tls::read).transpose()?;
@@ -82,7 +88,13 @@ impl NativeClient {
                  with a certificate for the URI {TENANT_URI_PREFIX}{name}"
             )));
         }
-        Ok(Self { jobs: Arc::new(JobClient::new(config)?), trace: None, parts: SegmentParts::default() })
+        if let Some(Gpu { gpu, memory }) = gpu {
+            gpu.check_process()?;
+            config.memory = memory.clone();
+        }
+        let jobs = Arc::new(JobClient::new(config)?);
+        gpu.iter().try_for_each(|gpu| jobs.attach(&gpu.gpu))?;
+        Ok(Self { jobs, trace: None, parts: SegmentParts::default() })
     }
 
     /// Returns a client with the same connections whose jobs belong to a trace. An invalid one is ignored.
@@ -107,6 +119,40 @@ impl NativeClient {
     /// Whether the store is unavailable, so that every block is a miss.
     fn is_unavailable(&self) -> bool {
         self.jobs.is_unavailable()
+    }
+
+    /// Sends `source` to a node and loads it into `target`. Returns the path, or `None` if no node has the transport.
+    fn probe_gpu(
+        &self,
+        py: Python<'_>,
+        transport: &str,
+        source: &GpuBlock,
+        target: &GpuBlock,
+        deadline_ms: u32,
+    ) -> Result<Option<&'static str>, ClientError> {
+        let unknown =
+            || ClientError::Request(format!("{transport:?} is not a transport; use shm, rdma or tcp"));
+        let probe = GpuProbe {
+            transport: TransportKind::ALL
+                .into_iter()
+                .find(|kind| kind.as_str() == transport)
+                .ok_or_else(unknown)?,
+            gpu: source.gpu.clone(),
+            source: source.list.clone(),
+            target: target.list.clone(),
+            timeout: Duration::from_millis(deadline_ms.into()),
+        };
+        match py.detach(|| self.jobs.probe_gpu(&probe))?.transpose() {
+            Ok(path) => Ok(path.map(|path| path.as_str())),
+            Err(error @ (ProbeError::Gpu(_) | ProbeError::Block(BlockStatus::Corrupt))) => {
+                Err(ClientError::Device(error.to_string()))
+            }
+            Err(error) => {
+                let causes =
+                    std::iter::successors(Some(&error as &dyn std::error::Error), |error| error.source());
+                Err(ClientError::Config(causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")))
+            }
+        }
     }
 
     /// Whether any node may need block names.

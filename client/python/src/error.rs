@@ -70,7 +70,9 @@ impl From<JobError> for ClientError {
 impl From<GpuError> for ClientError {
     fn from(error: GpuError) -> Self {
         match error {
-            GpuError::TooSmall { .. } | GpuError::TooLong { .. } => Self::Memory(error.to_string()),
+            GpuError::TooSmall { .. } | GpuError::TooLong { .. } | GpuError::PieceCount { .. } => {
+                Self::Memory(error.to_string())
+            }
             _ => Self::Device(error.to_string()),
         }
     }

@@ -9,11 +9,13 @@
 //! | `client.rs`, `kv_events.rs` | conversion of arguments, and submission of jobs |
 //! | `job.rs`, `block_results.rs` | jobs, completion queues and results |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
+//! | `gpu.rs` | GPUs, their paged caches, and snapshots of blocks |
 //! | `error.rs` | exceptions |
 
 mod block_results;
 mod client;
 mod error;
+mod gpu;
 mod job;
 mod kv_events;
 mod memory;
@@ -25,6 +27,8 @@ mod _hearth {
     use crate::block_results::BlockResults;
     #[pymodule_export]
     use crate::client::{NativeClient, layout_id};
+    #[pymodule_export]
+    use crate::gpu::{Gpu, GpuBlock, GpuCache, Snapshot, process_counters, socket_dir};
     #[pymodule_export]
     use crate::job::{CompletionQueue, Job};
 }

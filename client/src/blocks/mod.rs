@@ -12,5 +12,5 @@ pub use change::ChangeResult;
 pub use get::{GetOptions, GetResult, Hit, MissReason};
 pub use lookup::{Freshness, LookupResult, LookupSource, Replica};
 pub use prefetch::{PrefetchResult, PrefetchTarget};
-pub use probe::{ProbeError, ProbeOptions, TransportProbe, TransportSpeed};
+pub use probe::{GpuProbe, ProbeError, ProbeOptions, TransportProbe, TransportSpeed};
 pub use put::{NotStoredReason, PutBlock, PutOptions, PutResult};

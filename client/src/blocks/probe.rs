@@ -5,14 +5,15 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::future::join_all;
 use hearth_fabric::{
-    BlockBuf, ConnectError, Connection, GetItem, PutItem, Transport, TransportKind, socket_path,
+    BlockBuf, ConnectError, Connection, EngineBuf, GetItem, Gpu, GpuError, GpuPath, PutItem, ScatterList,
+    TransferMemory, Transport, TransportKind, socket_path,
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{BlockKey, Incarnation, NodeId, Priority, Retention, Urgency, v1};
 
 use crate::error::DiscoveryError;
-use crate::nodes::{connection_options, parse_addresses};
+use crate::nodes::{TransferSpec, connection_options, parse_addresses};
 use crate::rpc::ClientState;
 
 /// Number of requests that a probe sends to measure the round-trip time. The result is their median latency.
@@ -71,6 +72,24 @@ pub enum ProbeError {
     /// A put or a get of a block failed.
     #[error("a block transfer failed: {0:?}")]
     Block(BlockStatus),
+    /// The GPU failed.
+    #[error(transparent)]
+    Gpu(#[from] GpuError),
+}
+
+/// A block that is sent from a GPU to a node and back.
+#[derive(Debug, Clone)]
+pub struct GpuProbe {
+    /// The transport to use.
+    pub transport: TransportKind,
+    /// The GPU with both blocks.
+    pub gpu: Gpu,
+    /// The memory that is sent. The engine must have written it.
+    pub source: ScatterList,
+    /// Memory of the same length that receives the block.
+    pub target: ScatterList,
+    /// Time limit for each connection.
+    pub timeout: Duration,
 }
 
 impl ClientState {
@@ -90,6 +109,43 @@ impl ClientState {
             }
         }
         Ok(probes)
+    }
+
+    pub(crate) async fn probe_gpu(
+        &self,
+        probe: &GpuProbe,
+    ) -> Result<Option<Result<GpuPath, ProbeError>>, DiscoveryError> {
+        let nodes = self.nodes().await?.nodes;
+        for peer in self.topology.write_targets(0) {
+            let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
+            let mut result = None;
+            for (transport, address) in
+                transports_of(node).filter(|(transport, _)| *transport == probe.transport)
+            {
+                result = match self.connect_to(node, transport, address, probe.timeout).await {
+                    Some(Ok(connection)) => {
+                        // The connection that later calls use keeps the node's arena pinned.
+                        peer.connection(
+                            &self.config,
+                            TransferSpec::default(),
+                            Instant::now() + probe.timeout,
+                        )
+                        .await;
+                        match round_trip(&connection, &self.config.memory, probe).await {
+                            Ok(path) => Some(Ok(path)),
+                            failed => return Ok(Some(failed)),
+                        }
+                    }
+                    // This host need not reach every device of the node.
+                    Some(Err(error)) => result.or(Some(Err(error))),
+                    None => result,
+                };
+            }
+            if result.is_some() {
+                return Ok(result);
+            }
+        }
+        Ok(None)
     }
 
     pub(crate) async fn check_transports(
@@ -210,6 +266,35 @@ async fn measure(connection: &Connection, options: ProbeOptions) -> Result<Trans
     // A block that is not removed here has the lowest priority and is evicted soon.
     let _ = connection.remove(keys.clone(), deadline + options.timeout).await;
     speed
+}
+
+/// Stores the source of a probe and loads it into the target. Returns the path on which it has arrived.
+async fn round_trip(
+    connection: &Connection,
+    memory: &TransferMemory,
+    probe: &GpuProbe,
+) -> Result<GpuPath, ProbeError> {
+    let GpuProbe { gpu, source, target, timeout, .. } = probe;
+    let (key, deadline) = (random_key(), Instant::now() + *timeout);
+    let staged = memory.staging_buf(source.len()).ok_or(GpuError::Busy)?;
+    let snapshot = gpu.snapshot(vec![(source.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
+    let (payload, crc32) = snapshot.into_payload().await?;
+    let item = PutItem { crc32: Some(crc32), ..PutItem::new(key, payload) };
+    let before = GpuPath::ALL.map(|path| (path, gpu.paths().loaded_bytes(path)));
+    let moved = async {
+        let stored = connection.put(vec![item], deadline).next().await;
+        stored.expect("every block completes").result.map_err(ProbeError::Block)?;
+        let buf = EngineBuf::on_gpu(gpu, target.clone())?;
+        let items = vec![GetItem { key, buffer: BlockBuf::of_engine(&buf) }];
+        let got = connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
+        got.expect("every block completes").result.map_err(ProbeError::Block)
+    };
+    let moved = moved.await;
+    // A block that is not removed here is evicted in time.
+    let _ = connection.remove(vec![key], deadline).await;
+    moved?;
+    let used = before.into_iter().find(|(path, bytes)| gpu.paths().loaded_bytes(*path) > *bytes);
+    Ok(used.expect("an intact block is counted").0)
 }
 
 fn random_key() -> BlockKey {

@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, Locality, Transport, TransportKind, socket_path,
+    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
 };
 use hearth_proto::NodeId;
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
@@ -14,7 +14,7 @@ use tonic::transport::Channel;
 use super::connections::{ConnectionLease, ConnectionPool, TransferSpec, TransportEndpoint};
 use super::rdma::Rails;
 use super::speed::NodeSpeed;
-use crate::config::{ClientConfig, RdmaDevices};
+use crate::config::ClientConfig;
 use crate::health::{CallOutcome, LateBlock, LateBlocks, NodeBreaker, had_time_to_answer};
 
 /// Time limit of one connection attempt, within the caller's deadline.
@@ -328,7 +328,11 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
 
 /// The options of all connections to nodes.
 pub(crate) fn connection_options(config: &ClientConfig) -> ConnectionOptions {
-    ConnectionOptions { cluster: config.cluster, ..ConnectionOptions::default() }
+    ConnectionOptions {
+        cluster: config.cluster,
+        memory: config.memory.clone(),
+        ..ConnectionOptions::default()
+    }
 }
 
 fn lock<T>(state: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {

@@ -6,11 +6,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use hearth_fabric::RdmaDevices;
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 use hearth_tls::Tls;
 
 use super::name_pauses::NamePauses;
-use crate::config::{ClientConfig, RdmaDevices};
+use crate::config::ClientConfig;
 use crate::error::DiscoveryError;
 use crate::nodes::{ControlPeer, Topology, TransferLog};
 

@@ -8,13 +8,14 @@ use std::ptr::NonNull;
 use std::slice;
 
 use bytes::Bytes;
-use hearth_client::{DeviceMemory, EngineBuf, Gpu, ScatterList};
+use hearth_client::{DeviceMemory, EngineBuf, Gpu, ScatterList, Snapshot};
 use hearth_ffi::{BlockMemory, JobClient, Payload, PayloadLease};
 use pyo3::buffer::PyUntypedBuffer;
 use pyo3::prelude::*;
 use pyo3::types::{PyList, PyMemoryView, PyTuple};
 
 use crate::error::ClientError;
+use crate::gpu::{self, GpuBlock};
 
 /// The access that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -199,6 +200,7 @@ pub(crate) struct PythonMemory {
 enum BlockPieces {
     Host(Vec<HostMemory>),
     Gpu(Gpu, ScatterList),
+    Snapshot(Snapshot),
 }
 
 impl PythonMemory {
@@ -208,6 +210,17 @@ impl PythonMemory {
         requirements: MemoryRequirements,
         jobs: &JobClient<Self>,
     ) -> Result<Self, ClientError> {
+        if let Ok(block) = object.cast::<GpuBlock>() {
+            let GpuBlock { gpu, list } = block.get();
+            jobs.attach(gpu)?;
+            return Ok(Self { len: list.len(), memory: BlockPieces::Gpu(gpu.clone(), list.clone()) });
+        }
+        if let Ok(snapshot) = object.cast::<gpu::Snapshot>() {
+            let taken = (requirements.access == AccessMode::Read).then(|| snapshot.get().take()).flatten();
+            let taken = taken
+                .ok_or_else(|| ClientError::Memory("a snapshot is the buffer of a single put".into()))?;
+            return Ok(Self { len: taken.block_bytes(), memory: BlockPieces::Snapshot(taken) });
+        }
         let parts: Vec<_> = if let Ok(list) = object.cast::<PyList>() {
             list.iter().collect()
         } else if let Ok(tuple) = object.cast::<PyTuple>() {
@@ -234,6 +247,7 @@ impl PythonMemory {
             }
             Some((gpu, memories)) if pieces.is_empty() => {
                 let list = ScatterList::new(memories)?;
+                gpu.check(&list)?;
                 Ok(Self { len: list.len(), memory: BlockPieces::Gpu(gpu, list) })
             }
             Some(_) => Err(ClientError::Memory(
@@ -250,7 +264,7 @@ impl BlockMemory for PythonMemory {
 
     fn gpu(&self) -> Option<&Gpu> {
         match &self.memory {
-            BlockPieces::Host(_) => None,
+            BlockPieces::Host(_) | BlockPieces::Snapshot(_) => None,
             BlockPieces::Gpu(gpu, _) => Some(gpu),
         }
     }
@@ -259,6 +273,7 @@ impl BlockMemory for PythonMemory {
         match &self.memory {
             BlockPieces::Host(pieces) => pieces.len() > 1,
             BlockPieces::Gpu(..) => true,
+            BlockPieces::Snapshot(_) => false,
         }
     }
 
@@ -269,8 +284,10 @@ impl BlockMemory for PythonMemory {
             // buffer first. The memory was checked for write access, and the documentation forbids Python
             // code to use it until then.
             BlockPieces::Host(pieces) => unsafe { EngineBuf::new(pieces.iter().map(piece).collect()) },
-            BlockPieces::Gpu(gpu, list) => EngineBuf::on_gpu(gpu, list.clone())
-                .expect("the memory is on the GPU that it was created with"),
+            BlockPieces::Gpu(gpu, list) => {
+                EngineBuf::on_gpu(gpu, list.clone()).expect("the memory was checked when it was created")
+            }
+            BlockPieces::Snapshot(_) => unreachable!("a get accepts no snapshot"),
         }
     }
 
@@ -284,6 +301,7 @@ impl BlockMemory for PythonMemory {
                 }
             }),
             BlockPieces::Gpu(gpu, list) => Payload::Gpu(gpu, list),
+            BlockPieces::Snapshot(snapshot) => Payload::Snapshot(snapshot),
         })
     }
 }

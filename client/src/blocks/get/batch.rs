@@ -5,14 +5,11 @@ use std::sync::Arc;
 
 use hearth_fabric::{BlockBuf, Locality};
 use hearth_proto::frame::BlockStatus;
-use hearth_proto::limits::CLIENT_RECEIVE_BYTES_MAX;
 use hearth_proto::{Incarnation, NodeId};
 
-use super::{GetResult, MissReason, PORTIONS_IN_FLIGHT};
+use super::{GetResult, MissReason};
 use crate::blocks::lookup::Replica;
 use crate::nodes::{DataPeer, TransferSpec, distribute};
-
-const PORTION_BYTES: usize = CLIENT_RECEIVE_BYTES_MAX / PORTIONS_IN_FLIGHT;
 
 /// A block that a get has not received yet.
 pub(super) struct PendingBlock {
@@ -75,7 +72,7 @@ impl Batch {
 
     pub(super) fn transfer_spec(&self) -> TransferSpec {
         let bytes = self.pending.iter().map(|block| block.capacity as u64).sum();
-        let first = || self.pending.first().and_then(|block| block.buffer.as_ref());
+        let first = || self.pending.first().and_then(PendingBlock::any_buffer);
         self.peer.transfer_spec(bytes, || first().map_or_else(Locality::default, Locality::of_buffer))
     }
 
@@ -98,9 +95,10 @@ impl Batch {
     }
 
     /// Splits the batch into portions that are requested a few at a time. Over RDMA, a portion is limited by
-    /// the receive memory for blocks whose buffers have none.
+    /// the registered memory that its blocks pass through.
     pub(super) fn portions(mut self) -> impl Iterator<Item = Self> {
-        let receive_bytes_max = if self.peer.uses_rdma() { PORTION_BYTES } else { usize::MAX };
+        let first = self.pending.first().and_then(PendingBlock::any_buffer).filter(|_| self.peer.uses_rdma());
+        let receive_bytes_max = first.map_or(usize::MAX, BlockBuf::rdma_request_bytes_max);
         portions(std::mem::take(&mut self.pending), receive_bytes_max)
             .into_iter()
             .map(move |part| self.with_blocks(part))
@@ -112,8 +110,7 @@ fn portions(pending: Vec<PendingBlock>, receive_bytes_max: usize) -> Vec<Vec<Pen
     let mut portions = vec![Vec::new()];
     let mut bytes = 0;
     for block in pending {
-        let buffer = block.buffer.as_ref().or(block.spare_buffer.as_ref());
-        let receive_bytes = buffer.map_or(0, BlockBuf::rdma_buffer_bytes);
+        let receive_bytes = block.any_buffer().map_or(block.capacity, BlockBuf::rdma_slot_bytes);
         if bytes > 0 && bytes + receive_bytes > receive_bytes_max {
             portions.push(Vec::new());
             bytes = 0;
@@ -137,6 +134,11 @@ impl PendingBlock {
             is_stale: false,
             has_left: false,
         }
+    }
+
+    /// Returns a buffer with the block's destination.
+    fn any_buffer(&self) -> Option<&BlockBuf> {
+        self.buffer.as_ref().or(self.spare_buffer.as_ref())
     }
 
     pub(super) fn take_buffer(&mut self) -> BlockBuf {
@@ -206,14 +208,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_without_memory_are_fetched_in_portions() {
+    fn blocks_of_known_length_are_fetched_in_portions() {
         let sizes = |buffer: fn() -> BlockBuf| {
             let pending = (0..7).map(|index| PendingBlock::new(index, buffer())).collect();
             portions(pending, 250).iter().map(Vec::len).collect::<Vec<_>>()
         };
         assert_eq!(sizes(|| BlockBuf::in_place().with_len_max(100)), [2, 2, 2, 1]);
         assert_eq!(sizes(|| BlockBuf::in_place().with_len_max(300)), [1; 7]);
-        assert_eq!(sizes(|| BlockBuf::with_capacity(100)), [7], "every buffer has its own memory");
+        assert_eq!(sizes(|| BlockBuf::with_capacity(100)), [2, 2, 2, 1]);
         assert_eq!(sizes(BlockBuf::in_place), [7], "the block length is unknown");
     }
 }

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::{self, FuturesUnordered};
 use hearth_fabric::{BlockBuf, GetItem, Transport, TransportKind};
+use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::BLOCK_BYTES_MAX;
 use hearth_proto::{BlockKey, NodeId, Tier, TraceParent, Urgency};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -253,14 +254,22 @@ impl ClientState {
             .filter(|block| block.capacity < BLOCK_BYTES_MAX)
             .map(|block| block.capacity as u64)
             .sum();
-        let mut transfer = self.transfer_log.begin(capacity_bytes, transport);
         let ask = |block: &mut PendingBlock| {
             // The reason if the node sends no status for the block.
             block.reason = MissReason::Deadline;
             GetItem { key: keys[block.index], buffer: block.take_buffer() }
         };
+        let mut items: Vec<_> = pending.iter_mut().map(ask).collect();
+        // The wait is for the blocks of other gets, so it does not count against this node.
+        if tokio::time::timeout_at(until.into(), connection.reserve(&mut items)).await.is_err() {
+            for (block, item) in pending.iter_mut().zip(items) {
+                block.record_failure(BlockStatus::DeadlineExceeded, item.buffer);
+                block.keep_last_resort(peer.node, incarnation);
+            }
+            return pending;
+        }
+        let mut transfer = self.transfer_log.begin(capacity_bytes, transport);
         let mut measured = MeasuredTransfer::begin(&peer, &pending);
-        let items = pending.iter_mut().map(ask).collect();
         let started = Instant::now();
         let mut completions = connection.with_trace(trace).get(items, incarnation, urgency, until);
         let mut outcome = CallOutcome::Timeout;

@@ -1,0 +1,204 @@
+//! The Python classes of the GPU transport: `Gpu`, `GpuCache`, `GpuBlock` and `Snapshot`.
+#![allow(unsafe_code)] // Trusts the engine's addresses and streams.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use hearth_client::{
+    GpuError, GpuPath, PageRun, PagedCache, ProcessCounters, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
+};
+use hearth_proto::limits::STAGING_BYTES;
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+
+use crate::error::ClientError;
+
+/// A CUDA GPU with the memory that its blocks pass through: a ring on the GPU, and pinned staging memory on the host.
+///
+/// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it
+/// to its clients. A block may take a quarter of `ring_bytes`. Raises `DeviceError` with the cause and the fix.
+#[pyclass(frozen, module = "hearth")]
+pub(crate) struct Gpu {
+    pub(crate) gpu: hearth_client::Gpu,
+    pub(crate) memory: TransferMemory,
+}
+
+#[pymethods]
+impl Gpu {
+    #[new]
+    #[pyo3(signature = (ordinal, *, ring_bytes=RING_BYTES_DEFAULT, staging_bytes=STAGING_BYTES))]
+    fn new(
+        py: Python<'_>,
+        ordinal: u32,
+        ring_bytes: usize,
+        staging_bytes: usize,
+    ) -> Result<Self, ClientError> {
+        py.detach(|| {
+            let (gpu, memory) =
+                (hearth_client::Gpu::open(ordinal, ring_bytes)?, TransferMemory::new(staging_bytes));
+            memory.attach(&gpu);
+            Ok(Self { gpu, memory })
+        })
+    }
+
+    /// Starts to copy blocks to staging memory, after the earlier work in `stream`, which is a `cudaStream_t` of this GPU.
+    /// Later work in that stream may overwrite the blocks. Pass each result to one put.
+    ///
+    /// The result ends before the first block for which no memory is free.
+    fn snapshot(&self, blocks: Vec<Bound<'_, GpuBlock>>, stream: u64) -> Result<Vec<Snapshot>, ClientError> {
+        let lists = blocks.iter().map(|block| block.get().list.clone());
+        let staged = lists.map_while(|list| self.memory.staging_buf(list.len()).map(|staged| (list, staged)));
+        // SAFETY: the caller guarantees a stream of this GPU.
+        let snapshots = unsafe { self.gpu.snapshot_in_stream(staged.collect(), stream) }?;
+        Ok(snapshots.into_iter().map(|snapshot| Snapshot(Mutex::new(Some(snapshot)))).collect())
+    }
+
+    /// Makes later gets and puts of a `GpuBlock` wait for the work in `stream` so far.
+    fn wait_for_stream(&self, stream: u64) -> Result<(), ClientError> {
+        // SAFETY: the caller guarantees a stream of this GPU.
+        Ok(unsafe { self.gpu.wait_for_stream(stream) }?)
+    }
+
+    /// Returns the bytes of a block and their crc32, as the kernel of a save reads and computes them.
+    fn read<'py>(
+        &self,
+        py: Python<'py>,
+        block: &GpuBlock,
+    ) -> Result<(Bound<'py, PyBytes>, u32), ClientError> {
+        let staged = self.memory.staging_buf(block.list.len()).ok_or(GpuError::Busy)?;
+        let snapshot = self.gpu.snapshot(vec![(block.list.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
+        let (bytes, crc32) = py.detach(|| futures::executor::block_on(snapshot.into_payload()))?;
+        Ok((PyBytes::new(py, &bytes), crc32))
+    }
+
+    /// Places bytes in a block as the kernel of a load does, and returns the crc32 that it has computed.
+    fn write(&self, py: Python<'_>, block: &GpuBlock, content: &[u8]) -> Result<u32, ClientError> {
+        let placed = self.gpu.place(content.to_vec(), block.list.clone());
+        Ok(py.detach(|| futures::executor::block_on(placed))?)
+    }
+
+    /// Waits for at most `timeout` seconds until the memory of the connected nodes on this host is pinned, and returns
+    /// whether it is. Raises `DeviceError` if the driver has refused to pin memory.
+    fn wait_until_pinned(&self, py: Python<'_>, timeout: u64) -> Result<bool, ClientError> {
+        self.gpu.check_process()?;
+        let deadline = Instant::now() + Duration::from_secs(timeout.min(u32::MAX.into()));
+        Ok(py.detach(|| self.memory.wait_until_pinned(deadline))?)
+    }
+
+    /// Makes all later RDMA transfers pass through staging memory.
+    fn disable_gpudirect(&self, reason: &str) {
+        self.gpu.paths().disable_gpudirect(reason);
+    }
+
+    /// Why RDMA devices do not write into this GPU, and how to fix that; `None` if nothing is known against it.
+    #[getter]
+    fn gpudirect_problem(&self) -> Option<&str> {
+        self.gpu.paths().gpudirect_problem()
+    }
+
+    /// The bytes that have arrived intact, by their path: `shm`, `gpudirect`, `rdma_host` and `tcp`.
+    #[getter]
+    fn loaded_bytes(&self) -> BTreeMap<&'static str, u64> {
+        GpuPath::ALL.map(|path| (path.as_str(), self.gpu.paths().loaded_bytes(path))).into()
+    }
+}
+
+/// The KV cache of an engine on a GPU, which is described once. The memory of a block then follows from page numbers.
+///
+/// `allocations` has the address, the length in bytes and the owner of each allocation, which the cache keeps alive. `runs`
+/// are the contiguous pieces of one of the engine's blocks, in their order: the index of the allocation, the position of the
+/// page's number among the `columns` numbers of that block, the offset for page 0, the distance between two pages, and the
+/// length, all in bytes. The page `null_page` is never written, and is saved as zeros.
+#[pyclass(frozen, module = "hearth")]
+pub(crate) struct GpuCache {
+    gpu: hearth_client::Gpu,
+    cache: PagedCache,
+}
+
+#[pymethods]
+impl GpuCache {
+    #[new]
+    #[pyo3(signature = (gpu, allocations, runs, *, columns=1, null_page=None))]
+    fn new(
+        gpu: &Gpu,
+        allocations: Vec<(u64, usize, Py<PyAny>)>,
+        runs: Vec<[usize; 5]>,
+        columns: usize,
+        null_page: Option<u32>,
+    ) -> Result<Self, ClientError> {
+        if runs.is_empty()
+            || runs
+                .iter()
+                .any(|[allocation, column, ..]| *allocation >= allocations.len() || *column >= columns)
+        {
+            return Err(ClientError::Memory(
+                "a cache needs runs, each with an existing allocation and column".into(),
+            ));
+        }
+        // SAFETY: the caller guarantees that the owner keeps the memory allocated.
+        let adopt = |(address, len, owner)| unsafe { gpu.gpu.adopt(address, len, owner) };
+        let allocations = allocations.into_iter().map(adopt).collect::<Result<_, _>>()?;
+        let run = |[allocation, column, offset, stride, len]: [usize; 5]| PageRun {
+            allocation,
+            column,
+            offset,
+            stride,
+            len,
+        };
+        let cache = PagedCache::new(allocations, runs.into_iter().map(run).collect(), columns, null_page)?;
+        Ok(Self { gpu: gpu.gpu.clone(), cache })
+    }
+
+    /// Returns the buffers of `count` stored blocks, each of which consists of equally many of the engine's blocks. `pages`
+    /// has the page numbers of those, one block after the other.
+    fn blocks(&self, py: Python<'_>, pages: Vec<u32>, count: usize) -> Result<Vec<GpuBlock>, ClientError> {
+        let numbers_per_row = count.saturating_mul(self.cache.column_count());
+        if pages.is_empty() || !pages.len().is_multiple_of(numbers_per_row) {
+            let text = format!(
+                "{} page numbers are no multiple of {numbers_per_row}, one for each column of each block",
+                pages.len()
+            );
+            return Err(ClientError::Request(text));
+        }
+        let block = |pages| {
+            let list = self.cache.block(pages)?;
+            self.gpu.check(&list)?;
+            Ok(GpuBlock { gpu: self.gpu.clone(), list })
+        };
+        py.detach(|| pages.chunks(pages.len() / count).map(block).collect())
+    }
+}
+
+/// The memory of one block in a `GpuCache`, as a buffer for gets and puts. They do not wait for the engine's work on the
+/// GPU, unless `Gpu.wait_for_stream` was called before.
+#[pyclass(frozen, module = "hearth")]
+pub(crate) struct GpuBlock {
+    pub(crate) gpu: hearth_client::Gpu,
+    pub(crate) list: ScatterList,
+}
+
+/// The bytes of a block at one point of a stream, as a buffer for one put. They occupy staging memory until the put has
+/// ended, or until this is deleted.
+#[pyclass(frozen, module = "hearth")]
+pub(crate) struct Snapshot(Mutex<Option<hearth_client::Snapshot>>);
+
+impl Snapshot {
+    pub(crate) fn take(&self) -> Option<hearth_client::Snapshot> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// Returns totals of this process: `cpu_bytes`, the payload bytes that a CPU has copied or checksummed, and
+/// `registrations`, the calls that have registered memory with an RDMA device or a GPU.
+#[pyfunction]
+pub(crate) fn process_counters() -> BTreeMap<&'static str, u64> {
+    let ProcessCounters { cpu_bytes, registrations } = ProcessCounters::read();
+    [("cpu_bytes", cpu_bytes), ("registrations", registrations)].into()
+}
+
+/// Returns the folder with the sockets of the nodes on this host, if there is one.
+#[pyfunction]
+pub(crate) fn socket_dir() -> Option<std::path::PathBuf> {
+    hearth_client::default_socket_dir()
+}
