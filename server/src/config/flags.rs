@@ -56,6 +56,10 @@ pub(super) struct Settings {
     /// selects all RDMA devices. `off` disables it. Default: off.
     #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
     pub(super) rdma_listen: Option<String>,
+    /// Declares that only hosts which may read all blocks can reach the RDMA network. RDMA has no TLS, so a node
+    /// with --tls-dir uses it only with this flag.
+    #[arg(long, env = "HEARTH_RDMA_TRUSTED", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub(super) rdma_trusted: Option<bool>,
     /// Address for Redis clients (GET, SET and similar commands). It uses TLS if --tls-dir is set. `off`
     /// disables it. Default: off.
     #[arg(long, env = "HEARTH_RESP_LISTEN", value_name = "IP:PORT")]
@@ -197,6 +201,7 @@ impl Settings {
             listen: self.listen.or(fallback.listen),
             data_listen: self.data_listen.or(fallback.data_listen),
             rdma_listen: self.rdma_listen.or(fallback.rdma_listen),
+            rdma_trusted: self.rdma_trusted.or(fallback.rdma_trusted),
             resp_listen: self.resp_listen.or(fallback.resp_listen),
             resp_password_file: self.resp_password_file.or(fallback.resp_password_file),
             kv_events_listen: self.kv_events_listen.or(fallback.kv_events_listen),

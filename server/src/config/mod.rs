@@ -59,6 +59,8 @@ pub struct Config {
     pub data_listen: SocketAddr,
     /// Addresses of the block service over RDMA, one for each device that the node advertises.
     pub rdma_listen: Vec<SocketAddr>,
+    /// Whether the operator has declared the RDMA network trusted, so that a node with TLS uses it.
+    pub rdma_trusted: bool,
     /// Address for Redis clients, if enabled.
     pub resp_listen: Option<SocketAddr>,
     /// File with the password for Redis clients.
@@ -160,7 +162,7 @@ pub enum ConfigError {
     /// A listener is reachable from other machines without TLS.
     #[error(
         "{setting} {address} is reachable from other machines without TLS: anyone could read and write every \
-         block. Set --tls-dir (RDMA and KV events do not support it), bind to 127.0.0.1, or accept the risk with \
+         block. Set --tls-dir (KV events do not support it), bind to 127.0.0.1, or accept the risk with \
          --insecure"
     )]
     Exposed {
@@ -202,6 +204,7 @@ impl Config {
             listen: parse_address("--listen", s.listen, "127.0.0.1:7400")?,
             data_listen: parse_address("--data-listen", s.data_listen, "127.0.0.1:7401")?,
             rdma_listen: parse_rdma_addresses(s.rdma_listen)?,
+            rdma_trusted: s.rdma_trusted.unwrap_or(false),
             resp_listen: parse_optional_address("--resp-listen", s.resp_listen)?,
             resp_password_file: s.resp_password_file,
             kv_events_listen: parse_optional_address("--kv-events-listen", s.kv_events_listen)?,
@@ -302,17 +305,23 @@ impl Config {
         }
     }
 
-    /// Listeners that other machines can reach without authentication. RDMA and KV events have no TLS.
+    /// Listeners that other machines can reach without authentication. KV events have no TLS.
     fn exposed_listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
-        let rdma = self.rdma_listen.iter().map(|address| ("--rdma-listen", *address));
+        let rdma =
+            self.rdma_listen.iter().filter(|_| !self.rdma_trusted).map(|address| ("--rdma-listen", *address));
         let resp = self.resp_listen.map(|address| ("--resp-listen", address));
         [("--listen", self.listen), ("--data-listen", self.data_listen), ("--http-listen", self.http_listen)]
             .into_iter()
             .chain(resp)
-            .filter(|_| self.tls_dir.is_none())
             .chain(rdma)
+            .filter(|_| self.tls_dir.is_none())
             .chain(self.kv_events_listen.map(|address| ("--kv-events-listen", address)))
             .filter(|(_, address)| !address.ip().is_loopback())
+    }
+
+    /// Whether the node has RDMA addresses, but keeps to TLS because their network is not declared trusted.
+    pub fn is_rdma_untrusted(&self) -> bool {
+        !self.rdma_listen.is_empty() && self.tls_dir.is_some() && !self.rdma_trusted
     }
 
     /// Whether other machines can reach a listener without authentication.
@@ -391,6 +400,7 @@ impl Config {
         ] {
             table.insert(name.into(), i64::try_from(duration).unwrap_or(i64::MAX).into());
         }
+        table.insert("rdma_trusted".into(), self.rdma_trusted.into());
         table.insert("insecure".into(), self.insecure.into());
         table.to_string()
     }
@@ -438,7 +448,10 @@ mod tests {
         assert!(resolve(&["--data-listen", "0.0.0.0:1", "--insecure"]).expect("accepted").is_exposed());
         assert!(!resolve(&["--data-listen", "0.0.0.0:1", "--tls-dir", "d"]).expect("accepted").is_exposed());
         let rdma = ["--rdma-listen", "10.0.0.5:7403", "--tls-dir", "d"];
-        let error = resolve(&rdma).expect_err("must be refused");
+        assert!(resolve(&rdma).expect("accepted").is_rdma_untrusted());
+        assert!(resolve(&[&rdma[..], &["--insecure"]].concat()).expect("accepted").is_rdma_untrusted());
+        assert!(!resolve(&[&rdma[..], &["--rdma-trusted"]].concat()).expect("accepted").is_rdma_untrusted());
+        let error = resolve(&rdma[..2]).expect_err("must be refused");
         assert!(matches!(error, ConfigError::Exposed { setting: "--rdma-listen", .. }), "{error}");
         let resp = ["--resp-listen", "0.0.0.0:6379"];
         let error = resolve(&resp).expect_err("must be refused");

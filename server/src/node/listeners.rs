@@ -1,16 +1,18 @@
 //! Listening sockets of a node, and the addresses that the node advertises for them.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::ops::Range;
 use std::path::Path;
 use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::RdmaListener;
+use hearth_fabric::{RdmaDevices, RdmaListener, TransferMemory, VerbsError};
 use tokio::net::TcpListener;
 
 use super::data_plane::DataPlane;
 use super::{Endpoints, NodeError};
 use crate::config::Config;
+use crate::peers::OwnRails;
 use crate::redis::Password;
 
 /// Timeout of resolving a seed.
@@ -68,11 +70,45 @@ impl Listeners {
             probes,
             blocks: BlockListeners {
                 data: bind("--data-listen", config.data_listen).await?,
-                rdma: bind_rdma(data_plane, &config.rdma_listen),
+                rdma: bind_rdma(data_plane, config),
                 redis,
                 events,
             },
         })
+    }
+
+    /// Registers the arena with the advertised RDMA devices, for clients and for copies to other nodes. If a device cannot
+    /// register it, the node uses TCP alone and removes the devices from `addresses`.
+    pub(crate) async fn register_rdma(
+        &mut self,
+        data_plane: &DataPlane,
+        arena: Range<usize>,
+        addresses: &mut NodeAddresses,
+    ) -> Option<OwnRails> {
+        let (listener, advertised) = (self.blocks.rdma.take()?, addresses.rdma.take()?);
+        let register = move || {
+            let (memory, mut devices) = (TransferMemory::of_arena(arena.clone()), Vec::new());
+            for address in advertised.split(',').flat_map(ToSocketAddrs::to_socket_addrs).flatten() {
+                match listener
+                    .register_arena(address, arena.clone())
+                    .and_then(|()| memory.register_rdma(address))
+                {
+                    Ok(()) => devices.push(address.ip()),
+                    Err(error @ VerbsError::Registration { .. }) => {
+                        tracing::warn!(%error, %address, "blocks use TCP instead of RDMA");
+                        return None;
+                    }
+                    // With a wildcard, the advertised address need not belong to a device of this host.
+                    Err(error) => tracing::debug!(%error, %address, "no RDMA device has this address"),
+                }
+            }
+            let devices =
+                if devices.is_empty() { RdmaDevices::Auto } else { RdmaDevices::Addresses(devices) };
+            Some((listener, advertised, OwnRails { memory, devices }))
+        };
+        let (listener, advertised, own_rails) = data_plane.handle().spawn_blocking(register).await.ok()??;
+        (self.blocks.rdma, addresses.rdma) = (Some(listener), Some(advertised));
+        Some(own_rails)
     }
 
     pub(crate) fn endpoints(&self) -> Result<Endpoints, NodeError> {
@@ -112,9 +148,16 @@ fn read_password(path: &Path) -> Result<Password, NodeError> {
 }
 
 /// Listens on each address where RDMA is available, and logs a warning for the others.
-fn bind_rdma(data_plane: &DataPlane, addresses: &[SocketAddr]) -> Option<RdmaListener> {
+fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
+    if config.is_rdma_untrusted() {
+        tracing::warn!(
+            "--rdma-listen is ignored, because RDMA has no TLS: blocks use TLS instead. Set --rdma-trusted if only \
+             hosts that may read all blocks can reach the RDMA network"
+        );
+        return None;
+    }
     let mut listener = None;
-    for address in addresses {
+    for address in &config.rdma_listen {
         if let Err(error) = data_plane.listen_rdma(&mut listener, *address) {
             tracing::warn!(
                 error = &error as &dyn std::error::Error, %address,

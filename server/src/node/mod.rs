@@ -45,6 +45,7 @@ use crate::callers::{AccessControl, OwnHosts};
 use crate::config::{Config, SettingsFile};
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
+use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
 use crate::replication::{NewBlocks, ReplicationCounters};
@@ -168,6 +169,7 @@ struct ReplicationParts {
     new_blocks: Arc<NewBlocks>,
     counters: Arc<ReplicationCounters>,
     pool: Arc<Pool>,
+    own_rails: Option<OwnRails>,
     grace: Duration,
 }
 
@@ -234,7 +236,7 @@ impl Node {
             ThreadPool::start("hearth-http", Some(1)).map_err(|error| listener_failed("HTTP", &error))?;
         let mut listeners = Listeners::bind(&config, &data_plane).await?;
         let endpoints = listeners.endpoints()?;
-        let addresses = listeners.addresses(&config, &endpoints).await?;
+        let mut addresses = listeners.addresses(&config, &endpoints).await?;
         let health = Arc::new(NodeHealth::default());
         let mut tasks = JoinSet::new();
         let routing = Routing::new(config.router_memory_bytes, router_threads.handle().clone(), stop.clone());
@@ -269,6 +271,7 @@ impl Node {
         let mut data_dir =
             DataDir::open(&config.data_dir, name, &default_name, config.cluster_id, keys.as_ref())?;
         let store = open_store(&config, &data_dir).await?;
+        let own_rails = listeners.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
         let (tls_files, control) = (tls.as_ref(), &mut listeners.control);
         let found =
             membership::resolve(&config, &mut data_dir, &addresses, tls_files, control, &health, &access)
@@ -320,7 +323,9 @@ impl Node {
                 config.zone.clone(),
                 config.move_bytes_per_second,
                 data_plane.handle().clone(),
+                own_rails.clone(),
             ),
+            own_rails,
             grace: Duration::from_millis(config.repair_grace_ms),
         };
         let pool = Arc::downgrade(&replication.pool);

@@ -1,7 +1,7 @@
 //! Startup of the services of a node (gRPC, blocks, HTTP, Redis and KV events) and of its background tasks.
 
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use axum::middleware;
 use hearth_cluster::Member;
@@ -45,6 +45,8 @@ const HTTP_REQUEST_BYTES_MAX: usize = 256 << 20;
 /// Connections of the listener for health probes, and the memory for their requests.
 const PROBE_CONNECTIONS_MAX: usize = 256;
 const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
+/// Interval at which the node releases RDMA devices that were removed from its host.
+const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
     /// Starts the gRPC, block and Redis services and the background tasks.
@@ -83,7 +85,11 @@ impl Node {
             .add_service(RetentionServer::new(RetentionService {
                 cluster: self.cluster.clone(),
                 store: self.store.clone(),
-                prefetcher: Prefetcher::new(self.cluster.clone(), self.store.clone()),
+                prefetcher: Prefetcher::new(
+                    self.cluster.clone(),
+                    self.store.clone(),
+                    self.replication.own_rails.clone(),
+                ),
             }))
             .add_service(AnnounceServer::new(announced.clone()))
             .add_service(EventsServer::new(EventsService(events)))
@@ -248,8 +254,17 @@ impl Node {
             store: self.store.clone(),
             new_blocks: Arc::clone(&self.replication.new_blocks),
             counters: Arc::clone(&self.replication.counters),
+            own_rails: self.replication.own_rails.clone(),
             grace: self.replication.grace,
         });
+        if let Some(own_rails) = self.replication.own_rails.clone() {
+            self.spawn_optional("a removed RDMA device may not return", async move {
+                loop {
+                    tokio::time::sleep(DEVICE_CHECK_INTERVAL).await;
+                    own_rails.memory.release_removed_devices();
+                }
+            });
+        }
         self.spawn_optional("replication failed: this node makes no further replicas", replicator.run());
         let pool = Arc::clone(&self.replication.pool).run();
         self.spawn_optional(

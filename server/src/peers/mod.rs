@@ -5,4 +5,4 @@ mod announce_cache;
 mod block_connections;
 
 pub(crate) use self::announce::{AnnouncedBlocks, Announcer};
-pub(crate) use self::block_connections::{BlockPeer, BlockPeers};
+pub(crate) use self::block_connections::{BlockPeer, BlockPeers, OwnRails};

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use hearth_cluster::Cluster;
 use hearth_cluster::assignment::NodeReplica;
-use hearth_fabric::{BlockStatus, PutAck, PutItem, Transport};
+use hearth_fabric::{BlockStatus, Connection, PutAck, PutItem, Transport};
 use hearth_proto::limits::COPY_PAUSE_MS;
 use hearth_proto::{AckLevel, BlockId, Fingerprint, NodeId};
 use hearth_store::{BlockCopy, Store};
@@ -149,9 +149,9 @@ impl CopyJob {
     }
 }
 
-/// Stores a copy of a block on another node.
+/// Stores a copy of a block on another node. If RDMA fails or takes half of the time, the copy is repeated over TCP.
 pub(super) async fn send_copy(
-    peer: &BlockPeer,
+    peer: &Arc<BlockPeer>,
     cluster: &Cluster,
     id: BlockId,
     copy: &BlockCopy,
@@ -167,7 +167,18 @@ pub(super) async fn send_copy(
         depth: copy.meta.depth,
         copy_of: Some(id.namespace),
     };
-    let connection = peer.connect(cluster, deadline).await.ok_or(BlockStatus::Disconnected)?;
+    if let Some(rail) = peer.next_rail(cluster) {
+        let started = Instant::now();
+        match put(&rail, item.clone(), started + deadline.saturating_duration_since(started) / 2).await {
+            // The device itself reports a lost cable, so a late copy is no reason to close the connection.
+            Err(BlockStatus::Disconnected | BlockStatus::DeadlineExceeded) => {}
+            answered => return answered,
+        }
+    }
+    put(&peer.connect(cluster, deadline).await.ok_or(BlockStatus::Disconnected)?, item, deadline).await
+}
+
+async fn put(connection: &Connection, item: PutItem, deadline: Instant) -> Result<PutAck, BlockStatus> {
     let mut completions = connection.put(vec![item], deadline);
     match completions.next().await {
         Some(completion) => completion.result,

@@ -39,7 +39,7 @@ use self::copy::{CopyJob, CopyOutcome};
 use self::queue::{COPY_QUEUE_MAX, CopyQueue, CopyTask, RecentCopies};
 use self::search::{MissingReplica, ReplicationPlan, Search, SearchScope, SearchStep};
 use self::stabilization::StabilizationPeriod;
-use crate::peers::BlockPeers;
+use crate::peers::{BlockPeers, OwnRails};
 
 pub(crate) use counters::ReplicationCounters;
 pub(crate) use new_blocks::NewBlocks;
@@ -92,6 +92,7 @@ pub(crate) struct ReplicatorParts {
     pub(crate) store: Store,
     pub(crate) new_blocks: Arc<NewBlocks>,
     pub(crate) counters: Arc<ReplicationCounters>,
+    pub(crate) own_rails: Option<OwnRails>,
     /// Time that unreachable nodes have to return before their blocks are copied.
     pub(crate) grace: Duration,
 }
@@ -135,7 +136,7 @@ impl Replicator {
             queue: CopyQueue::default(),
             recent_copies: RecentCopies::default(),
             rate_limiter: RateLimiter::new(REPAIR_BYTES_PER_SECOND_DEFAULT, RATE_BURST, Instant::now()),
-            peers: Arc::default(),
+            peers: Arc::new(BlockPeers::new(parts.own_rails.clone())),
             in_flight: FuturesUnordered::new(),
             new_in_flight: 0,
             bytes_in_flight: 0,

@@ -13,7 +13,7 @@ use hearth_store::{GetOutcome, LocalTier, Store};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::copy::send_copy;
-use crate::peers::BlockPeers;
+use crate::peers::{BlockPeers, OwnRails};
 
 /// Maximum number of blocks that this node prefetches at a time for all callers. The limit leaves most of the disk and
 /// network bandwidth to engines.
@@ -41,8 +41,13 @@ pub(crate) struct PrefetchTarget {
 }
 
 impl Prefetcher {
-    pub(crate) fn new(cluster: Cluster, store: Store) -> Self {
-        Self { cluster, store, peers: Arc::default(), permits: Arc::new(PrefetchPermits::new()) }
+    pub(crate) fn new(cluster: Cluster, store: Store, own_rails: Option<OwnRails>) -> Self {
+        Self {
+            cluster,
+            store,
+            peers: Arc::new(BlockPeers::new(own_rails)),
+            permits: Arc::new(PrefetchPermits::new()),
+        }
     }
 
     /// Moves blocks in the order of their chain, and returns the result for each.

@@ -35,6 +35,7 @@ use self::network::NetworkFacts;
 use self::process::ProcessFacts;
 use self::rdma::RdmaFacts;
 use self::seeds::SeedFacts;
+use self::transport::GpuWorker;
 use crate::args::{ConnectionArgs, DoctorArgs, DoctorScope, OutputFormat};
 use crate::exit::ExitStatus;
 use crate::output;
@@ -125,6 +126,18 @@ impl Examination {
         self.findings.extend(network.iter().flat_map(|facts| facts.findings(config, pid.is_some())));
         let rdma = self.probe_node("rdma", config, RdmaFacts::read).await;
         self.findings.extend(rdma.iter().map(RdmaFacts::finding));
+        if config.is_rdma_untrusted() {
+            let fix = "set --rdma-trusted if only hosts that may read all blocks can reach the RDMA network";
+            self.findings.push(Finding::warning(
+                "rdma",
+                "RDMA has no TLS, so this node does not use it",
+                fix,
+            ));
+        }
+        let workers =
+            self.probe_node("gpu", config, |config| config.socket_dir.as_deref().map(GpuWorker::read_all));
+        let workers = workers.await.flatten().unwrap_or_default();
+        self.findings.extend(workers.into_iter().map(GpuWorker::finding));
         self.findings.push(clock::synchronization_finding(clock::is_synchronized(self.timeout).await));
         match &config.tls_dir {
             Some(dir) => self.check_certificates(dir.clone(), true).await,

@@ -1,10 +1,15 @@
-//! The transport over which an engine reaches each node, if it has the host, user and environment of this process.
+//! The transport over which an engine reaches each node, if it has the host, user and environment of this process, and
+//! the paths on which the running engines of this host load blocks into their GPUs.
 
 use std::collections::BTreeMap;
+use std::fs::{File, TryLockError};
+use std::io::Read;
 use std::net::{IpAddr, UdpSocket};
+use std::path::Path;
 
 use hearth_client::{Client, ClientConfig, TransportKind};
 use hearth_proto::v1;
+use serde::Deserialize;
 
 use super::finding::{Finding, list};
 
@@ -37,6 +42,46 @@ impl TransportFacts {
 
     fn failure(&self, wanted: TransportKind) -> Option<&String> {
         self.connections.iter().find_map(|(kind, result)| result.as_ref().err().filter(|_| *kind == wanted))
+    }
+}
+
+/// The result of the self-test of an engine's worker. The worker writes it to the folder of the sockets, and keeps that file
+/// locked as long as it runs.
+#[derive(Debug, Deserialize)]
+pub(super) struct GpuWorker {
+    device: String,
+    pid: u32,
+    paths: Vec<String>,
+    /// Why a faster path is not used, and the fix.
+    problem: Option<String>,
+}
+
+impl GpuWorker {
+    /// Limit of a worker's file.
+    const FILE_BYTES_MAX: u64 = 64 << 10;
+
+    pub(super) fn read_all(socket_dir: &Path) -> Vec<Self> {
+        let read = |path: &Path| {
+            let file = File::open(path)
+                .ok()
+                .filter(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))?;
+            serde_json::from_reader(file.take(Self::FILE_BYTES_MAX)).ok()
+        };
+        let paths = std::fs::read_dir(socket_dir).into_iter().flatten().flatten().map(|entry| entry.path());
+        let files = paths.filter(|path| path.extension().is_some_and(|extension| extension == "gpu"));
+        let mut workers: Vec<Self> = files.filter_map(|path| read(&path)).collect();
+        workers.sort_by_key(|worker| (worker.device.clone(), worker.pid));
+        workers
+    }
+
+    pub(super) fn finding(self) -> Finding {
+        let paths =
+            list(self.paths).unwrap_or_else(|| "paths that no node could confirm at its start".to_owned());
+        let message = format!("the worker {} on {} loads through {paths}", self.pid, self.device);
+        match self.problem {
+            None => Finding::ok("gpu", message),
+            Some(problem) => Finding::warning("gpu", message, problem),
+        }
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) use self::service::PoolService;
 use self::usage::PoolUsage;
 pub(crate) use self::usage::describe_metrics;
 use super::RATE_BURST;
-use crate::peers::BlockPeers;
+use crate::peers::{BlockPeers, OwnRails};
 
 /// Time limit of a call that transfers no blocks.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -85,6 +85,7 @@ impl Pool {
         zone: String,
         move_bytes_per_second: u64,
         data_threads: Handle,
+        own_rails: Option<OwnRails>,
     ) -> Arc<Self> {
         let started_at = Instant::now();
         Arc::new(Self {
@@ -105,7 +106,7 @@ impl Pool {
             remote_reads: AtomicU64::new(0),
             changed: Notify::new(),
             channels: Mutex::default(),
-            peers: BlockPeers::default(),
+            peers: BlockPeers::new(own_rails),
             data_threads,
         })
     }

@@ -58,6 +58,7 @@ impl NodeMetrics {
         self.observe_faults();
         transfers::GET_MISSES.refresh();
         transfers::PUT_FAILURES.refresh();
+        transfers::refresh_process_counters();
         for group in self.cluster.groups() {
             let label = [("group", group.group_id.to_string())];
             gauge!("hearth_raft_term", &label).set(group.term as f64);

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use hearth_fabric::BlockStatus;
+use hearth_fabric::{BlockStatus, ProcessCounters};
 use hearth_proto::{AckLevel, Tier};
 use hearth_server_common::metrics::latency::{
     GET_SECONDS, LatencyHistogram, LatencyMetric, LatencyTimer, PUT_SECONDS,
@@ -114,8 +114,17 @@ impl FailureCounts {
     }
 }
 
+/// Copies the counters of the fabric into the exporter.
+pub(super) fn refresh_process_counters() {
+    counter!("hearth_rdma_registrations_total").absolute(ProcessCounters::read().registrations);
+}
+
 /// Registers the descriptions of the metrics.
 pub(super) fn describe_metrics() {
+    describe_counter!(
+        "hearth_rdma_registrations_total",
+        "Registrations of memory with RDMA devices: the arena at the start, and one for each connection"
+    );
     describe_counter!(
         "hearth_transferred_bytes_total",
         "Payload bytes that clients and nodes read (get) from this node or wrote (put) to it, by transport"
