@@ -40,6 +40,8 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SHM_GOAL: f64 = 0.8;
 /// Goal for TCP, as a share of the rate of a bare stream, and the smallest block size that it applies to.
 const TCP_GOAL: f64 = 0.8;
+/// The goal for segments of this size and more.
+const TCP_SEGMENT_GOAL: (usize, f64) = (10 << 20, 0.9);
 const TCP_GOAL_BYTES: usize = 256 << 10;
 /// Goal for the bytes that TCP transfers per CPU second, as a multiple of Redis.
 const CPU_GOAL: f64 = 2.0;
@@ -59,6 +61,8 @@ pub(crate) struct FabricArgs {
     #[arg(long, value_enum, default_values = ["shm", "tcp"])]
     part: Vec<FabricPart>,
     #[command(flatten)]
+    gpu: gpu::GpuArgs,
+    #[command(flatten)]
     report: ReportArgs,
 }
 
@@ -68,7 +72,7 @@ enum FabricPart {
     Shm,
     /// TCP, compared with a bare stream and Redis.
     Tcp,
-    /// Transfers to and from a GPU, compared with a single copy.
+    /// Every path to and from a GPU, compared with `cudaMemcpy`, a bare RDMA write and copies by the CPU.
     Gpu,
 }
 
@@ -91,7 +95,7 @@ pub(crate) async fn run(args: FabricArgs) -> anyhow::Result<bool> {
         measure_tcp(&args, &start_node().await?, &mut results).await?;
     }
     if args.part.contains(&FabricPart::Gpu) {
-        let (figures, wrong) = gpu::measure(args.rounds()).await?;
+        let (figures, wrong) = gpu::measure(&args.gpu, args.rounds()).await?;
         results.figures.extend(figures);
         results.wrong += wrong;
     }
@@ -237,6 +241,9 @@ fn tcp_figures(
     let name = |what: &str| format!("tcp, {verb}{what}, {} KiB", ours.block_bytes >> 10);
     let rate = Figure::new(name(""), "GB/s", ours.gb_per_s).with_peer(&bare.side, bare.gb_per_s);
     let mut figures = vec![match ours.block_bytes >= TCP_GOAL_BYTES {
+        true if ours.block_bytes >= TCP_SEGMENT_GOAL.0 => {
+            rate.with_goal(Goal::RatioAtLeast(TCP_SEGMENT_GOAL.1))
+        }
         true => rate.with_goal(Goal::RatioAtLeast(TCP_GOAL)),
         false => rate,
     }];
