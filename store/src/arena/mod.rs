@@ -82,7 +82,7 @@ impl Arena {
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
-    fn slot_at(self: &Arc<Self>, sector: u32, sectors: u32, payload_len: usize) -> SlotMut {
+    fn slot_at(self: &Arc<Self>, sector: u64, sectors: u32, payload_len: usize) -> SlotMut {
         SlotMut::new(Slot::new(Arc::clone(self), sector, sectors, payload_len))
     }
 
@@ -108,7 +108,7 @@ impl Arena {
     }
 
     /// The piece that contains a slot.
-    pub(crate) fn piece_of(&self, sector: u32) -> usize {
+    pub(crate) fn piece_of(&self, sector: u64) -> usize {
         sector as usize * SECTOR_BYTES / self.piece_bytes
     }
 
@@ -156,7 +156,7 @@ impl Arena {
         }
     }
 
-    fn release(&self, sector: u32) {
+    fn release(&self, sector: u64) {
         lock(&self.space).release(sector, None);
         self.notify_waiters();
     }

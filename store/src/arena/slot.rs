@@ -31,9 +31,10 @@ unsafe impl Send for Slot {}
 unsafe impl Sync for Slot {}
 
 impl Slot {
-    pub(super) fn new(arena: Arc<Arena>, sector: u32, sectors: u32, payload_len: usize) -> Self {
+    pub(super) fn new(arena: Arc<Arena>, sector: u64, sectors: u32, payload_len: usize) -> Self {
         let base = arena.mapping.at(sector as usize * SECTOR_BYTES);
         let payload_len = u32::try_from(payload_len).expect("payloads are bounded by BLOCK_BYTES_MAX");
+        let sector = u32::try_from(sector).expect("the size of the arena was checked with the configuration");
         let slot = Self { base, arena, sector, sectors, record_sectors: sectors, payload_len };
         assert!(
             payload_len as usize + RECORD_FOOTER_BYTES <= slot.record_len(),
@@ -46,8 +47,8 @@ impl Slot {
         &self.arena
     }
 
-    pub(crate) fn sector(&self) -> u32 {
-        self.sector
+    pub(crate) fn sector(&self) -> u64 {
+        self.sector.into()
     }
 
     /// Length of the slot in sectors.
@@ -97,7 +98,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.arena.release(self.sector);
+        self.arena.release(self.sector());
     }
 }
 

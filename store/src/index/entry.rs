@@ -10,12 +10,13 @@ use crate::eviction::{
 use crate::sync::Clock;
 
 /// The `sector` of an entry without a replica on NVMe.
-const ABSENT: u32 = u32::MAX;
+const ABSENT: u64 = (1 << 40) - 1;
 /// The `sector` of an entry whose replica on NVMe is being written.
-const PENDING: u32 = u32::MAX - 1;
-/// Exclusive upper limit of the sector numbers that an index entry can hold.
-pub(crate) const SECTORS_MAX: u32 = PENDING;
-const NO_HOST: u32 = u32::MAX;
+const PENDING: u64 = ABSENT - 1;
+/// Exclusive upper limit of the sector numbers that an index entry can hold: 4 PiB.
+pub(crate) const SECTORS_MAX: u64 = PENDING;
+/// The `host` of an entry without a block in the arena. A shard has fewer entries.
+const NO_HOST: [u8; 3] = [u8::MAX; 3];
 /// The `expires` of a retention without an end.
 const NEVER: u32 = 0;
 /// Unit of `expires`.
@@ -32,13 +33,14 @@ pub(crate) struct IndexEntry {
     key: [u8; 32],
     namespace: u32,
     generation: [u32; 2],
-    /// First sector of the replica on NVMe, `ABSENT` or `PENDING`.
-    sector: u32,
+    /// The lower 32 bits of the first sector of the replica on NVMe, of `ABSENT` or of `PENDING`.
+    sector_low: u32,
     /// Never zero, so that an empty `Option<IndexEntry>` needs no extra bytes.
     payload_len: NonZeroU32,
     crc32: u32,
     /// Index of the block among the shard's blocks in the arena.
-    pub(super) host: u32,
+    host: [u8; 3],
+    sector_high: u8,
     /// Position in the eviction queues of the NVMe tier.
     queue_position: u32,
     pub(crate) used_at: Tick,
@@ -59,7 +61,7 @@ pub(crate) enum NvmeReplica {
     /// behind.
     Pending,
     /// The block is durable, and its record begins at this sector.
-    Stored(u32),
+    Stored(u64),
 }
 
 /// One of the tiers in which a store keeps blocks, the faster one first.
@@ -120,7 +122,8 @@ impl IndexEntry {
             key: block.id.key.0,
             namespace: block.id.namespace.0,
             generation: [generation as u32, (generation >> 32) as u32],
-            sector: ABSENT,
+            sector_low: 0,
+            sector_high: 0,
             payload_len: block.payload_len,
             crc32: block.crc32,
             host: NO_HOST,
@@ -186,7 +189,7 @@ impl IndexEntry {
     }
 
     pub(crate) fn nvme(&self) -> NvmeReplica {
-        match self.sector {
+        match u64::from(self.sector_high) << 32 | u64::from(self.sector_low) {
             ABSENT => NvmeReplica::Absent,
             PENDING => NvmeReplica::Pending,
             sector => NvmeReplica::Stored(sector),
@@ -194,7 +197,7 @@ impl IndexEntry {
     }
 
     pub(crate) fn set_nvme(&mut self, replica: NvmeReplica) {
-        self.sector = match replica {
+        let sector = match replica {
             NvmeReplica::Absent => ABSENT,
             NvmeReplica::Pending => PENDING,
             NvmeReplica::Stored(sector) => {
@@ -202,10 +205,21 @@ impl IndexEntry {
                 sector
             }
         };
+        (self.sector_low, self.sector_high) = (sector as u32, (sector >> 32) as u8);
     }
 
     pub(crate) fn is_in_arena(&self) -> bool {
         self.host != NO_HOST
+    }
+
+    pub(super) fn host(&self) -> u32 {
+        let [low, middle, high] = self.host;
+        u32::from_le_bytes([low, middle, high, 0])
+    }
+
+    pub(super) fn set_host(&mut self, index: u32) {
+        let [low, middle, high, _] = index.to_le_bytes();
+        self.host = [low, middle, high];
     }
 
     pub(super) fn clear_host(&mut self) {
@@ -214,7 +228,7 @@ impl IndexEntry {
 
     /// True if the block has no replica left.
     pub(crate) fn is_empty(&self) -> bool {
-        !self.is_in_arena() && self.sector == ABSENT
+        !self.is_in_arena() && self.nvme() == NvmeReplica::Absent
     }
 
     pub(crate) fn is_verified(&self) -> bool {
@@ -311,7 +325,7 @@ mod tests {
             generation: Generation(0x0102_0304_0506_0708),
             payload_len: NonZeroU32::new(5).unwrap(),
             crc32: 6,
-            nvme: NvmeReplica::Stored(11),
+            nvme: NvmeReplica::Stored(SECTORS_MAX - 1),
             retention,
             used_at: Tick::default(),
             queue_position: QueuePosition::from_bits(0),

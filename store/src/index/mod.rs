@@ -293,7 +293,7 @@ impl Shard {
         });
         let payload_address = block.slot().payload().as_ptr().addr();
         self.arena_entries[at as usize] = Some(ArenaEntry { block, payload_address });
-        self.entry_mut(handle).host = at;
+        self.entry_mut(handle).set_host(at);
     }
 
     /// Removes the block in the arena from an entry.
@@ -302,7 +302,7 @@ impl Shard {
         if !entry.is_in_arena() {
             return None;
         }
-        let at = entry.host;
+        let at = entry.host();
         entry.clear_host();
         self.free_arena_entries.push(at);
         self.arena_entries[at as usize].take().map(|arena_entry| arena_entry.block)
@@ -322,7 +322,7 @@ impl Shard {
     }
 
     fn arena_entry(&self, entry: &IndexEntry) -> &ArenaEntry {
-        self.arena_entries[entry.host as usize].as_ref().expect("an entry names its block in the arena")
+        self.arena_entries[entry.host() as usize].as_ref().expect("an entry names its block in the arena")
     }
 
     /// Whether a put waits until the block is durable.

@@ -21,7 +21,7 @@ fn block(n: u32, generation: u64) -> NewBlock {
         generation: Generation(generation),
         payload_len: NonZeroU32::MIN,
         crc32: n,
-        nvme: NvmeReplica::Stored(n),
+        nvme: NvmeReplica::Stored(n.into()),
         retention: BlockRetention::new(Retention::default(), 0, 0),
         used_at: Tick::default(),
         queue_position: QueuePosition::from_bits(0),

@@ -149,11 +149,11 @@ impl PreallocatedSlots {
         let mut others = self.by_size.iter_mut().filter(|(other, _)| **other != sectors);
         let start = others.find_map(|(other, slots_of_size)| {
             let slots = slots_of_size.slots.make_contiguous();
-            let mut runs = slots.chunk_by(|one, next| one.sector + other == next.sector);
+            let mut runs = slots.chunk_by(|one, next| one.sector + u64::from(*other) == next.sector);
             runs.find(|run| run.len() >= sectors.div_ceil(*other) as usize).map(|run| run[0].sector)
         });
         let Some(start) = start else { return Vec::new() };
-        self.take_slots(|slot| (start..start + sectors).contains(&slot.sector))
+        self.take_slots(|slot| (start..start + u64::from(sectors)).contains(&slot.sector))
     }
 
     /// Removes the slots for which `is_taken` is true.
@@ -189,7 +189,7 @@ impl PreallocatedSlots {
 mod tests {
     use super::*;
 
-    fn slot(sector: u32, from: u64) -> PreallocatedSlot {
+    fn slot(sector: u64, from: u64) -> PreallocatedSlot {
         PreallocatedSlot { sector, from: Generation(from), sectors: 1 }
     }
 

@@ -78,8 +78,9 @@ impl Volume {
         };
         let slabs: Vec<_> =
             slabs.into_iter().map(|slab| SlabState::new(&slab, extent_bytes, listed(slab.number))).collect();
+        // The extents of a device get consecutive numbers, because only then can records cross from one to the next.
         let mut unnumbered: BTreeSet<_> = (0..slabs.len())
-            .flat_map(|slab| (0..slabs[slab].growth().extents).map(move |local| (local, slab)))
+            .flat_map(|slab| (0..slabs[slab].growth().extents).map(move |local| (slab, local)))
             .collect();
         let count = known_extents.iter().map(|(extent, _)| *extent as usize + 1).max().unwrap_or(0);
         let mut locations = vec![None; count];
@@ -90,13 +91,13 @@ impl Volume {
             let Some(slab) = slabs.iter().position(|slab| slab.number == known.slab) else {
                 continue;
             };
-            if unnumbered.remove(&(known.local, slab)) {
+            if unnumbered.remove(&(slab, known.local)) {
                 locations[*extent as usize] = Some(SlabExtent { slab, local: known.local });
             } else if known.local >= slabs[slab].growth().extents {
                 cut_off.insert((slab, known.local), *extent);
             }
         }
-        for (local, slab) in unnumbered {
+        for (slab, local) in unnumbered {
             let location = Some(SlabExtent { slab, local });
             match free_numbers.pop_first() {
                 Some(extent) => locations[extent] = location,
@@ -137,8 +138,8 @@ impl Volume {
     }
 
     /// The slab of a sector, and the offset there.
-    pub(crate) fn locate(&self, sector: u32) -> (usize, u64) {
-        let at = u64::from(sector) * SECTOR_BYTES as u64;
+    pub(crate) fn locate(&self, sector: u64) -> (usize, u64) {
+        let at = sector * SECTOR_BYTES as u64;
         let location = self.locations()[(at / self.extent_bytes) as usize];
         let location = location.expect("the extent of an allocated sector is not missing");
         let base = self.slabs[location.slab].data_offset + u64::from(location.local) * self.extent_bytes;
@@ -155,7 +156,7 @@ impl Volume {
 
     /// Lets the device discard the contents of an extent, if it can.
     pub(crate) fn discard(&self, extent: u32, done: CompletionCallback) {
-        let first = extent * (self.extent_bytes / SECTOR_BYTES as u64) as u32;
+        let first = u64::from(extent) * (self.extent_bytes / SECTOR_BYTES as u64);
         let (slab, offset) = self.locate(first);
         self.device(slab).submit(Request::Discard { offset, len: self.extent_bytes, done });
     }
@@ -176,11 +177,6 @@ impl Volume {
     /// Maximum size of all slabs in bytes.
     pub(crate) fn capacity_bytes(&self) -> u64 {
         self.slabs.iter().map(|slab| u64::from(slab.extents_max) * self.extent_bytes).sum()
-    }
-
-    /// Maximum number of extents.
-    pub(crate) fn extents_max(&self) -> u32 {
-        self.slabs.iter().map(|slab| slab.extents_max).sum()
     }
 
     /// Adds an extent to the least full slab that may grow now, and returns its number: a new one, or the

@@ -69,7 +69,7 @@ pub(crate) enum SingleFlight {
 #[derive(Clone, Copy)]
 pub(crate) struct StoredRecord {
     version: BlockVersion,
-    sector: u32,
+    sector: u64,
     payload_len: u32,
     crc32: u32,
 }

@@ -127,7 +127,7 @@ impl TierModel {
         entries[block as usize] = Some(entry);
     }
 
-    fn allocate(&mut self, now_us: u64) -> u32 {
+    fn allocate(&mut self, now_us: u64) -> u64 {
         let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
         if !lock(&self.space).has_space(SECTORS) {
             let is_freed = self.evictor.free_space(&self.space, SECTORS, now_us, &tier);

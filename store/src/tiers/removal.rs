@@ -79,7 +79,7 @@ impl Core {
     }
 
     /// Takes the extents out of service that contain a record. Returns false if [`Core::fail_extent`] does.
-    pub(crate) fn fail_extents_of(&self, nvme: &NvmeTier, sector: u32) -> bool {
+    pub(crate) fn fail_extents_of(&self, nvme: &NvmeTier, sector: u64) -> bool {
         let mut extents = lock(&nvme.space).extents_of_record(sector);
         extents.all(|extent| self.fail_extent(nvme, extent))
     }

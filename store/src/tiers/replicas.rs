@@ -26,7 +26,7 @@ const DEMOTED_PARTS_MAX: usize = 64;
 
 /// An NVMe replica that was removed from its index entry and is still in its eviction queue.
 pub(super) struct DetachedReplica {
-    pub(super) sector: u32,
+    pub(super) sector: u64,
     queued: QueuedBlock,
 }
 
@@ -159,7 +159,7 @@ impl Core {
 
     /// Makes a durable record the NVMe replica of its block. Returns false if the index no longer expects it
     /// or its extent has failed; the caller then still owns the slot.
-    pub(crate) fn publish_nvme(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u32) -> bool {
+    pub(crate) fn publish_nvme(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) -> bool {
         let mut evictor = lock(&nvme.evictor);
         let mut shard = self.index.shard(&version.id);
         if lock(&nvme.space).is_out_of_service(sector) {
@@ -376,7 +376,7 @@ impl Core {
         &self,
         nvme: &NvmeTier,
         version: &BlockVersion,
-        sector: u32,
+        sector: u64,
         reason: EvictionReason,
     ) -> bool {
         let mut evictor = lock(&nvme.evictor);
@@ -403,7 +403,7 @@ impl Core {
         mut shard: MutexGuard<'_, Shard>,
         handle: EntryHandle,
         reason: EvictionReason,
-    ) -> u32 {
+    ) -> u64 {
         let detached = self.detach_nvme_replica(&mut shard, handle);
         self.remove_if_empty(&mut shard, handle, Tier::Nvme, reason);
         drop(shard);
@@ -456,7 +456,7 @@ impl Core {
 
     /// Frees the slot of a replica that the index no longer names. The slot may be reused before the index on
     /// disk drops the replica. A reader then finds the footer of another record (INV-FENCE).
-    pub(crate) fn release_nvme_slot(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u32) {
+    pub(crate) fn release_nvme_slot(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) {
         // Queued before the slot is free, so the deletion is committed no later than the next record of the
         // slot.
         let _ =

@@ -118,7 +118,7 @@ impl Core {
             let window = space.cheapest_window(sectors, value)?;
             space.reserve(window.start, sectors);
         }
-        let range = space.reserved_range().filter(|range| range.end - range.start == sectors)?;
+        let range = space.reserved_range().filter(|range| range.end - range.start == u64::from(sectors))?;
         let owners = space.overlapping(range).filter_map(|record| record.owner);
         Some(owners.map(EntryHandle::from_bits).collect())
     }

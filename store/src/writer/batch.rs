@@ -35,7 +35,7 @@ pub(super) struct Batch {
     /// True if one of the extents was taken out of service.
     has_failed_extents: bool,
     /// Slots that are no longer preallocated.
-    cancelled_preallocations: Vec<u32>,
+    cancelled_preallocations: Vec<u64>,
     /// Slots that become preallocated.
     pub(super) preallocated: Vec<PreallocatedSlot>,
     pub(super) generations: Option<u64>,
@@ -97,7 +97,7 @@ impl Batch {
         self.retention_changes.insert(version.id, version);
     }
 
-    pub(super) fn cancel_preallocation(&mut self, sector: u32) {
+    pub(super) fn cancel_preallocation(&mut self, sector: u64) {
         self.cancelled_preallocations.push(sector);
     }
 
@@ -112,7 +112,7 @@ impl Batch {
     /// The changes in their order: the old record of a slot is deleted before the slot is preallocated again,
     /// and an extent is listed before its records. `is_unindexed`
     /// is true for slots that the index lists only as preallocated.
-    pub(super) fn changes(&self, core: &Core, is_unindexed: impl Fn(u32) -> bool) -> DiskIndexChanges {
+    pub(super) fn changes(&self, core: &Core, is_unindexed: impl Fn(u64) -> bool) -> DiskIndexChanges {
         let mut changes = DiskIndexChanges::default();
         for version in &self.deletes {
             if stored_at(core, version).is_none_or(&is_unindexed) {
@@ -173,7 +173,7 @@ impl Batch {
 /// The slot in which the index in memory names a durable replica of the block. Deletions come after the
 /// removal from memory, so this replica is a later one. If the index on disk names it, the entry there must
 /// stay.
-fn stored_at(core: &Core, forgotten: &BlockVersion) -> Option<u32> {
+fn stored_at(core: &Core, forgotten: &BlockVersion) -> Option<u64> {
     let shard = core.index.shard(&forgotten.id);
     match shard.get(&forgotten.id)?.nvme() {
         NvmeReplica::Stored(sector) => Some(sector),
@@ -182,7 +182,7 @@ fn stored_at(core: &Core, forgotten: &BlockVersion) -> Option<u32> {
 }
 
 /// The index entry of a durable block, at `sector` if one is given; `None` if it is not durable there.
-fn entry_of(core: &Core, version: &BlockVersion, sector: Option<u32>) -> Option<BlockEntry> {
+fn entry_of(core: &Core, version: &BlockVersion, sector: Option<u64>) -> Option<BlockEntry> {
     let mut shard = core.index.shard(&version.id);
     let entry = shard.entry_of_version(version)?;
     match (entry.nvme(), sector) {

@@ -52,7 +52,7 @@ pub(crate) struct Writer {
     committing: Option<Batch>,
     /// The preallocated slots that the index on disk lists, each with the first generation that is valid
     /// there. They are empty, or hold a record that the index does not name yet.
-    indexed_preallocations: FxHashMap<u32, Generation>,
+    indexed_preallocations: FxHashMap<u64, Generation>,
     /// Record sizes for which slots have to be preallocated.
     sizes_to_preallocate: BTreeSet<u32>,
     discarding: bool,
@@ -255,7 +255,7 @@ impl Writer {
     }
 
     /// Deletes a replica from the index on disk. Its slot may already be preallocated for another block.
-    fn delete_replica(&mut self, nvme: &NvmeTier, version: BlockVersion, sector: Option<u32>) {
+    fn delete_replica(&mut self, nvme: &NvmeTier, version: BlockVersion, sector: Option<u64>) {
         self.next_batch.delete(version);
         // If it was durable at `sector`, a write in flight belongs to a later replica and is not affected.
         let pending = match sector {

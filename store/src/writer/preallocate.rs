@@ -15,7 +15,7 @@ const PREALLOCATED_SLOTS_STEP: usize = 128;
 impl Writer {
     /// Allocates a slot for a record that is written now. Unused slots of other record sizes yield before blocks are
     /// evicted for it.
-    pub(super) fn allocate_for_record(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+    pub(super) fn allocate_for_record(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u64> {
         if let Some(sector) = self.allocate_free(nvme, sectors) {
             return Some(sector);
         }
@@ -25,7 +25,7 @@ impl Writer {
     }
 
     /// Allocates a slot of `sectors` in free space or in a new extent.
-    fn allocate_free(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+    fn allocate_free(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u64> {
         let core = Arc::clone(&self.core);
         let on_refusal = &mut || core.counters.growth_failures.add(1);
         let grown = nvme.grow_next_stripe(sectors, core.clock.now_us(), on_refusal);
@@ -41,7 +41,7 @@ impl Writer {
 
     /// Allocates a slot of `sectors` on the device: free space, a new extent, the space of evicted blocks, or preallocated
     /// slots for other record sizes. Those are last, or two record sizes would take the slots from each other forever.
-    fn allocate(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u32> {
+    fn allocate(&mut self, nvme: &NvmeTier, sectors: u32) -> Option<u64> {
         let core = Arc::clone(&self.core);
         loop {
             if let Some(sector) = self.allocate_free(nvme, sectors) {
@@ -105,7 +105,7 @@ impl Writer {
     }
 
     /// Removes a slot from the preallocated ones, so that recovery ignores an unindexed record in it.
-    pub(super) fn cancel_preallocation(&mut self, sector: u32) {
+    pub(super) fn cancel_preallocation(&mut self, sector: u64) {
         if self.indexed_preallocations.remove(&sector).is_some()
             && !PlantedBug::PreallocationNotCancelled.is_on()
         {

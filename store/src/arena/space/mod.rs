@@ -48,13 +48,15 @@ pub(crate) fn record_sectors(payload_len: usize) -> u32 {
     u32::try_from(sectors).expect("payloads are bounded by BLOCK_BYTES_MAX")
 }
 
-/// The space of one tier. Sectors are numbered through all extents.
+/// The space of one tier. Sectors are numbered through all extents: positions have 64 bits, lengths of records 32.
 pub(crate) struct SpaceMap {
-    extent_sectors: u32,
+    extent_sectors: u64,
     clean_from: Generation,
     extents: Vec<Extent>,
     /// Number of extents in service.
     in_service: u32,
+    /// Number of failed extents. Counting them for each report would keep a large tier locked for milliseconds.
+    failed: usize,
     stripes: u16,
     cursor: StripeCursor,
     free: FreeRuns,
@@ -91,10 +93,11 @@ impl SpaceMap {
     pub(crate) fn new(extent_sectors: u32, stripes: u16, clean_from: Generation) -> Self {
         assert!(extent_sectors > 0, "an extent has sectors");
         Self {
-            extent_sectors,
+            extent_sectors: extent_sectors.into(),
             clean_from,
             extents: Vec::new(),
             in_service: 0,
+            failed: 0,
             stripes,
             cursor: StripeCursor::default(),
             free: FreeRuns::default(),
@@ -128,17 +131,21 @@ impl SpaceMap {
         self.extents.len() as u32
     }
 
+    /// True if a record may have this length, and ends within the extents.
+    pub(crate) fn contains(&self, start: u64, sectors: u32) -> bool {
+        (1..=RECORD_SECTORS_MAX).contains(&sectors) && start.saturating_add(sectors.into()) <= self.end()
+    }
+
     /// Adds the record that an index entry names, while its extents are out of service. Returns false if there is no
     /// such place. The caller ends with [`SpaceMap::resolve_overlaps`].
-    pub(crate) fn load(&mut self, start: u32, sectors: u32, owner: u32) -> bool {
-        let Some(end) = start.checked_add(sectors).filter(|_| (1..=RECORD_SECTORS_MAX).contains(&sectors))
-        else {
+    pub(crate) fn load(&mut self, start: u64, sectors: u32, owner: u32) -> bool {
+        if !self.contains(start, sectors) {
             return false;
-        };
-        let mut extents = self.extents_of(start..end).map(|extent| self.extents.get(extent as usize));
+        }
+        let mut extents = self.extents_at(start, sectors).map(|extent| &self.extents[extent as usize]);
         let is_loading = |extent: &Extent| extent.state == ExtentState::Absent;
-        let is_place = extents.next().flatten().is_some_and(is_loading)
-            && extents.all(|next| next.is_some_and(|next| next.continues && is_loading(next)));
+        let is_place =
+            extents.next().is_some_and(is_loading) && extents.all(|next| next.continues && is_loading(next));
         if is_place {
             self.records.load(start, sectors, owner);
             self.used_sectors += u64::from(sectors);
@@ -156,10 +163,8 @@ impl SpaceMap {
 
     /// Puts an extent into service: its sectors without records become free.
     pub(crate) fn put_in_service(&mut self, extent: u32) {
-        if std::mem::replace(&mut self.extents[extent as usize].state, ExtentState::InService)
-            != ExtentState::InService
-        {
-            self.in_service += 1;
+        if !self.is_in_service(extent) {
+            self.set_state(extent, ExtentState::InService);
             self.add_gaps(self.sectors_of(extent));
         }
     }
@@ -169,21 +174,20 @@ impl SpaceMap {
     pub(crate) fn mark_failed(&mut self, extent: u32) {
         self.end_reservation();
         self.cut_free(self.sectors_of(extent));
-        let before = std::mem::replace(&mut self.extents[extent as usize].state, ExtentState::Failed);
-        self.in_service -= u32::from(before == ExtentState::InService);
+        self.set_state(extent, ExtentState::Failed);
         self.undiscarded.remove(&extent);
     }
 
     /// Ends the failure of an extent, which has no records. It stays out of service.
     pub(crate) fn reuse_failed(&mut self, extent: u32) {
-        self.extents[extent as usize].state = ExtentState::Absent;
+        self.set_state(extent, ExtentState::Absent);
         self.undiscarded.insert(extent);
     }
 
     /// Takes an extent out of service because the tier shrinks. Its contents are discarded once its records are released.
     pub(crate) fn withdraw(&mut self, extent: u32) {
         self.mark_failed(extent);
-        self.extents[extent as usize].state = ExtentState::Withdrawn;
+        self.set_state(extent, ExtentState::Withdrawn);
         self.undiscarded.insert(extent);
     }
 
@@ -196,47 +200,51 @@ impl SpaceMap {
     }
 
     /// True if the record that begins at a sector lies in an extent out of service, in full or in part.
-    pub(crate) fn is_out_of_service(&self, start: u32) -> bool {
+    pub(crate) fn is_out_of_service(&self, start: u64) -> bool {
         self.extents_of_record(start).any(|extent| !self.is_in_service(extent))
     }
 
     /// The extents that contain the record that begins at a sector.
-    pub(crate) fn extents_of_record(&self, start: u32) -> Range<u32> {
+    pub(crate) fn extents_of_record(&self, start: u64) -> Range<u32> {
         let end = self.record_at(start).map_or(start + 1, |record| record.end());
         self.extents_of(start..end)
     }
 
     pub(crate) fn failed_count(&self) -> usize {
-        self.extents.iter().filter(|extent| extent.state == ExtentState::Failed).count()
+        self.failed
     }
 
     /// True if a record fits into a free run.
     pub(crate) fn has_space(&self, sectors: u32) -> bool {
-        (0..self.stripes).any(|stripe| self.free.tightest(stripe, sectors).is_some())
+        (0..self.stripes).any(|stripe| self.free.tightest(stripe, sectors.into()).is_some())
     }
 
     /// The stripe whose turn it is, if the next record does not fit there.
     pub(crate) fn stripe_to_grow(&self, sectors: u32) -> Option<u16> {
-        self.cursor.order(self.stripes).next().filter(|stripe| self.free.tightest(*stripe, sectors).is_none())
+        self.cursor
+            .order(self.stripes)
+            .next()
+            .filter(|stripe| self.free.tightest(*stripe, sectors.into()).is_none())
     }
 
     /// Allocates the tightest free run for a record, on the stripe whose turn it is if possible. Returns its first
     /// sector; `None` if no run is long enough.
-    pub(crate) fn allocate(&mut self, sectors: u32) -> Option<u32> {
+    pub(crate) fn allocate(&mut self, sectors: u32) -> Option<u64> {
         assert!((1..=RECORD_SECTORS_MAX).contains(&sectors), "the length of a record is bounded");
         let mut order = self.cursor.order(self.stripes);
-        let (stripe, run) = order.find_map(|stripe| Some((stripe, self.free.tightest(stripe, sectors)?)))?;
+        let (stripe, run) =
+            order.find_map(|stripe| Some((stripe, self.free.tightest(stripe, sectors.into())?)))?;
         self.cursor.advance(stripe, sectors, self.extent_sectors);
         let cut_sectors =
             if PlantedBug::SectorAllocatedTwice.is_on() { sectors.div_ceil(2) } else { sectors };
-        self.cut_free(run.start..run.start + cut_sectors);
+        self.cut_free(run.start..run.start + u64::from(cut_sectors));
         self.add_record(run.start, sectors);
         Some(run.start)
     }
 
     /// Releases the record that begins at a sector. The caller no longer reads or writes it. `put` is the generation
     /// of the last write, of which a part may be on the device.
-    pub(crate) fn release(&mut self, start: u32, put: Option<Generation>) {
+    pub(crate) fn release(&mut self, start: u64, put: Option<Generation>) {
         let record = self.remove_record(start);
         let range = record.start..record.end();
         self.add_free(range.clone());
@@ -254,24 +262,24 @@ impl SpaceMap {
 
     /// True if an eighth of the tier is free, but scattered: evicting more blocks in order is no longer worth it.
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {
-        let capacity_sectors = u64::from(self.in_service) * u64::from(self.extent_sectors);
+        let capacity_sectors = u64::from(self.in_service) * self.extent_sectors;
         self.free.sectors() >= (capacity_sectors / FREE_DIVISOR).max(sectors.into())
     }
 
     /// Generations from here on are greater than those of all old records that the sectors of the record at `start` may
     /// contain.
-    pub(crate) fn clean_from(&self, start: u32) -> Generation {
+    pub(crate) fn clean_from(&self, start: u64) -> Generation {
         let extents = self.extents_of_record(start);
         extents.map(|extent| self.extents[extent as usize].clean_from).max().unwrap_or_default()
     }
 
     /// The record that begins at a sector.
-    pub(crate) fn record_at(&self, start: u32) -> Option<Record> {
+    pub(crate) fn record_at(&self, start: u64) -> Option<Record> {
         self.records.get(start)
     }
 
     /// Sets the owner of a record; `None` clears it. Only records with an owner can be part of a window.
-    pub(crate) fn set_owner(&mut self, start: u32, owner: Option<u32>) {
+    pub(crate) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
         self.records.set_owner(start, owner);
     }
 
@@ -281,18 +289,23 @@ impl SpaceMap {
     }
 
     /// The records that overlap a range.
-    pub(crate) fn overlapping(&self, range: Range<u32>) -> impl Iterator<Item = Record> {
+    pub(crate) fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = Record> {
         self.records.overlapping(range)
     }
 
     /// The extents that contain sectors of a range.
-    pub(crate) fn extents_of(&self, range: Range<u32>) -> Range<u32> {
-        range.start / self.extent_sectors..range.end.div_ceil(self.extent_sectors)
+    pub(crate) fn extents_of(&self, range: Range<u64>) -> Range<u32> {
+        (range.start / self.extent_sectors) as u32..range.end.div_ceil(self.extent_sectors) as u32
+    }
+
+    /// The extents that contain `sectors` from `start` on.
+    pub(crate) fn extents_at(&self, start: u64, sectors: u32) -> Range<u32> {
+        self.extents_of(start..start + u64::from(sectors))
     }
 
     /// The owners of all records.
     pub(crate) fn owners(&self) -> impl Iterator<Item = u32> {
-        self.records.overlapping(0..u32::MAX).filter_map(|record| record.owner)
+        self.records.overlapping(0..self.end()).filter_map(|record| record.owner)
     }
 
     /// Bytes of all records.
@@ -323,39 +336,52 @@ impl SpaceMap {
         self.add_free(self.sectors_of(extent));
     }
 
-    fn sectors_of(&self, extent: u32) -> Range<u32> {
-        extent * self.extent_sectors..(extent + 1) * self.extent_sectors
+    fn sectors_of(&self, extent: u32) -> Range<u64> {
+        u64::from(extent) * self.extent_sectors..(u64::from(extent) + 1) * self.extent_sectors
     }
 
-    fn stripe_of(&self, sector: u32) -> u16 {
+    /// The sector after the last extent.
+    fn end(&self) -> u64 {
+        self.sectors_of(self.count()).start
+    }
+
+    fn set_state(&mut self, extent: u32, state: ExtentState) {
+        let before = std::mem::replace(&mut self.extents[extent as usize].state, state);
+        self.in_service += u32::from(state == ExtentState::InService);
+        self.in_service -= u32::from(before == ExtentState::InService);
+        self.failed += usize::from(state == ExtentState::Failed);
+        self.failed -= usize::from(before == ExtentState::Failed);
+    }
+
+    fn stripe_of(&self, sector: u64) -> u16 {
         self.extents[(sector / self.extent_sectors) as usize].stripe
     }
 
     /// True if no run or record may cross from the previous sector to this one.
-    fn is_boundary(&self, sector: u32) -> bool {
+    fn is_boundary(&self, sector: u64) -> bool {
         let extent = (sector / self.extent_sectors) as usize;
         let is_usable = |at: usize| self.extents.get(at).is_some_and(Extent::is_in_service);
         sector.is_multiple_of(self.extent_sectors)
             && !(extent > 0 && is_usable(extent - 1) && is_usable(extent) && self.extents[extent].continues)
     }
 
-    fn add_record(&mut self, start: u32, sectors: u32) {
+    fn add_record(&mut self, start: u64, sectors: u32) {
         self.records.insert(start, sectors);
         self.used_sectors += u64::from(sectors);
     }
 
-    fn remove_record(&mut self, start: u32) -> Record {
+    fn remove_record(&mut self, start: u64) -> Record {
         let record = self.records.remove(start);
         self.used_sectors -= u64::from(record.sectors);
         record
     }
 
-    fn is_free(&self, range: &Range<u32>) -> bool {
+    fn is_free(&self, range: &Range<u64>) -> bool {
         self.free.at(range.start).is_some_and(|run| run.end >= range.end)
     }
 
     /// Frees the sectors of a range that are in no record.
-    fn add_gaps(&mut self, range: Range<u32>) {
+    fn add_gaps(&mut self, range: Range<u64>) {
         let mut start = range.start;
         let records: Vec<_> = self.records.overlapping(range.clone()).collect();
         for record in records {
@@ -366,7 +392,7 @@ impl SpaceMap {
     }
 
     /// Frees sectors, except those in extents out of service. The reservation takes those in its window.
-    fn add_free(&mut self, run: Range<u32>) {
+    fn add_free(&mut self, run: Range<u64>) {
         for part in self.split_reserved(run) {
             if part.is_empty() {
                 continue;
@@ -382,7 +408,7 @@ impl SpaceMap {
     }
 
     /// Adds a free run, merged with those that it touches.
-    fn merge_free(&mut self, mut run: Range<u32>) {
+    fn merge_free(&mut self, mut run: Range<u64>) {
         let stripe = self.stripe_of(run.start);
         if !self.is_boundary(run.start)
             && let Some(before) = run.start.checked_sub(1).and_then(|last| self.free.at(last))
@@ -400,7 +426,7 @@ impl SpaceMap {
     }
 
     /// Removes a range from the free runs. Parts of it may be in use.
-    fn cut_free(&mut self, range: Range<u32>) {
+    fn cut_free(&mut self, range: Range<u64>) {
         while let Some(run) = self.free.first_in(&range) {
             let stripe = self.stripe_of(run.start);
             self.free.remove(stripe, &run);

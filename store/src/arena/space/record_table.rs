@@ -1,10 +1,11 @@
 //! The allocated records of a tier in the order of their positions: 8 bytes for each.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Number of sectors that one page of the table covers. It is small enough that inserting into a page full of
 /// one-sector records moves at most 8 KiB.
-const PAGE_SECTORS: u32 = 1_024;
+const PAGE_SECTORS: u64 = 1_024;
 /// The owner of a record that is being written, read or released.
 const NO_OWNER: u32 = u32::MAX;
 
@@ -12,7 +13,7 @@ const NO_OWNER: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Record {
     /// First sector that the record occupies.
-    pub(crate) start: u32,
+    pub(crate) start: u64,
     /// Length of the record in sectors.
     pub(crate) sectors: u32,
     /// The handle that the caller has set.
@@ -32,18 +33,19 @@ const _: () = assert!(size_of::<PackedRecord>() == 8);
 /// The records of a tier. Each is in the page that contains its first sector.
 #[derive(Default)]
 pub(super) struct RecordTable {
-    pages: Vec<Vec<PackedRecord>>,
+    /// Only pages with records exist, so that memory and time follow the records, not the size of the tier.
+    pages: BTreeMap<u64, Vec<PackedRecord>>,
 }
 
 impl Record {
     /// The sector after the last one.
-    pub(crate) fn end(&self) -> u32 {
-        self.start + self.sectors
+    pub(crate) fn end(&self) -> u64 {
+        self.start + u64::from(self.sectors)
     }
 
-    fn unpack(page: usize, packed: PackedRecord) -> Self {
+    fn unpack(page: u64, packed: PackedRecord) -> Self {
         Self {
-            start: page as u32 * PAGE_SECTORS + u32::from(packed.offset),
+            start: page * PAGE_SECTORS + u64::from(packed.offset),
             sectors: packed.sectors.into(),
             owner: Some(packed.owner).filter(|owner| *owner != NO_OWNER),
         }
@@ -59,7 +61,7 @@ impl PackedRecord {
 
 impl RecordTable {
     /// Adds a record without an owner. The caller has found its sectors free.
-    pub(super) fn insert(&mut self, start: u32, sectors: u32) {
+    pub(super) fn insert(&mut self, start: u64, sectors: u32) {
         let (page, offset) = position(start);
         let records = self.page_with_space(page);
         let at = records.partition_point(|record| record.offset < offset);
@@ -67,7 +69,7 @@ impl RecordTable {
     }
 
     /// Adds a record in any order. The table can be searched again after [`RecordTable::resolve_overlaps`].
-    pub(super) fn load(&mut self, start: u32, sectors: u32, owner: u32) {
+    pub(super) fn load(&mut self, start: u64, sectors: u32, owner: u32) {
         let (page, offset) = position(start);
         self.page_with_space(page).push(PackedRecord::new(offset, sectors, owner));
     }
@@ -76,10 +78,10 @@ impl RecordTable {
     pub(super) fn resolve_overlaps(&mut self, prefer: impl Fn(u32, u32) -> u32) -> Vec<Record> {
         let mut removed: Vec<Record> = Vec::new();
         let mut last: Option<Record> = None;
-        for page in 0..self.pages.len() {
-            self.pages[page].sort_by_key(|record| record.offset);
-            for packed in &self.pages[page] {
-                let record = Record::unpack(page, *packed);
+        for (page, records) in &mut self.pages {
+            records.sort_by_key(|record| record.offset);
+            for packed in records {
+                let record = Record::unpack(*page, *packed);
                 let before = last.filter(|last| last.end() > record.start);
                 let preferred = before.and_then(|before| Some(prefer(before.owner?, record.owner?)));
                 if preferred.is_some() && preferred != record.owner {
@@ -92,16 +94,14 @@ impl RecordTable {
         }
         for record in &removed {
             let (page, _) = position(record.start);
-            self.pages[page].retain(|packed| Record::unpack(page, *packed) != *record);
+            self.pages.entry(page).or_default().retain(|packed| Record::unpack(page, *packed) != *record);
         }
+        self.pages.retain(|_, records| !records.is_empty());
         removed
     }
 
-    fn page_with_space(&mut self, page: usize) -> &mut Vec<PackedRecord> {
-        if self.pages.len() <= page {
-            self.pages.resize_with(page + 1, Vec::new);
-        }
-        let records = &mut self.pages[page];
+    fn page_with_space(&mut self, page: u64) -> &mut Vec<PackedRecord> {
+        let records = self.pages.entry(page).or_default();
         if records.len() == records.capacity() {
             // Doubling would waste a quarter of the memory on average.
             records.reserve_exact(records.len() / 8 + 4);
@@ -110,60 +110,56 @@ impl RecordTable {
     }
 
     /// Removes the record that begins at a sector.
-    pub(super) fn remove(&mut self, start: u32) -> Record {
-        let (page, at) = self.find(start).expect("a released record is allocated (INV-LEAK)");
-        let records = &mut self.pages[page];
+    pub(super) fn remove(&mut self, start: u64) -> Record {
+        let (page, records, at) = self.find_mut(start).expect("a released record is allocated (INV-LEAK)");
         let removed = records.remove(at);
         if records.is_empty() {
-            *records = Vec::new();
+            self.pages.remove(&page);
         }
         Record::unpack(page, removed)
     }
 
-    pub(super) fn set_owner(&mut self, start: u32, owner: Option<u32>) {
-        let (page, at) = self.find(start).expect("a record with an owner is allocated");
-        self.pages[page][at].owner = owner.unwrap_or(NO_OWNER);
+    pub(super) fn set_owner(&mut self, start: u64, owner: Option<u32>) {
+        let (_, records, at) = self.find_mut(start).expect("a record with an owner is allocated");
+        records[at].owner = owner.unwrap_or(NO_OWNER);
     }
 
     /// The record that begins at a sector.
-    pub(super) fn get(&self, start: u32) -> Option<Record> {
-        let (page, at) = self.find(start)?;
-        Some(Record::unpack(page, self.pages[page][at]))
+    pub(super) fn get(&self, start: u64) -> Option<Record> {
+        let (page, offset) = position(start);
+        let records = self.pages.get(&page)?;
+        let at = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+        Some(Record::unpack(page, records[at]))
     }
 
     /// The last record that begins before a sector, if it reaches that sector or ends there.
-    pub(super) fn reaching(&self, sector: u32) -> Option<Record> {
-        let before = sector.checked_sub(1)?;
-        let (last, offset) = position(before);
-        let first = last.saturating_sub(usize::from(u16::MAX).div_ceil(PAGE_SECTORS as usize));
-        let found = (first..=last).rev().find_map(|page| {
-            let records = self.pages.get(page)?;
-            let count = match page == last {
-                true => records.partition_point(|record| record.offset <= offset),
-                false => records.len(),
-            };
-            Some(Record::unpack(page, records[count.checked_sub(1)?]))
+    pub(super) fn reaching(&self, sector: u64) -> Option<Record> {
+        let found = self.pages.range(..=position(sector).0).rev().find_map(|(page, records)| {
+            let count = records.partition_point(|record| Record::unpack(*page, *record).start < sector);
+            Some(Record::unpack(*page, records[count.checked_sub(1)?]))
         });
         found.filter(|record| record.end() >= sector)
     }
 
     /// The records that overlap a range, in order.
-    pub(super) fn overlapping(&self, range: Range<u32>) -> impl Iterator<Item = Record> {
+    pub(super) fn overlapping(&self, range: Range<u64>) -> impl Iterator<Item = Record> {
         let first = self.reaching(range.start).filter(|record| record.end() > range.start);
-        let (page, offset) = position(range.start);
-        let from = self.pages.get(page).map_or(0, |records| records.partition_point(|it| it.offset < offset));
-        let pages = (page..).zip(self.pages.iter().skip(page));
-        let all = pages.flat_map(|(page, records)| records.iter().map(move |it| Record::unpack(page, *it)));
-        first.into_iter().chain(all.skip(from).take_while(move |record| record.start < range.end))
+        let later = self.pages.range(position(range.start).0..).flat_map(move |(page, records)| {
+            let unpack = |record: &PackedRecord| Record::unpack(*page, *record);
+            records[records.partition_point(|record| unpack(record).start < range.start)..].iter().map(unpack)
+        });
+        first.into_iter().chain(later.take_while(move |record| record.start < range.end))
     }
 
-    fn find(&self, start: u32) -> Option<(usize, usize)> {
+    /// The number and the records of the page with the record that begins at a sector, and its index there.
+    fn find_mut(&mut self, start: u64) -> Option<(u64, &mut Vec<PackedRecord>, usize)> {
         let (page, offset) = position(start);
-        let at = self.pages.get(page)?.binary_search_by_key(&offset, |record| record.offset).ok()?;
-        Some((page, at))
+        let records = self.pages.get_mut(&page)?;
+        let at = records.binary_search_by_key(&offset, |record| record.offset).ok()?;
+        Some((page, records, at))
     }
 }
 
-fn position(sector: u32) -> (usize, u16) {
-    ((sector / PAGE_SECTORS) as usize, (sector % PAGE_SECTORS) as u16)
+fn position(sector: u64) -> (u64, u16) {
+    (sector / PAGE_SECTORS, (sector % PAGE_SECTORS) as u16)
 }

@@ -9,19 +9,19 @@ use crate::planted_bugs::PlantedBug;
 /// that record.
 #[derive(Clone, Debug)]
 pub(super) struct ReservedRange {
-    range: Range<u32>,
-    free_sectors: u32,
+    range: Range<u64>,
+    free_sectors: u64,
 }
 
 impl SpaceMap {
     /// Reserves the window that begins at `start` for a record of `sectors`. Its records are released as usual.
     /// Returns false if another window is reserved: one is drained at a time.
-    pub(crate) fn reserve(&mut self, start: u32, sectors: u32) -> bool {
+    pub(crate) fn reserve(&mut self, start: u64, sectors: u32) -> bool {
         if self.reserved.is_some() {
             return false;
         }
-        let range = start..start + sectors;
-        let mut reserved = ReservedRange { range: range.clone(), free_sectors: sectors };
+        let range = start..start + u64::from(sectors);
+        let mut reserved = ReservedRange { range: range.clone(), free_sectors: sectors.into() };
         for record in self.records.overlapping(range.clone()) {
             reserved.free_sectors -= reserved.overlap(&(record.start..record.end()));
         }
@@ -32,17 +32,18 @@ impl SpaceMap {
 
     /// Allocates the reserved window if it is for a record of `sectors` and all its records were released, and ends the
     /// reservation.
-    pub(crate) fn allocate_reserved(&mut self, sectors: u32) -> Option<u32> {
-        let is_ready =
-            |reserved: &mut ReservedRange| reserved.range.len() == sectors as usize && reserved.is_free();
+    pub(crate) fn allocate_reserved(&mut self, sectors: u32) -> Option<u64> {
+        let is_ready = |reserved: &mut ReservedRange| {
+            reserved.range.end - reserved.range.start == u64::from(sectors) && reserved.is_free()
+        };
         let ReservedRange { range, .. } = self.reserved.take_if(is_ready)?;
-        self.add_record(range.start, range.end - range.start);
+        self.add_record(range.start, sectors);
         Some(range.start)
     }
 
     /// Ends the reservation if it is for a record of `sectors`. Returns false if it is not.
     pub(crate) fn end_reservation_for(&mut self, sectors: u32) -> bool {
-        let is_for = self.reserved_range().is_some_and(|range| range.end - range.start == sectors);
+        let is_for = self.reserved_range().is_some_and(|range| range.end - range.start == u64::from(sectors));
         if is_for {
             self.end_reservation();
         }
@@ -57,12 +58,12 @@ impl SpaceMap {
     }
 
     /// The sectors that are reserved.
-    pub(crate) fn reserved_range(&self) -> Option<Range<u32>> {
+    pub(crate) fn reserved_range(&self) -> Option<Range<u64>> {
         self.reserved.as_ref().map(|reserved| reserved.range.clone())
     }
 
     /// Gives released sectors to the reservation. Returns the parts that lie before and after it.
-    pub(super) fn split_reserved(&mut self, run: Range<u32>) -> [Range<u32>; 2] {
+    pub(super) fn split_reserved(&mut self, run: Range<u64>) -> [Range<u64>; 2] {
         let Some(reserved) = &mut self.reserved else { return [run, 0..0] };
         reserved.free_sectors += reserved.overlap(&run);
         [run.start..run.end.min(reserved.range.start), run.start.max(reserved.range.end)..run.end]
@@ -75,7 +76,7 @@ impl ReservedRange {
     }
 
     /// The number of reserved sectors in a range.
-    pub(super) fn overlap(&self, other: &Range<u32>) -> u32 {
+    pub(super) fn overlap(&self, other: &Range<u64>) -> u64 {
         self.range.end.min(other.end).saturating_sub(self.range.start.max(other.start))
     }
 }

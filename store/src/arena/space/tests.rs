@@ -19,7 +19,7 @@ fn map(stripes: u16, count: u32) -> SpaceMap {
     map
 }
 
-fn free_runs(map: &SpaceMap) -> Vec<Range<u32>> {
+fn free_runs(map: &SpaceMap) -> Vec<Range<u64>> {
     let mut runs: Vec<_> = (0..map.stripes).flat_map(|stripe| map.free.longest(stripe)).collect();
     runs.sort_by_key(|run| run.start);
     runs
@@ -28,8 +28,8 @@ fn free_runs(map: &SpaceMap) -> Vec<Range<u32>> {
 /// Asserts the invariant: free runs, records and the reservation cover every sector in service once.
 fn check(map: &SpaceMap) {
     let mut covered = vec![0_u8; map.extents.len() * EXTENT as usize];
-    let mut cover = |range: Range<u32>| range.for_each(|sector| covered[sector as usize] += 1);
-    let records: Vec<_> = map.overlapping(0..map.extents.len() as u32 * EXTENT).collect();
+    let mut cover = |range: Range<u64>| range.for_each(|sector| covered[sector as usize] += 1);
+    let records: Vec<_> = map.overlapping(0..map.end()).collect();
     records.iter().for_each(|record| cover(record.start..record.end()));
     let runs = free_runs(map);
     runs.iter().for_each(|run| cover(run.clone()));
@@ -38,25 +38,25 @@ fn check(map: &SpaceMap) {
     }
     for (sector, count) in (0..).zip(covered) {
         let reserved = map.reserved_range().is_some_and(|range| range.contains(&sector));
-        let in_service = map.extents[(sector / EXTENT) as usize].is_in_service();
+        let in_service = map.extents[(sector / u64::from(EXTENT)) as usize].is_in_service();
         assert!(count <= 1, "sector {sector} is allocated twice");
         assert!(count == 1 || reserved || !in_service, "sector {sector} is leaked");
     }
     let used: u32 = records.iter().map(|record| record.sectors).sum();
     assert_eq!(map.used_sectors, u64::from(used));
-    assert_eq!(map.free.sectors(), runs.iter().map(|run| u64::from(run.end - run.start)).sum::<u64>());
+    assert_eq!(map.free.sectors(), runs.iter().map(|run| run.end - run.start).sum::<u64>());
 }
 
 /// Equal value for every block that is not leased.
-fn unless(leased: &[u32]) -> impl Fn(Option<u32>) -> Option<()> {
+fn unless(leased: &[u64]) -> impl Fn(Option<u32>) -> Option<()> {
     let leased = leased.to_vec();
-    move |owner| (!leased.contains(&owner?)).then_some(())
+    move |owner| (!leased.contains(&owner?.into())).then_some(())
 }
 
 /// Fills the map with records of `sectors`, each owned by its first sector.
-fn fill(map: &mut SpaceMap, sectors: u32) -> Vec<u32> {
+fn fill(map: &mut SpaceMap, sectors: u32) -> Vec<u64> {
     let records: Vec<_> = std::iter::from_fn(|| map.allocate(sectors)).collect();
-    records.iter().for_each(|start| map.set_owner(*start, Some(*start)));
+    records.iter().for_each(|start| map.set_owner(*start, Some(*start as u32)));
     records
 }
 
@@ -120,7 +120,7 @@ fn a_window_has_no_record_that_is_not_needed() {
     let mut map = map(1, 1);
     for sectors in [2, 2, 20, 40] {
         let start = map.allocate(sectors).unwrap();
-        map.set_owner(start, Some(start));
+        map.set_owner(start, Some(start as u32));
     }
     map.release(2, None);
     assert_eq!(map.cheapest_window(20, |owner| owner), Some(Window { start: 2, owners: vec![4] }));
@@ -217,7 +217,7 @@ fn the_index_may_contradict_itself() {
         map.add_extent(0, continues);
     }
     assert!(
-        [(0, 0), (190, 3), (120, 9), (u32::MAX, 2)].iter().all(|(start, len)| !map.load(*start, *len, 0))
+        [(0, 0), (190, 3), (120, 9), (u64::MAX, 2)].iter().all(|(start, len)| !map.load(*start, *len, 0))
     );
     // The owner is the generation here.
     let entries =
@@ -231,12 +231,25 @@ fn the_index_may_contradict_itself() {
     assert_eq!(free_runs(&map), [9..15, 16..20, 24..69, 70..128, 128..192]);
 }
 
+#[test]
+fn a_tier_of_a_pebibyte_has_records_at_its_end() {
+    const END: u64 = (1 << 50) / SECTOR_BYTES as u64;
+    let mut map = SpaceMap::new(1 << 28, 1, Generation(0));
+    for n in 0..END >> 28 {
+        map.add_extent(0, n > 0);
+    }
+    assert!(map.load(END - 100, 95, 7) && !map.load(END - 5, 6, 8));
+    (0..map.count()).for_each(|extent| map.put_in_service(extent));
+    assert_eq!(free_runs(&map), [0..END - 100, END - 5..END]);
+    assert_eq!((map.allocate(5), map.owners().collect()), (Some(END - 5), vec![7]));
+}
+
 #[derive(Clone, Debug)]
 enum Step {
     Allocate(u32),
     Release(usize),
     Clear(u32, usize),
-    Reserve(u32, u32),
+    Reserve(u64, u32),
     AllocateReserved,
     EndReservation,
     Fail(u32),
@@ -250,7 +263,7 @@ fn step() -> impl Strategy<Value = Step> {
         8 => sectors().prop_map(Step::Allocate),
         8 => any::<usize>().prop_map(Step::Release),
         2 => (sectors(), any::<usize>()).prop_map(|(len, leased)| Step::Clear(len, leased)),
-        1 => (0..300_u32, sectors()).prop_map(|(start, len)| Step::Reserve(start, len)),
+        1 => (0..300_u64, sectors()).prop_map(|(start, len)| Step::Reserve(start, len)),
         1 => Just(Step::AllocateReserved),
         1 => Just(Step::EndReservation),
         1 => (0..6_u32).prop_map(Step::Fail),
@@ -262,18 +275,18 @@ fn step() -> impl Strategy<Value = Step> {
 /// A map, and the records that a caller knows.
 struct Model {
     map: SpaceMap,
-    records: BTreeMap<u32, u32>,
+    records: BTreeMap<u64, u32>,
 }
 
 impl Model {
-    fn add(&mut self, start: Option<u32>, sectors: u32) {
+    fn add(&mut self, start: Option<u64>, sectors: u32) {
         let Some(start) = start else { return };
-        self.map.set_owner(start, Some(start));
+        self.map.set_owner(start, Some(start as u32));
         let known = self.records.insert(start, sectors);
         assert_eq!(known, None, "a record is allocated once");
     }
 
-    fn release(&mut self, start: u32) {
+    fn release(&mut self, start: u64) {
         assert!(self.records.remove(&start).is_some(), "a window names known records");
         self.map.release(start, Some(Generation(1)));
     }
@@ -292,24 +305,27 @@ impl Model {
             Step::Clear(sectors, leased) => {
                 let leased: Vec<_> = self.records.keys().copied().skip(leased % 7).step_by(7).collect();
                 let Some(window) = self.map.cheapest_window(sectors, unless(&leased)) else { return };
-                assert!(window.owners.iter().all(|owner| !leased.contains(owner)), "leased records stay");
-                window.owners.into_iter().for_each(|owner| self.release(owner));
+                assert!(
+                    window.owners.iter().all(|owner| !leased.contains(&u64::from(*owner))),
+                    "leased records stay"
+                );
+                window.owners.into_iter().for_each(|owner| self.release(owner.into()));
                 let start = self.map.allocate(sectors);
                 assert!(start.is_some(), "a cleared window has space for the record");
                 self.add(start, sectors);
             }
             Step::Reserve(start, sectors) => {
-                let extents = self.map.extents_of(start..start + sectors);
-                let is_usable = |sector: u32| sector == start || !self.map.is_boundary(sector);
+                let extents = self.map.extents_at(start, sectors);
+                let is_usable = |sector: u64| sector == start || !self.map.is_boundary(sector);
                 if extents.end <= 6
-                    && (start..start + sectors).all(is_usable)
+                    && (start..start + u64::from(sectors)).all(is_usable)
                     && self.map.extents[extents.start as usize].is_in_service()
                 {
                     self.map.reserve(start, sectors);
                 }
             }
             Step::AllocateReserved => {
-                let sectors = self.map.reserved_range().map_or(0, |range| range.end - range.start);
+                let sectors = self.map.reserved_range().map_or(0, |range| (range.end - range.start) as u32);
                 let start = self.map.allocate_reserved(sectors);
                 self.add(start, sectors);
             }
@@ -332,7 +348,7 @@ proptest! {
         for step in &steps {
             model.apply(step);
             check(&model.map);
-            let known: Vec<_> = model.map.overlapping(0..6 * EXTENT).map(|record| (record.start, record.sectors)).collect();
+            let known: Vec<_> = model.map.overlapping(0..model.map.end()).map(|record| (record.start, record.sectors)).collect();
             prop_assert_eq!(known, model.records.iter().map(|(start, len)| (*start, *len)).collect::<Vec<_>>());
         }
         // Every state is reachable again: nothing is left behind once all records are released.
@@ -350,13 +366,13 @@ proptest! {
         model.map.end_reservation();
         // The index lists the records in any order.
         let mut listed: Vec<_> = model.records.into_iter().collect();
-        listed.sort_by_key(|(start, _)| (u64::from(*start) ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        listed.sort_by_key(|(start, _)| (start ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15));
         let mut restored = SpaceMap::new(EXTENT, 1, Generation(0));
         for n in 0..6 {
             restored.add_extent(0, n > 0);
         }
         for (start, sectors) in &listed {
-            prop_assert!(restored.load(*start, *sectors, *start));
+            prop_assert!(restored.load(*start, *sectors, *start as u32));
         }
         prop_assert_eq!(restored.resolve_overlaps(|one, _| one), Vec::<u32>::new());
         for extent in (0..6).rev().filter(|extent| model.map.extents[*extent as usize].is_in_service()) {

@@ -9,20 +9,20 @@ use super::record_table::Record;
 /// Free runs per stripe around which windows are compared.
 const WINDOWS_COMPARED_MAX: usize = 64;
 /// Positions in a full tier around which windows are compared.
-const POSITIONS_COMPARED: u32 = 16;
+const POSITIONS_COMPARED: u64 = 16;
 
 /// Adjacent sectors that are free once some records are evicted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Window {
     /// The first sector for the new record.
-    pub(crate) start: u32,
+    pub(crate) start: u64,
     /// The owners of the records to evict.
     pub(crate) owners: Vec<u32>,
 }
 
 /// A window while it grows.
 struct Candidate<V> {
-    range: Range<u32>,
+    range: Range<u64>,
     records: VecDeque<(Record, V)>,
 }
 
@@ -41,7 +41,7 @@ impl SpaceMap {
         for run in runs {
             let bound = cheapest.as_ref().map(|(value, _)| *value);
             let below_bound = |owner| value(owner).filter(|value| bound.is_none_or(|bound| *value < bound));
-            let Some(window) = self.window_around(run, sectors, &below_bound) else { continue };
+            let Some(window) = self.window_around(run, sectors.into(), &below_bound) else { continue };
             let Some(value) = window.records.iter().map(|(_, value)| *value).max() else { continue };
             cheapest = Some((value, window));
         }
@@ -51,8 +51,8 @@ impl SpaceMap {
     }
 
     /// Empty runs before some records, if there are no free runs.
-    fn positions_in_full_tier(&self) -> impl Iterator<Item = Range<u32>> {
-        let end = if self.free.sectors() == 0 { self.count() * self.extent_sectors } else { 0 };
+    fn positions_in_full_tier(&self) -> impl Iterator<Item = Range<u64>> {
+        let end = if self.free.sectors() == 0 { self.end() } else { 0 };
         let positions = (0..end).step_by((end / POSITIONS_COMPARED).max(1) as usize);
         positions.filter_map(move |at| {
             self.records.overlapping(at..end).next().map(|record| record.start..record.start)
@@ -62,8 +62,8 @@ impl SpaceMap {
     /// Adds to a free run the less valuable of its neighbours until it is long enough.
     fn window_around<V: Ord + Copy>(
         &self,
-        run: Range<u32>,
-        sectors: u32,
+        run: Range<u64>,
+        sectors: u64,
         value: &impl Fn(Option<u32>) -> Option<V>,
     ) -> Option<Candidate<V>> {
         let mut window = Candidate { range: run, records: VecDeque::new() };
@@ -100,29 +100,29 @@ impl SpaceMap {
     }
 
     /// The record that ends where a window begins, unless a boundary lies between them.
-    fn record_before(&self, start: u32) -> Option<Record> {
+    fn record_before(&self, start: u64) -> Option<Record> {
         self.records.reaching(start).filter(|record| record.end() == start && !self.is_boundary(start))
     }
 
-    fn record_after(&self, end: u32) -> Option<Record> {
+    fn record_after(&self, end: u64) -> Option<Record> {
         self.records.get(end).filter(|_| !self.is_boundary(end))
     }
 
     /// The start of the free run that ends at a sector, or the sector itself.
-    fn free_from(&self, sector: u32) -> u32 {
+    fn free_from(&self, sector: u64) -> u64 {
         let run = sector.checked_sub(1).and_then(|last| self.free.at(last));
         run.filter(|_| !self.is_boundary(sector)).map_or(sector, |run| run.start)
     }
 
     /// The end of the free run that begins at a sector, or the sector itself.
-    fn free_until(&self, sector: u32) -> u32 {
+    fn free_until(&self, sector: u64) -> u64 {
         self.free.at(sector).filter(|_| !self.is_boundary(sector)).map_or(sector, |run| run.end)
     }
 }
 
 impl<V> Candidate<V> {
     /// Removes records at both ends that are not needed.
-    fn trim(&mut self, sectors: u32) {
+    fn trim(&mut self, sectors: u64) {
         while let Some((record, _)) = self.records.front()
             && self.range.end - record.end() >= sectors
         {

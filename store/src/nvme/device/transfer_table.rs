@@ -57,7 +57,7 @@ pub(crate) struct RecordSpan {
     pub(crate) start: usize,
     pub(crate) len: usize,
     /// The sector of the arena at which the record begins.
-    pub(crate) sector: u32,
+    pub(crate) sector: u64,
 }
 
 pub(crate) struct TransferTable {

@@ -50,7 +50,7 @@ pub(crate) enum DiskIndexChange {
     /// The slot may hold a record that the index does not name.
     PutPreallocated(PreallocatedSlot),
     /// A record in the slot that begins at this sector is valid only if the index names it.
-    DeletePreallocated(u32),
+    DeletePreallocated(u64),
     /// Generations below this may have been used.
     ReserveGenerations(u64),
 }
@@ -72,7 +72,7 @@ impl DiskIndexChanges {
         self.list.push(DiskIndexChange::PutPreallocated(slot));
     }
 
-    pub(crate) fn delete_preallocated(&mut self, sector: u32) {
+    pub(crate) fn delete_preallocated(&mut self, sector: u64) {
         self.list.push(DiskIndexChange::DeletePreallocated(sector));
     }
 

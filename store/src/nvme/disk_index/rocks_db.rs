@@ -14,8 +14,9 @@ use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
 use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
 
-/// The format of folder, index and records that this build reads and writes.
-const FORMAT: u32 = 1;
+/// The format of folder, index and records that this build reads and writes. Format 1 had sectors of 32 bits, and is
+/// converted when it is opened.
+const FORMAT: u32 = 2;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
 /// without opening it, which would change its files.
@@ -45,7 +46,7 @@ pub(crate) struct RocksDiskIndex {
     dir: PathBuf,
     /// The preallocated slots by their sectors. They change often and are few, so they are stored in one
     /// value.
-    preallocated: BTreeMap<u32, PreallocatedSlot>,
+    preallocated: BTreeMap<u64, PreallocatedSlot>,
     /// Encrypts the entries of blocks. The others contain only numbers and places.
     cipher: Option<ValueCipher>,
 }
@@ -152,7 +153,7 @@ impl RocksDiskIndex {
         if found > FORMAT {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
         }
-        if found != FORMAT {
+        if found == 0 {
             return Err(self.damaged("its format number is invalid"));
         }
         let found = self.db().get(DATA_KEY_KEY).map_err(|error| open_error(&self.dir, &error))?;
@@ -164,7 +165,15 @@ impl RocksDiskIndex {
         if found != configured {
             return Err(OpenError::ExtentBytesChanged { dir: self.dir.clone(), found, configured });
         }
-        Ok(())
+        if format == 1 { self.upgrade().map_err(|error| open_error(&self.dir, &error)) } else { Ok(()) }
+    }
+
+    fn upgrade(&self) -> Result<(), rocksdb::Error> {
+        let preallocated = self.db().get(PREALLOCATED_KEY)?.unwrap_or_default();
+        let mut batch = WriteBatch::default();
+        batch.put(PREALLOCATED_KEY, PreallocatedSlot::upgrade(&preallocated));
+        batch.put(FORMAT_KEY, u64::from(FORMAT).to_le_bytes());
+        self.db().write_opt(batch, &synced())
     }
 
     fn extents(&self) -> Result<Vec<ExtentEntry>, OpenError> {
@@ -187,7 +196,7 @@ impl RocksDiskIndex {
     }
 
     /// Changes the preallocated slots in memory, and returns their previous state.
-    fn update_preallocated(&mut self, changes: &DiskIndexChanges) -> Vec<(u32, Option<PreallocatedSlot>)> {
+    fn update_preallocated(&mut self, changes: &DiskIndexChanges) -> Vec<(u64, Option<PreallocatedSlot>)> {
         let mut before = Vec::new();
         for change in &changes.list {
             match change {
@@ -203,7 +212,7 @@ impl RocksDiskIndex {
         before
     }
 
-    fn restore_preallocated(&mut self, before: Vec<(u32, Option<PreallocatedSlot>)>) {
+    fn restore_preallocated(&mut self, before: Vec<(u64, Option<PreallocatedSlot>)>) {
         for (sector, slot) in before.into_iter().rev() {
             match slot {
                 Some(slot) => drop(self.preallocated.insert(sector, slot)),
@@ -416,6 +425,20 @@ mod tests {
     }
 
     #[test]
+    fn format_1_is_converted_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk_index = open(dir.path()).unwrap();
+        disk_index.db().put(FORMAT_KEY, 1_u64.to_le_bytes()).unwrap();
+        let slots = [9, 10].map(|sector| [sector, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
+        disk_index.db().put(PREALLOCATED_KEY, slots.concat()).unwrap();
+        drop(disk_index);
+        let expected = [9, 10].map(|sector| PreallocatedSlot { sector, from: Generation(7), sectors: 1 });
+        for _ in 0..2 {
+            assert_eq!(open(dir.path()).unwrap().metadata().unwrap().preallocated, expected);
+        }
+    }
+
+    #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let disk_index = open(dir.path()).unwrap();
@@ -423,7 +446,7 @@ mod tests {
         drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
-        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 1"), "{error}");
+        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 2"), "{error}");
     }
 
     #[test]

@@ -4,7 +4,7 @@ use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
 
 /// Length of a block's key: namespace, block key.
 const BLOCK_KEY_BYTES: usize = 36;
-/// Length of a block's value.
+/// Length of a block's value without `sector_high`.
 const BLOCK_VALUE_BYTES: usize = 35;
 /// The value of `expires_at_ms` for a retention without an end.
 const NEVER: u64 = u64::MAX;
@@ -15,12 +15,14 @@ const EXTENT_VALUE_BYTES: usize = 7;
 ///
 /// ```text
 /// offset  0       4            8           16           20     24            32        33       35
-///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors
+///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors  sector_high
 /// ```
+///
+/// `sector_high` is the fifth byte of the sector. It is left out if it is zero, so entries of format 1 are valid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockEntry {
     pub(crate) id: BlockId,
-    pub(crate) sector: u32,
+    pub(crate) sector: u64,
     /// Length of the record in sectors.
     pub(crate) sectors: u32,
     pub(crate) payload_len: u32,
@@ -43,9 +45,9 @@ impl BlockEntry {
         key
     }
 
-    pub(crate) fn value(&self) -> [u8; BLOCK_VALUE_BYTES] {
-        let mut value = [0; BLOCK_VALUE_BYTES];
-        value[0..4].copy_from_slice(&self.sector.to_le_bytes());
+    pub(crate) fn value(&self) -> Vec<u8> {
+        let mut value = vec![0; BLOCK_VALUE_BYTES + 1];
+        value[0..4].copy_from_slice(&self.sector.to_le_bytes()[..4]);
         value[4..8].copy_from_slice(&self.payload_len.to_le_bytes());
         value[8..16].copy_from_slice(&self.generation.0.to_le_bytes());
         value[16..20].copy_from_slice(&self.payload_crc.to_le_bytes());
@@ -53,6 +55,8 @@ impl BlockEntry {
         value[24..32].copy_from_slice(&self.expires_at_ms.unwrap_or(NEVER).to_le_bytes());
         value[32] = self.priority.value();
         value[33..35].copy_from_slice(&length_bytes(self.sectors));
+        value[35] = self.sector.to_le_bytes()[4];
+        value.truncate(BLOCK_VALUE_BYTES + usize::from(value[35] != 0));
         value
     }
 
@@ -60,7 +64,11 @@ impl BlockEntry {
     /// returns the same bytes again.
     pub(crate) fn decode(key: &[u8], value: &[u8]) -> Option<Self> {
         let key: &[u8; BLOCK_KEY_BYTES] = key.try_into().ok()?;
-        let value: &[u8; BLOCK_VALUE_BYTES] = value.try_into().ok()?;
+        let (value, sector_high) = match value.split_first_chunk::<BLOCK_VALUE_BYTES>()? {
+            (value, []) => (value, 0),
+            (value, [high @ 1..=u8::MAX]) => (value, *high),
+            _ => return None,
+        };
         let (namespace, block) = key.split_first_chunk()?;
         let u32_at = |at: usize| value[at..].first_chunk().copied().map(u32::from_le_bytes);
         let u64_at = |at: usize| value[at..].first_chunk().copied().map(u64::from_le_bytes);
@@ -69,7 +77,7 @@ impl BlockEntry {
                 namespace: NamespaceId(u32::from_be_bytes(*namespace)),
                 key: BlockKey::try_from(block).ok()?,
             },
-            sector: u32_at(0)?,
+            sector: u64::from(sector_high) << 32 | u64::from(u32_at(0)?),
             payload_len: u32_at(4)?,
             generation: Generation(u64_at(8)?),
             payload_crc: u32_at(16)?,
@@ -127,10 +135,10 @@ impl ExtentEntry {
 }
 
 /// A slot that may hold a record which the index does not name. All of them are concatenated in one value:
-/// for each, the first sector, the generation and the length, little-endian.
+/// for each, four bytes of the first sector, the generation, the length, and the fifth byte of the sector.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PreallocatedSlot {
-    pub(crate) sector: u32,
+    pub(crate) sector: u64,
     /// The first valid generation. Older records in the slot were deleted.
     pub(crate) from: Generation,
     /// Length in sectors.
@@ -138,18 +146,24 @@ pub(crate) struct PreallocatedSlot {
 }
 
 impl PreallocatedSlot {
-    const BYTES: usize = 14;
+    const BYTES: usize = 15;
 
     /// Encodes all preallocated slots as one value.
     pub(crate) fn value(slots: impl Iterator<Item = Self>) -> Vec<u8> {
         let bytes = |slot: Self| {
             let mut bytes = [0; Self::BYTES];
-            bytes[..4].copy_from_slice(&slot.sector.to_le_bytes());
+            bytes[..4].copy_from_slice(&slot.sector.to_le_bytes()[..4]);
             bytes[4..12].copy_from_slice(&slot.from.0.to_le_bytes());
-            bytes[12..].copy_from_slice(&length_bytes(slot.sectors));
+            bytes[12..14].copy_from_slice(&length_bytes(slot.sectors));
+            bytes[14] = slot.sector.to_le_bytes()[4];
             bytes
         };
         slots.flat_map(bytes).collect()
+    }
+
+    /// Converts a value of format 1, whose sectors have four bytes.
+    pub(crate) fn upgrade(value: &[u8]) -> Vec<u8> {
+        value.chunks(Self::BYTES - 1).flat_map(|slot| slot.iter().copied().chain([0])).collect()
     }
 
     /// Decodes the preallocated slots; `None` if the bytes are no such value.
@@ -157,11 +171,12 @@ impl PreallocatedSlot {
         let (slots, rest) = value.as_chunks::<{ Self::BYTES }>();
         let slot = |bytes: &[u8; Self::BYTES]| {
             let (sector, rest) = bytes.split_first_chunk()?;
-            let (from, sectors) = rest.split_first_chunk()?;
+            let (from, rest) = rest.split_first_chunk()?;
+            let (sectors, sector_high) = rest.split_first_chunk()?;
             Some(Self {
-                sector: u32::from_le_bytes(*sector),
+                sector: u64::from(sector_high[0]) << 32 | u64::from(u32::from_le_bytes(*sector)),
                 from: Generation(u64::from_le_bytes(*from)),
-                sectors: u16::from_le_bytes(sectors.try_into().ok()?).into(),
+                sectors: u16::from_le_bytes(*sectors).into(),
             })
         };
         if rest.is_empty() { slots.iter().map(slot).collect() } else { None }
@@ -198,20 +213,22 @@ mod tests {
         golden.extend([0x14, 0x13, 0x12, 0x11, 3, 0, 0, 0]);
         golden.extend([0xff; 8]);
         golden.extend([80, 1, 2]);
-        assert_eq!(entry.value().to_vec(), golden);
+        assert_eq!(entry.value(), golden);
         assert_eq!(BlockEntry::decode(&key, &golden), Some(entry));
+        golden.push(5);
+        assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, ..entry }.value(), golden);
     }
 
     #[test]
     fn preallocated_slots_round_trip() {
         let first = PreallocatedSlot {
-            sector: 0x0102_0304,
+            sector: 0x05_0102_0304,
             from: Generation(0x1112_1314_1516_1718),
             sectors: 0x0809,
         };
         let second = PreallocatedSlot { sector: 9, from: Generation(0), sectors: 1 };
         let value = PreallocatedSlot::value([first, second].into_iter());
-        assert_eq!(value[..14], [4, 3, 2, 1, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11, 9, 8]);
+        assert_eq!(value[..15], [4, 3, 2, 1, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11, 9, 8, 5]);
         assert_eq!(PreallocatedSlot::decode(&value), Some(vec![first, second]));
         assert_eq!(
             (PreallocatedSlot::decode(&[]), PreallocatedSlot::decode(&value[1..])),
@@ -251,10 +268,10 @@ mod tests {
 
         #[test]
         fn block_entries_round_trip(
-            key: [u8; 32], numbers: (u32, u32, u32, u64, u32, u32), sectors: u16, priority in 0..=100_u8,
-            expires_at_ms in prop::option::of(0..u64::MAX),
+            key: [u8; 32], numbers: (u32, u32, u64, u32, u32), sectors: u16, priority in 0..=100_u8,
+            expires_at_ms in prop::option::of(0..u64::MAX), sector in prop_oneof![0..1_u64 << 32, 0..1_u64 << 40],
         ) {
-            let (namespace, sector, payload_len, generation, payload_crc, depth) = numbers;
+            let (namespace, payload_len, generation, payload_crc, depth) = numbers;
             let entry = BlockEntry {
                 id: BlockId { namespace: NamespaceId(namespace), key: BlockKey(key) },
                 sector, payload_len, payload_crc, depth, expires_at_ms,

@@ -83,7 +83,7 @@ pub(crate) enum FooterError {
 
 impl Footer {
     /// The index entry of the record, if it begins at `sector` and has a length of `sectors`.
-    pub(crate) fn entry(&self, sector: u32, sectors: u32) -> BlockEntry {
+    pub(crate) fn entry(&self, sector: u64, sectors: u32) -> BlockEntry {
         BlockEntry {
             id: self.id,
             sector,

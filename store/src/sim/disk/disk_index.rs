@@ -27,7 +27,7 @@ pub(crate) struct DiskIndexState {
     pub(crate) blocks: BTreeMap<BlockId, BlockEntry>,
     pub(crate) extents: BTreeMap<u32, ExtentEntry>,
     /// The preallocated slots, by their sectors.
-    pub(crate) preallocated: BTreeMap<u32, PreallocatedSlot>,
+    pub(crate) preallocated: BTreeMap<u64, PreallocatedSlot>,
     generation: u64,
     /// The commit in flight.
     pending: Option<(DiskIndexChanges, CompletionCallback)>,
@@ -94,8 +94,7 @@ impl DiskIndexState {
     /// The extents that are out of service according to the index.
     pub(crate) fn failed(&self) -> FailedExtents {
         let failed = |extent: &u32| self.extents.get(extent).is_some_and(|entry| entry.failed);
-        let extent_sectors = (self.extent_bytes / SECTOR_BYTES) as u32;
-        let blocks = self.blocks.values().filter(|entry| failed(&(entry.sector / extent_sectors)));
+        let blocks = self.blocks.values().filter(|entry| failed(&self.extent_of(entry)));
         FailedExtents {
             extents: self.extents.keys().copied().filter(failed).collect(),
             blocks: blocks.map(|entry| entry.id).collect(),
@@ -269,7 +268,7 @@ impl DiskIndexState {
     }
 
     pub(crate) fn extent_of(&self, entry: &BlockEntry) -> u32 {
-        entry.sector / (self.extent_bytes / SECTOR_BYTES) as u32
+        (entry.sector as usize * SECTOR_BYTES / self.extent_bytes) as u32
     }
 
     fn location_in(&self, entry: &BlockEntry, new_extent: Option<&ExtentEntry>) -> Option<RecordLocation> {
@@ -278,11 +277,11 @@ impl DiskIndexState {
 
     fn location_at(
         &self,
-        sector: u32,
+        sector: u64,
         sectors: u32,
         new_extent: Option<&ExtentEntry>,
     ) -> Option<RecordLocation> {
-        let number = sector / (self.extent_bytes / SECTOR_BYTES) as u32;
+        let number = (sector as usize * SECTOR_BYTES / self.extent_bytes) as u32;
         let extent = new_extent.or_else(|| self.extents.get(&number))?;
         let within = sector as usize * SECTOR_BYTES % self.extent_bytes;
         let offset = DATA_OFFSET + extent.location.local as usize * self.extent_bytes + within;

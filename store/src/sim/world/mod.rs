@@ -266,7 +266,7 @@ impl World {
             let (name, numbers) = match change {
                 DiskIndexChange::PutBlock(entry) => {
                     let name = u64::from(BlockName::of(&entry.id).0);
-                    ("index: put", [name, u64::from(entry.sector), entry.generation.0])
+                    ("index: put", [name, entry.sector, entry.generation.0])
                 }
                 DiskIndexChange::DeleteBlock(id) => {
                     ("index: delete", [u64::from(BlockName::of(&id).0), 0, 0])
@@ -277,9 +277,9 @@ impl World {
                     ("index: extent", numbers)
                 }
                 DiskIndexChange::PutPreallocated(slot) => {
-                    ("index: preallocate", [u64::from(slot.sector), slot.from.0, 0])
+                    ("index: preallocate", [slot.sector, slot.from.0, 0])
                 }
-                DiskIndexChange::DeletePreallocated(sector) => ("index: cancel", [u64::from(sector), 0, 0]),
+                DiskIndexChange::DeletePreallocated(sector) => ("index: cancel", [sector, 0, 0]),
                 DiskIndexChange::ReserveGenerations(until) => ("index: reserve generations", [until, 0, 0]),
             };
             self.trace.event(now_us, name, &numbers);

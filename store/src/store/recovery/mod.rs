@@ -126,11 +126,12 @@ fn recover(
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
     let mut metadata = disk_index.metadata()?;
     // Greater extents have no sector numbers: no version of Hearth wrote such an entry.
-    metadata.extents.retain(|entry| entry.extent < SECTORS_MAX / extent_sectors);
+    let extents_max = (SECTORS_MAX / u64::from(extent_sectors)).min(u32::MAX.into());
+    metadata.extents.retain(|entry| u64::from(entry.extent) < extents_max);
     let locations: Vec<_> = metadata.extents.iter().map(|entry| (entry.extent, entry.location)).collect();
     let volume = Volume::new(slabs, config.extent_bytes as u64, &locations);
-    if u64::from(volume.extents_max()) * u64::from(extent_sectors) > u64::from(SECTORS_MAX) {
-        let addressable = u64::from(SECTORS_MAX) * SECTOR_BYTES as u64;
+    let addressable = extents_max * config.extent_bytes as u64;
+    if volume.capacity_bytes() > addressable {
         let detail = format!("the slabs may have at most {addressable} bytes in total: reduce it");
         return Err(OpenError::Config { detail });
     }
@@ -224,19 +225,15 @@ impl<'a> IndexLoader<'a> {
     }
 
     /// Whether a record or slot has a length, and all of its sectors exist now.
-    fn exists(&self, sector: u32, sectors: u32) -> bool {
-        let Some(end) = sector.checked_add(sectors) else { return false };
+    fn exists(&self, sector: u64, sectors: u32) -> bool {
         let is_present = |extent| self.stripes.get(extent as usize).is_some_and(Option::is_some);
-        sectors > 0 && self.space.extents_of(sector..end).all(is_present)
+        self.space.contains(sector, sectors) && self.space.extents_at(sector, sectors).all(is_present)
     }
 
     /// Whether a preallocated slot exists, and none of its extents has failed.
     fn is_readable(&self, slot: &PreallocatedSlot) -> bool {
         self.exists(slot.sector, slot.sectors)
-            && !self
-                .space
-                .extents_of(slot.sector..slot.sector + slot.sectors)
-                .any(|extent| self.space.is_failed(extent))
+            && !self.space.extents_at(slot.sector, slot.sectors).any(|extent| self.space.is_failed(extent))
     }
 
     /// The slot that the index already names for the same put, if it is another one.
@@ -251,7 +248,7 @@ impl<'a> IndexLoader<'a> {
     /// Takes the extents of an unreadable slot out of service (INV-EIO).
     fn mark_failed(&mut self, slot: &PreallocatedSlot, volume: &Volume) {
         self.core.counters.io_errors.add(1);
-        for extent in self.space.extents_of(slot.sector..slot.sector + slot.sectors) {
+        for extent in self.space.extents_at(slot.sector, slot.sectors) {
             if self.space.is_failed(extent) {
                 continue;
             }
@@ -270,7 +267,7 @@ impl<'a> IndexLoader<'a> {
     /// Removes an earlier put of a block whose record was found in a preallocated slot. Returns false if the index has a
     /// later put of it, or the slot has failed since.
     fn make_way_for(&mut self, entry: &BlockEntry) -> bool {
-        let mut extents = self.space.extents_of(entry.sector..entry.sector + entry.sectors);
+        let mut extents = self.space.extents_at(entry.sector, entry.sectors);
         if extents.any(|extent| self.space.is_failed(extent)) {
             return false;
         }

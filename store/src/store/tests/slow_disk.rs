@@ -12,7 +12,7 @@ use crate::{EvictionReason, Store, Tiers};
 /// Extents of the arena. A quarter of it may be written at a time.
 const ARENA_EXTENTS: u64 = 4;
 
-fn sector_of(store: &Store, n: u64) -> u32 {
+fn sector_of(store: &Store, n: u64) -> u64 {
     match store.core().index.shard(&super::id(n)).get(&super::id(n)).map(|entry| entry.nvme()) {
         Some(NvmeReplica::Stored(sector)) => sector,
         other => panic!("block {n} is not on NVMe: {other:?}"),

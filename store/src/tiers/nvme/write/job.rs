@@ -60,7 +60,7 @@ impl WriteJob {
     }
 
     /// The index entry of the block at `sector`; `None` if the index no longer expects the write.
-    pub(crate) fn disk_index_entry(&self, core: &Core, sector: u32) -> Option<BlockEntry> {
+    pub(crate) fn disk_index_entry(&self, core: &Core, sector: u64) -> Option<BlockEntry> {
         let mut shard = core.index.shard(&self.id);
         let entry =
             shard.entry_of_version(&self.version()).filter(|entry| entry.nvme() == NvmeReplica::Pending)?;
@@ -90,7 +90,7 @@ impl WriteJob {
 }
 
 /// The entry of a block whose record begins at `sector`.
-pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u32) -> BlockEntry {
+pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> BlockEntry {
     let retention = entry.retention();
     let record = core.nvme.as_ref().and_then(|nvme| lock(&nvme.space).record_at(sector));
     BlockEntry {

@@ -31,7 +31,7 @@ pub(crate) enum WriterMessage {
     Committed(io::Result<()>),
     /// Deletes a replica from the index on disk that was removed from the index in memory. `sector` is its
     /// place if it was durable.
-    Delete { version: BlockVersion, sector: Option<u32>, done: Option<oneshot::Sender<()>> },
+    Delete { version: BlockVersion, sector: Option<u64>, done: Option<oneshot::Sender<()>> },
     /// Answers when all earlier deletions are committed.
     AwaitDeletion { done: oneshot::Sender<()> },
     /// Records the changed retention of a block in the index on disk.

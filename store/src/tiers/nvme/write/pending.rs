@@ -15,7 +15,7 @@ pub(crate) struct PendingWrites {
 struct PendingWrite {
     version: BlockVersion,
     /// The preallocated slot to which the block is being written.
-    preallocated_sector: Option<u32>,
+    preallocated_sector: Option<u64>,
 }
 
 impl PendingWrites {
@@ -28,7 +28,7 @@ impl PendingWrites {
         number
     }
 
-    pub(crate) fn set_preallocated_sector(&mut self, number: u64, preallocated_sector: Option<u32>) {
+    pub(crate) fn set_preallocated_sector(&mut self, number: u64, preallocated_sector: Option<u64>) {
         self.blocks.get_mut(&number).expect("a write is listed until it ends").preallocated_sector =
             preallocated_sector;
     }
@@ -60,7 +60,7 @@ impl PendingWrites {
 
     /// The preallocated slots to which a block is being written. There are two if the first record had just
     /// become durable when NVMe evicted the block and a put wrote it again.
-    pub(crate) fn preallocated_sectors_of(&self, version: &BlockVersion) -> Vec<u32> {
+    pub(crate) fn preallocated_sectors_of(&self, version: &BlockVersion) -> Vec<u64> {
         let of_block = self.blocks.values().filter(|write| write.version == *version);
         of_block.filter_map(|write| write.preallocated_sector).collect()
     }

@@ -18,7 +18,7 @@ use crate::tiers::{Core, NvmeTier};
 /// A block with an assigned slot on the device.
 pub(crate) struct RecordWrite {
     pub(crate) job: WriteJob,
-    pub(crate) sector: u32,
+    pub(crate) sector: u64,
     /// True if the index on disk lists the slot as preallocated. The block is then durable as soon as its
     /// record is.
     pub(crate) is_preallocated: bool,
@@ -28,7 +28,7 @@ pub(crate) struct RecordWrite {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PublishedRecord {
     pub(crate) version: BlockVersion,
-    pub(crate) sector: u32,
+    pub(crate) sector: u64,
 }
 
 /// Writes a block to NVMe, now or when the devices have capacity.
