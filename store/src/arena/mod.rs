@@ -20,7 +20,7 @@ use std::time::Instant;
 pub(crate) use block::HostBlock;
 pub use block::Lease;
 use hearth_proto::Generation;
-use hearth_proto::limits::{EXTENT_BYTES, SECTOR_BYTES};
+use hearth_proto::limits::SECTOR_BYTES;
 use mapping::Mapping;
 pub(crate) use prefetch::prefetch;
 pub(crate) use slot::Slot;
@@ -31,15 +31,9 @@ use wait_queue::{WaitQueue, WaitQueues};
 use crate::error::OpenError;
 use crate::sync::{Clock, lock};
 
-/// The largest piece of the arena that the kernel accepts as one fixed buffer.
-pub(crate) const FIXED_BUFFER_BYTES_MAX: usize = 1 << 30;
-
-const _: () = assert!(FIXED_BUFFER_BYTES_MAX.is_multiple_of(EXTENT_BYTES));
-
 pub(crate) struct Arena {
     mapping: Mapping,
     space: Mutex<SpaceMap>,
-    piece_bytes: usize,
     /// Calls that wait for a free slot.
     wait_queues: WaitQueues,
 }
@@ -53,18 +47,11 @@ impl Arena {
         let extent_sectors =
             u32::try_from(extent_bytes / SECTOR_BYTES).expect("checked with the configuration");
         let mut space = SpaceMap::new(extent_sectors, 1, Generation(0));
-        let extents_per_piece = (FIXED_BUFFER_BYTES_MAX / extent_bytes) as u64;
         for n in 0..extents {
-            // No slot spans two fixed buffers.
-            let extent = space.add_extent(0, !n.is_multiple_of(extents_per_piece));
+            let extent = space.add_extent(0, n > 0);
             space.put_in_service(extent);
         }
-        Ok(Arc::new(Self {
-            mapping,
-            space: Mutex::new(space),
-            piece_bytes: extents_per_piece as usize * extent_bytes,
-            wait_queues: WaitQueues::default(),
-        }))
+        Ok(Arc::new(Self { mapping, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
     }
 
     /// Allocates a slot for a payload; evicts nothing.
@@ -97,19 +84,6 @@ impl Arena {
     /// Allocates all memory of the arena now, in huge pages if possible. This takes time.
     pub(crate) fn prefault(&self) {
         self.mapping.collapse();
-    }
-
-    /// The pieces to register as fixed buffers. No slot spans two of them.
-    pub(crate) fn pieces(&self) -> impl Iterator<Item = (*mut u8, usize)> {
-        let len = self.mapping.len_bytes();
-        (0..len)
-            .step_by(self.piece_bytes)
-            .map(move |at| (self.mapping.at(at), self.piece_bytes.min(len - at)))
-    }
-
-    /// The piece that contains a slot.
-    pub(crate) fn piece_of(&self, sector: u64) -> usize {
-        sector as usize * SECTOR_BYTES / self.piece_bytes
     }
 
     /// The memory behind the arena, and its address range in this process.

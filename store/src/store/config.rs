@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use hearth_encryption::DataKey;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
 
-use crate::arena::FIXED_BUFFER_BYTES_MAX;
 use crate::error::OpenError;
 use crate::nvme::device::DiskDriver;
 use crate::nvme::format::FOOTER_BYTES;
 use crate::nvme::format::codec::Compression;
 
+/// Largest extent. A tier loses a whole extent after an I/O error.
+const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of slabs of one store.
 const SLABS_MAX: usize = 64;
 /// Maximum bytes of preallocated slots, shared by the record sizes in use. A store reads all of them when it
@@ -114,10 +115,10 @@ impl StoreConfig {
         let refuse = |detail: String| Err(OpenError::Config { detail });
         if self.extent_bytes == 0
             || !self.extent_bytes.is_multiple_of(SECTOR_BYTES)
-            || self.extent_bytes > FIXED_BUFFER_BYTES_MAX
+            || self.extent_bytes > EXTENT_BYTES_MAX
         {
             return refuse(format!(
-                "extent_bytes must be a multiple of {SECTOR_BYTES} up to {FIXED_BUFFER_BYTES_MAX}, got {}",
+                "extent_bytes must be a multiple of {SECTOR_BYTES} up to {EXTENT_BYTES_MAX}, got {}",
                 self.extent_bytes
             ));
         }

@@ -74,22 +74,18 @@ impl ProcessFacts {
     }
 
     fn locked_memory_finding(&self, config: &Config) -> Finding {
-        // Each ring and each RDMA listener registers the whole arena.
-        let has_rings = wants_io_uring(config) && self.io_uring.is_ok();
-        let rings = if has_rings { config.disk.slabs.len().max(1) } else { 0 };
-        let needed = config.host_capacity_bytes.saturating_mul((rings + config.rdma_listen.len()) as u64);
+        // Each RDMA listener registers the whole arena.
+        let needed = config.host_capacity_bytes.saturating_mul(config.rdma_listen.len() as u64);
         if needed == 0 {
-            return Finding::skipped("locked-memory", "the node uses neither io_uring nor RDMA");
+            return Finding::skipped("locked-memory", "the node does not use RDMA");
         }
         if self.locked_bytes >= needed {
             return Finding::ok("locked-memory", format!("the node may lock {}", format_bytes(needed)));
         }
         let (limit, needed) = (format_bytes(self.locked_bytes), format_bytes(needed));
-        let effect =
-            if config.rdma_listen.is_empty() { "disk transfers cost more CPU time" } else { "RDMA fails" };
         Finding::warning(
             "locked-memory",
-            format!("the node may lock {limit} but needs {needed} to register its memory, so {effect}"),
+            format!("the node may lock {limit} but needs {needed} to register its memory, so RDMA fails"),
             "set LimitMEMLOCK=infinity in the systemd unit, `--ulimit memlock=-1` for a container, or `memlock` in \
              /etc/security/limits.conf",
         )
@@ -167,9 +163,9 @@ mod tests {
         for (facts, flags, level, text) in [
             (good(), "", Level::Ok, "created a ring"),
             (ProcessFacts { open_files: 1_024, ..good() }, "", Level::Warning, "LimitNOFILE"),
-            (good(), "--host-capacity 2GiB", Level::Warning, "may lock 1.0 GiB but needs 2.0 GiB"),
-            (good(), "--nvme-slab /a:1GiB,/b:1GiB", Level::Warning, "needs 2.0 GiB"),
-            (good(), "--rdma-listen 10.0.0.1:7403", Level::Warning, "RDMA fails"),
+            (good(), "--host-capacity 2GiB", Level::Skipped, "does not use RDMA"),
+            (good(), "--rdma-listen 10.0.0.1:7403", Level::Ok, "may lock 1.0 GiB"),
+            (good(), "--rdma-listen 10.0.0.1:7403,10.0.1.1:7403", Level::Warning, "needs 2.0 GiB"),
             (refused(), "", Level::Warning, "seccomp"),
             (ProcessFacts { is_io_uring_disabled: true, ..refused() }, "", Level::Warning, "sysctl"),
             (refused(), "--disk-driver io-uring", Level::Error, "refuses a ring"),

@@ -21,8 +21,6 @@ pub(crate) use file::SlabFile;
 use hearth_encryption::SectorCipher;
 pub(crate) use request::{CompletionCallback, ReadCompletion, ReadFuture, Request};
 
-use crate::arena::Arena;
-
 /// The driver that transfers records between arena and device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum DiskDriver {
@@ -69,23 +67,7 @@ pub(crate) trait Device: Send + Sync {
     fn stop(&self);
 }
 
-/// A device that accepts requests, but may still be starting.
-pub(crate) struct StartedDevice {
-    pub(crate) device: Arc<dyn Device>,
-    ready: std::sync::mpsc::Receiver<()>,
-}
-
-impl StartedDevice {
-    /// Waits until the device processes requests. Registering the arena with the kernel touches every page of
-    /// it, so the caller does other work first.
-    pub(crate) fn wait_until_ready(&self) {
-        // A device that failed to start has refused every request.
-        let _ = self.ready.recv();
-    }
-}
-
-/// Starts a device on `slab`, one of the store's slabs. Its transfers use the slots of `arena`. With a cipher, all sectors on
-/// the device are encrypted.
+/// Starts a device on `slab`, one of the store's slabs. With a cipher, all sectors on the device are encrypted.
 ///
 /// [`DiskDriver::Auto`] uses threads where the system refuses io_uring, and logs a warning. A device with a cipher always uses
 /// threads: encryption takes longer than a system call, and must not delay the other transfers of a ring.
@@ -94,15 +76,14 @@ impl StartedDevice {
 /// The system refuses threads, or a ring for [`DiskDriver::IoUring`].
 pub(crate) fn start(
     slab: SlabFile,
-    arena: &Arc<Arena>,
     driver: DiskDriver,
     cipher: Option<SectorCipher>,
-) -> io::Result<StartedDevice> {
+) -> io::Result<Arc<dyn Device>> {
     let slab = Arc::new(slab);
     if cipher.is_some() {
         tracing::info!("the slab is encrypted, so threads read and write it");
     } else if driver != DiskDriver::Threads {
-        match ring::start(&slab, arena) {
+        match ring::start(&slab) {
             Ok(started) => {
                 tracing::info!("the slab is read and written through io_uring");
                 return Ok(started);
@@ -116,7 +97,7 @@ pub(crate) fn start(
     } else {
         tracing::info!("the slab is read and written by threads, as configured");
     }
-    thread_pool::start(&slab, arena, cipher)
+    thread_pool::start(&slab, cipher)
 }
 
 /// The error of a device that was stopped.

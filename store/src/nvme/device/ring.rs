@@ -10,33 +10,28 @@ use super::file::SlabFile;
 use super::request::Request;
 use super::transfer_table::TransferTable;
 use super::uring::{RING_IN_FLIGHT_MAX, RingWaker, Uring};
-use super::{Device, FileSystemSpace, StartedDevice, stopped};
-use crate::arena::Arena;
+use super::{Device, FileSystemSpace, stopped};
 use crate::sync::lock;
 
 /// Starts a ring on `slab`.
 ///
 /// # Errors
 /// The kernel refuses a ring, or the system a thread.
-pub(super) fn start(slab: &Arc<SlabFile>, arena: &Arc<Arena>) -> io::Result<StartedDevice> {
+pub(super) fn start(slab: &Arc<SlabFile>) -> io::Result<Arc<dyn Device>> {
     let (made_sender, made) = mpsc::sync_channel(1);
-    let (ready_sender, ready) = mpsc::sync_channel(1);
-    let (slab_of_thread, arena) = (Arc::clone(slab), Arc::clone(arena));
+    let slab_of_thread = Arc::clone(slab);
     let body = move || {
         // Only the thread that creates the ring may use it.
         let made = Uring::new(&slab_of_thread).and_then(|uring| {
             let waker = uring.waker()?;
             Ok((uring, Arc::new(RingShared { slab: slab_of_thread, inbox: Mutex::default(), waker })))
         });
-        let (mut uring, shared) = match made {
+        let (uring, shared) = match made {
             Ok(made) => made,
             Err(error) => return drop(made_sender.send(Err(error))),
         };
         let _ = made_sender.send(Ok(Arc::clone(&shared)));
-        arena.prefault();
-        uring.register(&arena);
-        let _ = ready_sender.send(());
-        RingDriver { uring, transfers: TransferTable::new(RING_IN_FLIGHT_MAX), shared, arena }.run();
+        RingDriver { uring, transfers: TransferTable::new(RING_IN_FLIGHT_MAX), shared }.run();
     };
     let thread = std::thread::Builder::new().name("hearth-disk".into()).spawn(body)?;
     let shared = match made.recv().map_err(io::Error::other)? {
@@ -47,7 +42,7 @@ pub(super) fn start(slab: &Arc<SlabFile>, arena: &Arc<Arena>) -> io::Result<Star
             return Err(error);
         }
     };
-    Ok(StartedDevice { device: Arc::new(RingDevice { shared, thread: Mutex::new(Some(thread)) }), ready })
+    Ok(Arc::new(RingDevice { shared, thread: Mutex::new(Some(thread)) }))
 }
 
 /// A device whose transfers run on an io_uring.
@@ -125,7 +120,6 @@ struct RingDriver {
     uring: Uring,
     transfers: TransferTable,
     shared: Arc<RingShared>,
-    arena: Arc<Arena>,
 }
 
 impl RingDriver {
@@ -135,10 +129,10 @@ impl RingDriver {
             self.take_requests();
             let now = Instant::now();
             while let Some(submission) = self.transfers.next(now) {
-                // SAFETY: the memory is a slot of `arena`, which was registered, and belongs to the table
+                // SAFETY: the memory is a slot, which keeps its arena alive, and belongs to the table
                 // until the completion below: this driver takes none of it, `abandon` frees none of it, and a
                 // panic ends the process.
-                unsafe { self.uring.push(&submission, &self.arena) };
+                unsafe { self.uring.push(&submission) };
             }
             self.notify_completed();
             let entered = match self.prepare_to_sleep() {

@@ -3,7 +3,7 @@
 
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Condvar, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Instant;
 
@@ -15,41 +15,26 @@ use super::file::SlabFile;
 use super::request::Request;
 use super::transfer::{CompletedTransfer, TransferMemory};
 use super::transfer_table::{Operation, Submission, TRANSFERS_MIN, TransferTable};
-use super::{Device, FileSystemSpace, StartedDevice, stopped};
-use crate::arena::Arena;
+use super::{Device, FileSystemSpace, stopped};
 use crate::sync::lock;
 
 /// Threads of the portable disk driver; each performs one transfer at a time.
 const DISK_THREADS: usize = 16;
 const _: () = assert!(DISK_THREADS >= TRANSFERS_MIN, "each thread performs one transfer at a time");
 
-/// Starts the threads. They process requests at once, while one of them first prefaults the arena.
-pub(super) fn start(
-    slab: &Arc<SlabFile>,
-    arena: &Arc<Arena>,
-    cipher: Option<SectorCipher>,
-) -> io::Result<StartedDevice> {
+/// Starts the threads.
+pub(super) fn start(slab: &Arc<SlabFile>, cipher: Option<SectorCipher>) -> io::Result<Arc<dyn Device>> {
     let shared = Arc::new(ThreadPoolShared {
         slab: Arc::clone(slab),
         cipher,
         state: Mutex::new(ThreadPoolState { transfers: TransferTable::new(DISK_THREADS), stopping: false }),
         changed: Condvar::new(),
     });
-    let (ready_sender, ready) = mpsc::sync_channel(1);
-    let mut prefault = Some((Arc::clone(arena), ready_sender));
     let device = ThreadPoolDevice { shared, threads: Mutex::default() };
     for number in 0..DISK_THREADS {
         let shared = Arc::clone(&device.shared);
         let name = format!("hearth-disk-{number}");
-        let prefault = prefault.take();
-        let body = move || {
-            if let Some((arena, ready)) = prefault {
-                arena.prefault();
-                let _ = ready.send(());
-            }
-            shared.serve();
-        };
-        match std::thread::Builder::new().name(name).spawn(body) {
+        match std::thread::Builder::new().name(name).spawn(move || shared.serve()) {
             Ok(thread) => lock(&device.threads).push(thread),
             Err(error) => {
                 device.stop();
@@ -57,7 +42,7 @@ pub(super) fn start(
             }
         }
     }
-    Ok(StartedDevice { device: Arc::new(device), ready })
+    Ok(Arc::new(device))
 }
 
 /// A device whose transfers run on threads.

@@ -56,8 +56,6 @@ pub(crate) struct RecordSpan {
     /// Bytes of the record before `address`.
     pub(crate) start: usize,
     pub(crate) len: usize,
-    /// The sector of the arena at which the record begins.
-    pub(crate) sector: u64,
 }
 
 pub(crate) struct TransferTable {
@@ -278,6 +276,5 @@ fn span(transfer: &mut Transfer) -> RecordSpan {
         address: slot.record_address().wrapping_add(start),
         start,
         len: slot.record_len() - start,
-        sector: slot.sector(),
     }
 }

@@ -9,8 +9,7 @@ use io_uring::{IoUring, cqueue, opcode, squeue};
 use rustix::event::{EventfdFlags, eventfd};
 
 use super::file::SlabFile;
-use super::transfer_table::{Operation, RecordSpan, Submission, TransferId};
-use crate::arena::Arena;
+use super::transfer_table::{Operation, Submission, TransferId};
 
 /// Maximum number of reads and writes in flight on one ring.
 pub(super) const RING_IN_FLIGHT_MAX: usize = 64;
@@ -22,8 +21,6 @@ const ENTRIES: u32 = (RING_IN_FLIGHT_MAX + 1).next_power_of_two() as u32;
 /// The ring of one device. It belongs to the thread that made it.
 pub(super) struct Uring {
     ring: IoUring,
-    /// True if the arena is registered with the ring.
-    fixed_buffers: bool,
     wake: WakePoll,
 }
 
@@ -44,6 +41,8 @@ impl Uring {
     pub(super) fn new(slab: &SlabFile) -> io::Result<Self> {
         // No submission thread (SQPOLL): it was slower at every depth and used 3.5 to 36 times the CPU time.
         // No polled completions (IOPOLL): long transfers would need a second ring, and no gain was measured.
+        // No fixed buffers: for blocks of MiBs they save 3 to 5 ms of CPU time per GB,
+        // and Linux 6.1 registers them in quadratic time.
         let ring = IoUring::builder()
             .setup_single_issuer()
             .setup_defer_taskrun()
@@ -53,37 +52,27 @@ impl Uring {
             .or_else(|_| IoUring::new(ENTRIES))?;
         ring.submitter().register_files(&[slab.file().as_raw_fd()])?;
         let eventfd = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
-        Ok(Self { ring, fixed_buffers: false, wake: WakePoll { eventfd, armed: false, multishot: true } })
+        Ok(Self { ring, wake: WakePoll { eventfd, armed: false, multishot: true } })
     }
 
     pub(super) fn waker(&self) -> io::Result<RingWaker> {
         self.wake.eventfd.try_clone().map(RingWaker)
     }
 
-    /// Registers the arena with the ring, if the kernel permits it. This touches every page and takes time.
-    pub(super) fn register(&mut self, arena: &Arena) {
-        let pieces: Vec<_> =
-            arena.pieces().map(|(base, len)| libc::iovec { iov_base: base.cast(), iov_len: len }).collect();
-        // SAFETY: the pieces are parts of the arena's mapping, which never moves and which the owner of
-        // the ring keeps alive longer than it.
-        let registered = unsafe { self.ring.submitter().register_buffers(&pieces) };
-        if let Err(error) = &registered {
-            tracing::warn!(%error, "the kernel refuses the arena as fixed buffers: check `ulimit -l`");
-        }
-        self.fixed_buffers = registered.is_ok();
-    }
-
     /// Queues a submission for the kernel.
     ///
     /// # Safety
-    /// The memory that the submission names is a slot of the arena that was registered, if any was. Until
-    /// [`Uring::reap`] returns its completion, which may be never, the memory stays valid and no other thread
-    /// uses it in a way that conflicts with the transfer.
-    pub(super) unsafe fn push(&mut self, submission: &Submission, arena: &Arena) {
+    /// Until [`Uring::reap`] returns its completion, which may be never, the memory that the submission names stays
+    /// valid, and no other thread uses it in a way that conflicts with the transfer.
+    pub(super) unsafe fn push(&mut self, submission: &Submission) {
         let fd = Fixed(0);
         let entry = match &submission.operation {
-            Operation::Read(span) => self.read(span, arena),
-            Operation::Write(span) => self.write(span, arena),
+            Operation::Read(span) => {
+                opcode::Read::new(fd, span.address, span.len as u32).offset(span.offset).build()
+            }
+            Operation::Write(span) => {
+                opcode::Write::new(fd, span.address.cast_const(), span.len as u32).offset(span.offset).build()
+            }
             Operation::Sync => opcode::Fsync::new(fd).flags(FsyncFlags::DATASYNC).build(),
             Operation::Discard { offset, len } => opcode::Fallocate::new(fd, *len)
                 .offset(*offset)
@@ -154,26 +143,6 @@ impl Uring {
                 Ok(())
             }
             result => result.map(drop),
-        }
-    }
-
-    fn read(&self, span: &RecordSpan, arena: &Arena) -> squeue::Entry {
-        let (fd, at, len) = (Fixed(0), span.address, span.len as u32);
-        if self.fixed_buffers {
-            let piece = arena.piece_of(span.sector) as u16;
-            opcode::ReadFixed::new(fd, at, len, piece).offset(span.offset).build()
-        } else {
-            opcode::Read::new(fd, at, len).offset(span.offset).build()
-        }
-    }
-
-    fn write(&self, span: &RecordSpan, arena: &Arena) -> squeue::Entry {
-        let (fd, at, len) = (Fixed(0), span.address.cast_const(), span.len as u32);
-        if self.fixed_buffers {
-            let piece = arena.piece_of(span.sector) as u16;
-            opcode::WriteFixed::new(fd, at, len, piece).offset(span.offset).build()
-        } else {
-            opcode::Write::new(fd, at, len).offset(span.offset).build()
         }
     }
 }

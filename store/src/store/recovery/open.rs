@@ -8,7 +8,7 @@ use super::slabs::{OpenedSlabs, ProbedSlabs};
 use super::{RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
-use crate::nvme::device::{self, Device, ReadFuture, SlabFile, StartedDevice};
+use crate::nvme::device::{self, Device, ReadFuture, SlabFile};
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::format::{StoreId, Superblock};
 use crate::nvme::preallocated::PreallocationLimits;
@@ -47,6 +47,9 @@ pub(crate) type WrapParts<'a> = &'a dyn Fn(StoreParts) -> StoreParts;
 /// The store, its threads if it has an NVMe tier, and the report.
 pub(crate) type OpenedStore = (Arc<Core>, Option<StoreThreads>, RecoveryReport);
 
+/// A slab whose driver runs.
+type StartedSlab = (Superblock, Arc<dyn Device>);
+
 /// Opens a store. Tests use `wrap_parts` to inject failures.
 ///
 /// An index that cannot be read is renamed, and the store starts without its blocks, which are only cached.
@@ -80,7 +83,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let clock = Clock::real();
     let seed = random_seed()?;
     let Some(nvme) = &config.nvme else {
-        prefault_in_background(&arena);
+        arena.prefault();
         let core = Arc::new(new_core(config, arena, clock, seed));
         return Ok((core, None, RecoveryReport::default()));
     };
@@ -92,8 +95,10 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let disk_index = RocksDiskIndex::open(dir, create_options, nvme.data_key.as_ref())?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
-    let started = start(nvme, slabs, &arena)?;
-    let devices: Vec<_> = started.iter().map(|(_, started)| Arc::clone(&started.device)).collect();
+    // Before the first read: memory that a device is writing to cannot be moved into a huge page.
+    arena.prefault();
+    let started = start(nvme, slabs)?;
+    let devices: Vec<_> = started.iter().map(|(_, device)| Arc::clone(device)).collect();
     let slabs = volume_slabs(config, nvme, &started);
     let wait = Box::new(ReadFuture::wait);
     let preallocation = PreallocationLimits::of_bytes(nvme.preallocated_bytes);
@@ -106,7 +111,6 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
         let writer = spawn(&core, disk_index)?;
         Ok((core, writer, report))
     });
-    started.iter().for_each(|(_, started)| started.wait_until_ready());
     match opened {
         Ok((core, writer, mut report)) => {
             let nvme = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
@@ -118,16 +122,6 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
             devices.iter().for_each(|device| device.stop());
             Err(error)
         }
-    }
-}
-
-/// Allocates the memory of the arena in the background, as the disk thread does in a store with an NVMe tier.
-/// Puts can use the arena meanwhile.
-fn prefault_in_background(arena: &Arc<Arena>) {
-    let arena = Arc::clone(arena);
-    let thread = std::thread::Builder::new().name("hearth-arena".into());
-    if let Err(error) = thread.spawn(move || arena.prefault()) {
-        tracing::warn!(%error, "cannot prefault the arena: its memory is allocated on first use");
     }
 }
 
@@ -157,19 +151,15 @@ fn fill_randomly(bytes: &mut [u8]) -> Result<(), OpenError> {
 }
 
 /// Starts the driver of each slab.
-fn start(
-    nvme: &NvmeConfig,
-    slabs: Vec<(SlabFile, Superblock)>,
-    arena: &Arc<Arena>,
-) -> Result<Vec<(Superblock, StartedDevice)>, OpenError> {
-    let mut all: Vec<(Superblock, StartedDevice)> = Vec::new();
+fn start(nvme: &NvmeConfig, slabs: Vec<(SlabFile, Superblock)>) -> Result<Vec<StartedSlab>, OpenError> {
+    let mut all: Vec<StartedSlab> = Vec::new();
     for (slab, superblock) in slabs {
         let key = nvme.data_key.as_ref();
         let cipher = key.map(|key| key.sector_cipher(&superblock.store_id.0, superblock.slab));
-        match device::start(slab, arena, nvme.driver, cipher) {
+        match device::start(slab, nvme.driver, cipher) {
             Ok(started) => all.push((superblock, started)),
             Err(error) => {
-                all.iter().for_each(|(_, started)| started.device.stop());
+                all.iter().for_each(|(_, device)| device.stop());
                 return Err(OpenError::io("start the driver of a slab")(error));
             }
         }
@@ -177,14 +167,10 @@ fn start(
     Ok(all)
 }
 
-fn volume_slabs(
-    config: &StoreConfig,
-    nvme: &NvmeConfig,
-    slabs: &[(Superblock, StartedDevice)],
-) -> Vec<VolumeSlab> {
+fn volume_slabs(config: &StoreConfig, nvme: &NvmeConfig, slabs: &[StartedSlab]) -> Vec<VolumeSlab> {
     let extents_max = |bytes: u64| u32::try_from(bytes / config.extent_bytes as u64).unwrap_or(u32::MAX);
-    let opened = |(slab, (superblock, started)): (&SlabConfig, &(Superblock, StartedDevice))| VolumeSlab {
-        device: Arc::clone(&started.device),
+    let opened = |(slab, (superblock, device)): (&SlabConfig, &StartedSlab)| VolumeSlab {
+        device: Arc::clone(device),
         number: superblock.slab,
         data_offset: superblock.data_offset,
         extents_max: extents_max(slab.capacity_bytes),

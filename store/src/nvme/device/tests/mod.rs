@@ -14,7 +14,7 @@ use tempfile::{TempDir, tempdir};
 
 use super::request::{CompletionCallback, ReadFuture};
 use super::*;
-use crate::arena::{HostBlock, SlotMut};
+use crate::arena::{Arena, HostBlock, SlotMut};
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{Footer, RecordTag};
 use crate::sync::lock;
@@ -44,9 +44,8 @@ impl Bench {
 
     fn with(path: &Path, driver: DiskDriver, encrypts: bool, arena: Arc<Arena>) -> Self {
         let cipher = encrypts.then(|| DataKey::from_bytes([7; 32]).sector_cipher(&[1; 16], 2));
-        let started = start(SlabFile::open(path).unwrap(), &arena, driver, cipher).unwrap();
-        started.wait_until_ready();
-        Self { arena, device: started.device, encrypts }
+        let device = start(SlabFile::open(path).unwrap(), driver, cipher).unwrap();
+        Self { arena, device, encrypts }
     }
 
     /// A block filled with `fill` and sealed as the store does it.
