@@ -136,6 +136,10 @@ pub(super) struct Settings {
     /// several devices. It replaces --nvme-capacity.
     #[arg(long, env = "HEARTH_NVME_SLAB", value_name = "PATH:SIZE", value_delimiter = ',')]
     pub(super) nvme_slab: Option<Vec<String>>,
+    /// Mean size of the blocks that clients store. The node needs 256 bytes of memory for each block on disk, and checks at
+    /// its start that it has them. The setting does not limit blocks. Default: 1MiB.
+    #[arg(long, env = "HEARTH_EXPECTED_BLOCK_SIZE", value_name = "SIZE")]
+    pub(super) expected_block_size: Option<String>,
     /// Returns extents that I/O errors took out of service, empty. Use it for one start after fixing the cause.
     #[arg(long, env = "HEARTH_NVME_REUSE_FAILED_EXTENTS", value_name = "BOOL")]
     #[arg(num_args = 0..=1, default_missing_value = "true")]
@@ -222,6 +226,7 @@ impl Settings {
             router_memory: self.router_memory.or(fallback.router_memory),
             nvme_capacity: self.nvme_capacity.or(fallback.nvme_capacity),
             nvme_slab: self.nvme_slab.or(fallback.nvme_slab),
+            expected_block_size: self.expected_block_size.or(fallback.expected_block_size),
             nvme_reuse_failed_extents: self.nvme_reuse_failed_extents.or(fallback.nvme_reuse_failed_extents),
             disk_driver: self.disk_driver.or(fallback.disk_driver),
             compression: self.compression.or(fallback.compression),

@@ -99,6 +99,8 @@ pub struct Config {
     pub router_memory_bytes: usize,
     /// Total size of the slabs in bytes; 0 disables the disk tier.
     pub nvme_capacity_bytes: u64,
+    /// Mean size of blocks, from which the memory for their metadata follows.
+    pub expected_block_bytes: u64,
     /// Settings of the disk tier.
     pub disk: DiskConfig,
     /// Rate limit for moves and for copies of popular blocks; 0 disables both.
@@ -241,6 +243,7 @@ impl Config {
             router_memory_bytes: usize::try_from(parse_size("--router-memory", s.router_memory, 256 << 20)?)
                 .unwrap_or(usize::MAX),
             nvme_capacity_bytes: parse_size("--nvme-capacity", s.nvme_capacity, 8 << 30)?,
+            expected_block_bytes: parse_size("--expected-block-size", s.expected_block_size, 1 << 20)?,
             disk: disk.validate()?,
             move_bytes_per_second: parse_size("--move-rate", s.move_rate, 2 << 30)?,
             repair_grace_ms: s.repair_grace_ms.unwrap_or(REPAIR_GRACE_MS),
@@ -351,6 +354,7 @@ impl Config {
         text("log_format", if self.log_format == LogFormat::Json { "json" } else { "text" }.into());
         text("log_level", self.log_level.to_string());
         text("host_capacity", self.host_capacity_bytes.to_string());
+        text("expected_block_size", self.expected_block_bytes.to_string());
         text("move_rate", self.move_bytes_per_second.to_string());
         text("router_memory", self.router_memory_bytes.to_string());
         if self.disk.slabs.is_empty() {

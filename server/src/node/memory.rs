@@ -6,7 +6,9 @@
 use std::fs::{read_to_string, write};
 use std::path::{Path, PathBuf};
 
-use crate::config::ARENA_BYTES_MIN;
+use hearth_proto::limits::SECTOR_BYTES;
+
+use crate::config::{ARENA_BYTES_MIN, Config};
 
 /// Score of the process that the kernel kills first when memory runs out.
 const OOM_SCORE_MAX: &str = "1000";
@@ -29,9 +31,8 @@ pub(crate) fn prefer_for_oom_kill() {
 /// Memory that a node needs besides the arena and the router's index: buffers of transfers, both RocksDB instances,
 /// threads and code.
 const PROCESS_BYTES: u64 = 320 << 20;
-/// The memory for the metadata of blocks on disk is estimated as 1/N of the disk tier, where N is this value. Each
-/// block needs about 200 bytes in the store's index and the directory, and blocks are usually larger than 128 KiB.
-const METADATA_DIVISOR: u64 = 512;
+/// Memory for the metadata of a block on disk: 117 bytes in the store's index and 96 in the directory, rounded up.
+const BLOCK_METADATA_BYTES: u64 = 256;
 
 /// The memory that a node needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,9 +55,17 @@ pub struct MemoryShortage {
 }
 
 impl MemoryPlan {
-    /// Returns the plan for these values of `--host-capacity`, `--nvme-capacity` and `--router-memory`.
-    pub fn new(arena_bytes: u64, nvme_bytes: u64, router_bytes: u64) -> Self {
-        Self { arena_bytes, other_bytes: PROCESS_BYTES + router_bytes + nvme_bytes / METADATA_DIVISOR }
+    /// Returns the plan for these values of `--host-capacity`, `--nvme-capacity`, `--expected-block-size` and
+    /// `--router-memory`.
+    pub fn new(arena_bytes: u64, nvme_bytes: u64, block_bytes: u64, router_bytes: u64) -> Self {
+        let blocks = nvme_bytes / block_bytes.max(SECTOR_BYTES as u64);
+        Self { arena_bytes, other_bytes: PROCESS_BYTES + router_bytes + blocks * BLOCK_METADATA_BYTES }
+    }
+
+    /// Returns the plan for a node with these settings.
+    pub fn of(config: &Config) -> Self {
+        let (block_bytes, router_bytes) = (config.expected_block_bytes, config.router_memory_bytes as u64);
+        Self::new(config.host_capacity_bytes, config.nvme_capacity_bytes, block_bytes, router_bytes)
     }
 
     /// The arena and everything else.
@@ -102,7 +111,10 @@ impl MemoryShortage {
             true => format!("use --host-capacity {}MiB or less, or raise the limit", fitting >> 20),
             false => {
                 let least = ARENA_BYTES_MIN + self.plan.other_bytes;
-                format!("a node with this --nvme-capacity needs at least {}MiB", (least >> 20) + 1)
+                format!(
+                    "a node with this --nvme-capacity and --expected-block-size needs at least {}MiB",
+                    (least >> 20) + 1
+                )
             }
         }
     }
@@ -193,12 +205,21 @@ mod tests {
     }
 
     #[test]
+    fn metadata_follows_the_expected_size_of_blocks() {
+        let metadata_mb = |block_bytes| {
+            (MemoryPlan::new(0, 8 * 7_680_000_000_000, block_bytes, 0).other_bytes - PROCESS_BYTES)
+                / 1_000_000
+        };
+        assert_eq!([128 << 10, 1 << 20, 10 << 20].map(metadata_mb), [120_000, 15_000, 1_500]);
+    }
+
+    #[test]
     fn a_shortage_names_a_capacity_that_fits() {
-        let plan = MemoryPlan::new(2 << 30, 8 << 30, 256 << 20);
+        let plan = MemoryPlan::new(2 << 30, 8 << 30, 128 << 10, 256 << 20);
         let shortage = MemoryShortage { plan, limit_bytes: 2 << 30 }.to_string();
         assert!(shortage.contains("--host-capacity 2048MiB needs 2640MiB"), "{shortage}");
         assert!(shortage.contains("use --host-capacity 1456MiB or less"), "{shortage}");
-        assert_eq!(MemoryPlan::new(1_456 << 20, 8 << 30, 256 << 20).total_bytes(), 2 << 30);
+        assert_eq!(MemoryPlan::new(1_456 << 20, 8 << 30, 128 << 10, 256 << 20).total_bytes(), 2 << 30);
         let shortage = MemoryShortage { plan, limit_bytes: 512 << 20 }.to_string();
         assert!(shortage.contains("at least 721MiB"), "{shortage}");
     }

@@ -571,8 +571,7 @@ fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError 
 }
 
 async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeError> {
-    let router_bytes = config.router_memory_bytes as u64;
-    MemoryPlan::new(config.host_capacity_bytes, config.nvme_capacity_bytes, router_bytes).check()?;
+    MemoryPlan::of(config).check()?;
     let nvme = (config.nvme_capacity_bytes > 0).then(|| NvmeConfig {
         data_key: data_dir.data_key().cloned(),
         ..config.disk.to_nvme_config(data_dir.path("blocks"), config.nvme_capacity_bytes)

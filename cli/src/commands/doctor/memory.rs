@@ -44,8 +44,7 @@ impl MemoryFacts {
     }
 
     fn capacity_finding(&self, config: &Config) -> Finding {
-        let router_bytes = config.router_memory_bytes as u64;
-        let plan = MemoryPlan::new(config.host_capacity_bytes, config.nvme_capacity_bytes, router_bytes);
+        let plan = MemoryPlan::of(config);
         let message = |needed| {
             let limit = format_bytes(self.system.limit_bytes);
             format!("the node needs {}; the host or its control group has {limit}", format_bytes(needed))
@@ -115,7 +114,7 @@ mod tests {
         for (facts, level, text) in [
             (facts(8, 8, 0, "never", new), Level::Ok, "transparent"),
             (facts(8, 8, 0, "advise", old), Level::Ok, "transparent"),
-            (facts(4, 4, 0, "never", new), Level::Error, "use --host-capacity 3504MiB or less"),
+            (facts(4, 4, 0, "never", new), Level::Error, "use --host-capacity 3518MiB or less"),
             (facts(1, 1, 4, "deny", old), Level::Ok, "cover --host-capacity"),
             (facts(8, 2, 0, "never", new), Level::Warning, "only 2.0 GiB is free"),
             (MemoryFacts { is_running: true, ..facts(8, 2, 0, "never", new) }, Level::Ok, "needs 4.6 GiB"),

@@ -129,10 +129,11 @@ impl Sizing {
         let router = ((sessions * context_blocks * ROUTER_BLOCK_BYTES) as u64).max(ROUTER_BYTES_MIN);
         let router = router.next_multiple_of(1 << 20);
         let directory = stored_blocks * DIRECTORY_BLOCK_BYTES;
-        // A node estimates its metadata from its own disk. Small blocks and large clusters need more than that.
+        // A node estimates its metadata from its own disk. Large clusters need more than that.
         let metadata = directory + node_blocks * INDEX_BLOCK_BYTES;
-        let needed = MemoryPlan::new(arena, 0, router).total_bytes() as f64 + metadata;
-        let required = MemoryPlan::new(arena, nvme, router).total_bytes() as f64;
+        let block_kib = (block_bytes as u64).div_ceil(1 << 10);
+        let needed = MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
+        let required = MemoryPlan::new(arena, nvme, block_kib << 10, router).total_bytes() as f64;
 
         let new_rate = sessions * session_bytes / session_seconds / nodes;
         // The context grows during a session, so the mean turn loads half of it.
@@ -155,7 +156,8 @@ impl Sizing {
             disk_read_bytes_per_second: (load_rate * (1.0 - in_memory)) as u64,
             network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
             hearthd_flags: format!(
-                "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --router-memory {router_mib}MiB"
+                "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB \
+                 --router-memory {router_mib}MiB"
             ),
         })
     }
@@ -218,7 +220,7 @@ mod tests {
         // 180 GiB on disk and 7.5 GiB in memory, with a sector for each footer and 7% of unused space.
         assert_eq!(
             sizing.hearthd_flags,
-            "--host-capacity 9GiB --nvme-capacity 195GiB --router-memory 256MiB"
+            "--host-capacity 9GiB --nvme-capacity 195GiB --expected-block-size 1024KiB --router-memory 256MiB"
         );
         // Each node gets 51.2 MiB of new blocks per second, and its engines load 768 MiB.
         assert_eq!(sizing.disk_write_bytes_per_second >> 20, 102);
@@ -246,7 +248,7 @@ mod tests {
             let words = ["hearthd", "--data-dir", "d"].into_iter().chain(sizing.hearthd_flags.split(' '));
             let node = Config::resolve(Flags::parse_from(words)).unwrap();
             let router_bytes = node.router_memory_bytes as u64;
-            let plan = MemoryPlan::new(node.host_capacity_bytes, node.nvme_capacity_bytes, router_bytes);
+            let plan = MemoryPlan::of(&node);
             let host = SystemMemory { limit_bytes: sizing.memory_bytes, free_bytes: 0, reserved_bytes: 0 };
             assert!(plan.needed_bytes(&host).is_ok(), "{workload}: {sizing:?}");
             let least = node.host_capacity_bytes + router_bytes + sizing.directory_bytes;
