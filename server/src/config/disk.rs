@@ -63,7 +63,7 @@ impl DiskSettings {
 fn parse_slab(text: &str) -> Result<SlabConfig, ConfigError> {
     let refuse = |problem| ConfigError::InvalidValue { setting: "--nvme-slab", problem };
     let (path, bytes) = text.rsplit_once(':').filter(|(path, _)| !path.is_empty()).ok_or_else(|| {
-        refuse(format!("{text:?} does not have the form PATH:SIZE; write, for example, /dev/nvme1n1:3.8TiB"))
+        refuse(format!("{text:?} does not have the form PATH:SIZE; write, for example, /dev/nvme1n1:3840GB"))
     })?;
     let capacity_bytes = size::parse(bytes).map_err(|error| refuse(error.to_string()))?;
     Ok(SlabConfig { path: path.into(), capacity_bytes })
@@ -82,6 +82,8 @@ impl DiskConfig {
         let single_file = NvmeConfig::one_file(dir, capacity_bytes);
         let slabs = if self.slabs.is_empty() { single_file.slabs } else { self.slabs.clone() };
         NvmeConfig {
+            // Each drive has its own writes in flight, and recovery reads all drives at once.
+            preallocated_bytes: single_file.preallocated_bytes * slabs.len() as u64,
             slabs,
             driver: self.driver,
             compression: self.compression,

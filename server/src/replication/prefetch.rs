@@ -8,7 +8,7 @@ use futures::{StreamExt, stream};
 use hearth_cluster::Cluster;
 use hearth_fabric::BlockStatus;
 use hearth_proto::v1::PrefetchOutcome;
-use hearth_proto::{BlockId, NamespaceId, NodeId, Tier, Urgency, v1};
+use hearth_proto::{BlockId, NamespaceId, NodeId, Tier, v1};
 use hearth_store::{GetOutcome, LocalTier, Store};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
@@ -94,7 +94,7 @@ impl Prefetcher {
             let is_stored = self.store.contains(id).any();
             return if is_stored { PrefetchOutcome::Ready } else { PrefetchOutcome::NotStored };
         }
-        match self.store.get_with(id, Urgency::Background, deadline).await {
+        match self.store.prefetch(id, deadline).await {
             Ok(GetOutcome::Hit(_)) => PrefetchOutcome::Ready,
             Ok(GetOutcome::Miss(_)) => PrefetchOutcome::NotStored,
             Err(_) => PrefetchOutcome::Failed,

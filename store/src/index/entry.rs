@@ -24,6 +24,7 @@ const EXPIRY_UNIT_US: u64 = 100_000;
 
 const VERIFIED: u8 = 1;
 const PINNED: u8 = 8;
+const STREAMED: u8 = 16;
 
 /// One block. It has a replica in at least one tier, and all its replicas come from the same put.
 ///
@@ -224,6 +225,7 @@ impl IndexEntry {
 
     pub(super) fn clear_host(&mut self) {
         self.host = NO_HOST;
+        self.flags &= !STREAMED;
     }
 
     /// True if the block has no replica left.
@@ -237,6 +239,15 @@ impl IndexEntry {
 
     pub(crate) fn set_verified(&mut self) {
         self.flags |= VERIFIED;
+    }
+
+    /// True if a get has read the block from NVMe without promoting it, since it was last in the arena.
+    pub(crate) fn was_streamed(&self) -> bool {
+        self.flags & STREAMED != 0
+    }
+
+    pub(crate) fn set_streamed(&mut self) {
+        self.flags |= STREAMED;
     }
 
     /// The retention, with its end rounded up to a tenth of a second.

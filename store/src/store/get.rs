@@ -1,4 +1,7 @@
 //! Gets: a block in the arena is leased at once, and concurrent gets of a block on NVMe share one read.
+//!
+//! A block that is read from NVMe is either promoted, so that it stays in the arena, or streamed: its slot becomes free
+//! with the lease, and the next read takes it. So a long read neither evicts blocks for its whole length nor queues deltas.
 
 use std::io;
 use std::sync::Arc;
@@ -10,7 +13,7 @@ use tokio::sync::watch;
 
 use crate::arena::{HostBlock, Lease, SlotMut};
 use crate::error::{GetError, ReserveError};
-use crate::index::{BlockVersion, EvictionReason, InFlightRead, LocalTier, NvmeReplica, Shard};
+use crate::index::{BlockVersion, EvictionReason, InFlightRead, IndexEntry, LocalTier, NvmeReplica, Shard};
 use crate::nvme::device::{ReadCompletion, Request};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
@@ -53,7 +56,7 @@ pub(crate) enum Promotion {
 /// Where a get finds a block.
 enum LookupResult {
     Host(Lease),
-    Nvme(SingleFlight),
+    Nvme(SingleFlight, Promotion),
     Miss,
 }
 
@@ -98,11 +101,12 @@ pub(super) fn get_host(core: &Core, id: &BlockId) -> Option<Lease> {
     shard.host(handle).map(|host| Lease::new(host, Tier::Host))
 }
 
-/// Leases a block, and reads it from NVMe into the arena if necessary.
+/// Leases a block, and reads it from NVMe into the arena if necessary. Without `promotion`, [`promotion_of`] decides.
 pub(super) async fn get(
     core: &Core,
     id: &BlockId,
     urgency: Urgency,
+    promotion: Option<Promotion>,
     deadline: Instant,
 ) -> Result<GetOutcome, GetError> {
     let mut waited = false;
@@ -116,15 +120,18 @@ pub(super) async fn get(
                 core.counters.gets_missed.add(1);
                 return Ok(GetOutcome::Miss(MissReason::NotStored));
             }
-            LookupResult::Nvme(SingleFlight::Follower(reading)) => {
+            LookupResult::Nvme(SingleFlight::Follower(reading), _) => {
                 waited = true;
                 wait_for_read(core, reading, deadline).await?;
             }
-            LookupResult::Nvme(SingleFlight::Leader(record, ended)) => {
+            LookupResult::Nvme(SingleFlight::Leader(record, ended), by_policy) => {
                 let _read_guard = ReadGuard::new(core, id, ended);
-                if let Some(outcome) =
-                    read_record(core, &record, Promotion::Always, deadline, deadline).await?
-                {
+                let promotion = promotion.unwrap_or(by_policy);
+                if let Some(outcome) = read_record(core, &record, promotion, deadline, deadline).await? {
+                    if let Some(entry) = core.index.shard(id).entry_of_version(&record.version) {
+                        // Without effect on a promoted block: the flag is cleared when it leaves the arena.
+                        entry.set_streamed();
+                    }
                     let counter = match outcome {
                         GetOutcome::Hit(_) => &core.counters.gets_nvme,
                         GetOutcome::Miss(_) => &core.counters.gets_missed,
@@ -198,6 +205,8 @@ fn look_up(core: &Core, id: &BlockId, urgency: Urgency, waited: bool) -> LookupR
     let shard = &mut *guard;
     let Some(handle) = shard.find(id) else { return LookupResult::Miss };
     shard.prefetch_host(handle);
+    // Before this use replaces the time of the last one.
+    let promotion = promotion_of(core, shard.entry(handle));
     core.record_use(shard, handle, now_us);
     if let Some(host) = shard.host(handle) {
         if waited {
@@ -208,7 +217,17 @@ fn look_up(core: &Core, id: &BlockId, urgency: Urgency, waited: bool) -> LookupR
         shard.gets_host += 1;
         return LookupResult::Host(lease);
     }
-    start_or_join_read(shard, id, urgency).map_or(LookupResult::Miss, LookupResult::Nvme)
+    start_or_join_read(shard, id, urgency)
+        .map_or(LookupResult::Miss, |read| LookupResult::Nvme(read, promotion))
+}
+
+/// Decides whether a get promotes a block. The start of a chain is promoted, up to the size of an extent: it is cheap,
+/// and often shared. The rest is promoted by its second read, if the arena would have kept it since the first one.
+fn promotion_of(core: &Core, entry: &IndexEntry) -> Promotion {
+    let preceding_bytes = u64::from(entry.depth()) * u64::from(entry.payload_len());
+    let is_start = core.nvme.as_ref().is_some_and(|nvme| preceding_bytes < nvme.volume.extent_bytes());
+    let returns_soon = entry.was_streamed() && core.policies.host.is_recent(entry.used_at);
+    if is_start || returns_soon { Promotion::Always } else { Promotion::IfAwaited }
 }
 
 fn find_unverified(core: &Core, id: &BlockId) -> Option<SingleFlight> {

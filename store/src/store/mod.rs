@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub use config::{NvmeConfig, SlabConfig, StoreConfig};
+use get::Promotion;
 pub use get::{GetOutcome, MissReason};
 use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Retention, Urgency};
 pub use pool::{ColdBlock, LastTier};
@@ -147,7 +148,7 @@ impl Store {
     }
 
     /// Leases a block, and reads it from NVMe into the arena if necessary. Concurrent gets of one block share
-    /// one read.
+    /// one read. The block stays in the arena if it is near the start of its chain, or if it was read recently too.
     ///
     /// # Errors
     /// [`GetError::Deadline`] if the block is stored but could not be read in time, [`GetError::Closed`]. A
@@ -174,7 +175,17 @@ impl Store {
         urgency: Urgency,
         deadline: Instant,
     ) -> Result<GetOutcome, GetError> {
-        get::get(self.core(), id, urgency, deadline).await
+        get::get(self.core(), id, urgency, None, deadline).await
+    }
+
+    /// Like [`Store::get`] with the lowest urgency, but the block always stays in the arena.
+    ///
+    /// # Errors
+    /// The errors of [`Store::get`].
+    ///
+    /// *Cancel safe*, as [`Store::get`] is.
+    pub async fn prefetch(&self, id: &BlockId, deadline: Instant) -> Result<GetOutcome, GetError> {
+        get::get(self.core(), id, Urgency::Background, Some(Promotion::Always), deadline).await
     }
 
     /// The tiers that hold a block. Does not count as a use.

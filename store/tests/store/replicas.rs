@@ -51,6 +51,42 @@ async fn reading_a_copy_neither_uses_nor_promotes_a_block() {
 }
 
 #[tokio::test]
+async fn a_long_read_displaces_nothing_until_its_blocks_are_read_again() {
+    let dir = tempdir().unwrap();
+    let (store, _) = open(Some(dir.path()), 2, 16);
+    // The chain is four times as long as the arena, and its first extent's worth of blocks is its start.
+    let (start_len, len) = (EXTENT_BYTES.div_ceil(BLOCK_BYTES) as u64, 512);
+    for n in 0..len {
+        let mut slot = store.reserve(BLOCK_BYTES, soon()).await.unwrap();
+        slot.copy_from_slice(&payload(n, BLOCK_BYTES));
+        let (crc32, retention) = (crc32fast::hash(&slot), Retention::default());
+        let meta = hearth_store::PutMeta { crc32, retention, depth: n as u32 };
+        store.put(id(n), slot, meta, AckLevel::Durable, soon()).await.unwrap();
+    }
+    store.close().await;
+    drop(store);
+    let (store, _) = open(Some(dir.path()), 2, 16);
+    for n in 0..len {
+        assert_bytes(&hit(&store, n).await, n);
+    }
+    let (mut deltas, stats) = (Vec::new(), store.stats());
+    store.take_deltas(usize::MAX, &mut deltas);
+    assert_eq!((deltas.len() as u64, stats.host_blocks, stats.evicted_host), (start_len, start_len, 0));
+
+    drop(hit(&store, 100).await);
+    assert_eq!(store.contains(&id(100)), BOTH, "the second read promotes");
+    assert!(store.evict_from_arena(&id(100)));
+    drop(hit(&store, 100).await);
+    assert_eq!(store.contains(&id(100)), NVME, "after an eviction the count begins again");
+
+    drop(hit(&store, 101).await);
+    assert!(store.evict_from_arena(&id(101)));
+    drop(store.prefetch(&id(101), soon()).await.unwrap());
+    assert_eq!(store.contains(&id(101)), BOTH, "a prefetch always promotes");
+    store.close().await;
+}
+
+#[tokio::test]
 async fn a_get_shares_the_read_of_a_copy() {
     let dir = tempdir().unwrap();
     let (store, _) = open(Some(dir.path()), 2, 4);

@@ -9,10 +9,10 @@ use hearth_proto::limits::CONNECTION_BLOCKS_IN_FLIGHT_MAX;
 /// until they are sent, however slowly the client reads.
 const CONNECTION_BYTES_IN_FLIGHT_MAX: usize = 32 << 20;
 /// Number of blocks that may together exceed [`CONNECTION_BYTES_IN_FLIGHT_MAX`]. A block lies on one drive, so a
-/// connection needs several large blocks in flight to read from several drives.
-const LARGE_BLOCKS_IN_FLIGHT_MAX: usize = 8;
+/// connection needs several large blocks in flight to read from several drives: three for each of eight.
+const LARGE_BLOCKS_IN_FLIGHT_MAX: usize = 24;
 /// Maximum number of payload bytes of these blocks.
-const LARGE_BYTES_IN_FLIGHT_MAX: usize = 256 << 20;
+const LARGE_BYTES_IN_FLIGHT_MAX: usize = 512 << 20;
 /// These blocks may occupy at most 1/N of the arena, where N is this value, so that a few clients that do not read
 /// cannot occupy a small arena.
 const LARGE_ARENA_DIVISOR: usize = 32;
@@ -99,6 +99,6 @@ mod tests {
     fn only_a_large_arena_allows_more_large_blocks() {
         let block_sizes: [usize; 4] = [1 << 20, 10 << 20, 32 << 20, 64 << 20];
         assert_eq!(block_sizes.map(|bytes| blocks_in_flight(1 << 30, bytes)), [32, 3, 1, 1]);
-        assert_eq!(block_sizes.map(|bytes| blocks_in_flight(64 << 30, bytes)), [32, 8, 8, 4]);
+        assert_eq!(block_sizes.map(|bytes| blocks_in_flight(64 << 30, bytes)), [32, 24, 16, 8]);
     }
 }

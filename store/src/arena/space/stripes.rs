@@ -1,10 +1,8 @@
 //! The rotation of new records over the stripes of a tier.
 
-/// Sectors that go to one stripe before the next one takes over (4 MiB): few enough that a burst of puts keeps all
-/// slabs busy.
+/// Sectors that go to one stripe before the next one takes over (4 MiB): few enough that a burst of puts, and
+/// the reads that one connection has in flight, keep all slabs busy. Longer records change the stripe each time.
 const STRIPE_SECTORS: u64 = 1_024;
-/// Minimum number of consecutive records on one stripe, whatever their length, so that a chain lies in few places.
-const STRIPE_RECORDS_MIN: u32 = 8;
 /// Maximum part of an extent, as a divisor, that goes to one stripe in a row.
 const STRIPE_EXTENT_DIVISOR: u64 = 4;
 
@@ -25,8 +23,7 @@ impl StripeCursor {
     /// Records that `sectors` were allocated on `stripe`.
     pub(super) fn advance(&mut self, stripe: u16, sectors: u32, extent_sectors: u64) {
         if self.sectors_left == 0 || self.stripe != stripe {
-            let unit = STRIPE_SECTORS.max(sectors.saturating_mul(STRIPE_RECORDS_MIN).into());
-            *self = Self { stripe, sectors_left: unit.min(extent_sectors / STRIPE_EXTENT_DIVISOR) };
+            *self = Self { stripe, sectors_left: STRIPE_SECTORS.min(extent_sectors / STRIPE_EXTENT_DIVISOR) };
         }
         self.sectors_left = self.sectors_left.saturating_sub(sectors.into());
     }

@@ -103,6 +103,17 @@ fn stripes_take_turns() {
 }
 
 #[test]
+fn consecutive_segments_are_on_different_stripes() {
+    let mut map = SpaceMap::new(32_768, 8, Generation(0));
+    for stripe in 0..8 {
+        let extent = map.add_extent(stripe, false);
+        map.put_in_service(extent);
+    }
+    let stripes = [(); 9].map(|()| map.allocate(record_sectors(10 << 20)).map(|start| map.stripe_of(start)));
+    assert_eq!(stripes, [1, 2, 3, 4, 5, 6, 7, 0, 1].map(Some));
+}
+
+#[test]
 fn windows_consist_of_the_least_valuable_records() {
     let mut map = map(1, 1);
     fill(&mut map, 8);

@@ -103,6 +103,11 @@ impl LirsPolicy {
         }
     }
 
+    /// True if a block with this last use would be in the tier now, had it entered then.
+    pub(crate) fn is_recent(&self, used_at: Tick) -> bool {
+        used_at.0 >= self.oldest_protected.load(Ordering::Relaxed)
+    }
+
     /// True if the block was put more recently than the oldest protected block was used. Records this put.
     fn returns_soon(&self, hash: u64, now: Tick) -> bool {
         let tag = hash >> 32 << 32;
