@@ -326,7 +326,7 @@ test-lab-rdma-changed:
 	scripts/if_changed.sh "$(LAB_DIR)/passed-rdma" fabric proto/src crypto/tls tests/lab -- make test-lab FILTER=
 
 test-lab-nvme-changed:
-	scripts/if_changed.sh "$(LAB_DIR)/passed-nvme" store/src/nvme/device tests/lab -- make test-lab-nvme FILTER=
+	scripts/if_changed.sh "$(LAB_DIR)/passed-nvme" store/src/nvme/device store/src/arena tests/lab -- make test-lab-nvme FILTER=
 
 # Runs all tests for a machine without a GPU, and the release build. Takes hours and downloads 8 GB of packages.
 ci-full: lint test build wheel

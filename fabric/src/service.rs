@@ -134,6 +134,12 @@ pub trait BlockService: Send + Sync + 'static {
         usize::MAX
     }
 
+    /// Returns the runtime whose threads run on the NUMA node with this number, if there is one. It serves the
+    /// connections of that node's clients.
+    fn runtime_on(&self, _numa_node: u32) -> Option<tokio::runtime::Handle> {
+        None
+    }
+
     /// Finds a block and leases its bytes.
     fn get(
         &self,

@@ -35,7 +35,7 @@
 //! ```text
 //! store/     the public API: configuration, gets, puts; recovery/ opens a store
 //! tiers/     state that callers and threads share; adds blocks to the tiers and removes them
-//! arena/     memory of the DRAM tier: extents, slots, leases
+//! arena/     memory of the DRAM tier: extents, slots, leases, NUMA nodes
 //! nvme/      devices, disk formats, the volume of all slabs, the index in RocksDB (disk_index/)
 //! index/     the index in memory, and the history of evictions
 //! eviction/  the order of eviction
@@ -71,7 +71,7 @@ pub mod policy {
     pub use crate::eviction::lirs;
 }
 
-pub use arena::{Lease, SlotMut};
+pub use arena::{Lease, NumaNode, SlotMut};
 pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutError, ReserveError};
 pub use eviction::NamespaceLimits;
 pub use index::{EvictionReason, EvictionRecord, LocalTier};

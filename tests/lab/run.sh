@@ -9,7 +9,10 @@ devices="$2"
 shift 2
 case "$devices" in
   rdma) targets=(--lib --test contract --test rdma) tests='hearth_fabric|contract|rdma' machine=(--nvme 512M/512) ;;
-  nvme) targets=(--lib) tests='hearth_store' machine=(--nvme 256M/512 --nvme 256M/4096 --nvme 1G/512) ;;
+  nvme)
+    targets=(--lib --test large_host) tests='hearth_store|large_host'
+    machine=(--numa --nvme 256M/512 --nvme 256M/4096 --nvme 1G/512)
+    ;;
   *) sed -n 's/^# \(Usage: .*\)/\1/p' "$0" >&2; exit 2 ;;
 esac
 
@@ -17,7 +20,7 @@ esac
 echo "lab: building the tests"
 # Build the whole workspace, as `make test` does. With single packages, dependencies have fewer features and are
 # compiled again. The tests of whole nodes also need the hearthd binary.
-[ "$devices" != rdma ] || cargo build --quiet "$@" --workspace --bin hearthd
+cargo build --quiet "$@" --workspace --bin hearthd
 built="$(cargo test "$@" --no-run --workspace "${targets[@]}" 2>&1)" || { printf '%s\n' "$built" >&2; exit 1; }
 mapfile -t binaries < <(sed -nE "s/^ *Executable .*\\((.*\\/($tests)-[0-9a-f]+)\\)$/\\1/p" <<<"$built")
 [ ${#binaries[@]} -gt 0 ] || { printf 'lab: no tests were built:\n%s\n' "$built" >&2; exit 1; }

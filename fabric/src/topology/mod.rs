@@ -6,7 +6,7 @@ mod numa;
 use std::fs::{canonicalize, read_to_string};
 use std::path::Path;
 
-use numa::NumaNode;
+pub(crate) use numa::NumaNode;
 
 /// Location of memory or of a device, as far as it is known.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

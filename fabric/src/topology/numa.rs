@@ -15,6 +15,11 @@ impl NumaNode {
         u32::try_from(number).ok().map(Self)
     }
 
+    /// Returns the system's number of the node that runs this thread; `None` if the host has only one node.
+    pub(crate) fn current_number() -> Option<u32> {
+        has_multiple_nodes().then(node_of_current_thread).flatten().map(|node| node.0)
+    }
+
     /// Returns the node of some memory. If the memory was never touched, this is the node of the current thread, where
     /// the system would allocate it. `None` if the host has only one node.
     pub(crate) fn of_address(address: *const u8) -> Option<Self> {

@@ -1,6 +1,7 @@
 //! Adapter that implements the fabric's block service with the block store. It translates errors
 //! into wire statuses.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
@@ -18,6 +19,7 @@ use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, ReserveError, SlotMut,
     Store,
 };
+use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
 use crate::peers::Announcer;
@@ -42,6 +44,8 @@ pub(crate) struct StoreService {
     /// Arena bytes of blocks that puts wait for until they are durable. On a slow disk, the rest of the arena still accepts
     /// other puts. All transports share the budget.
     pub(crate) durable_budget: MemoryBudget,
+    /// The runtime of each NUMA node by its number. Its threads take slots from that node's range of the arena.
+    pub(crate) numa_runtimes: BTreeMap<u32, Handle>,
 }
 
 /// Blocks that still have to become durable may occupy at most 1/N of the arena, where N is this value.
@@ -92,6 +96,10 @@ impl BlockService for StoreService {
 
     fn receive_bytes_max(&self) -> usize {
         receive_bytes_max(self.store.stats().host_capacity_bytes)
+    }
+
+    fn runtime_on(&self, numa_node: u32) -> Option<Handle> {
+        self.numa_runtimes.get(&numa_node).cloned()
     }
 
     async fn get(

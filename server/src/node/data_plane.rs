@@ -1,6 +1,7 @@
 //! Threads that transfer block data. They have a runtime of their own, so that a lookup or a Raft message
 //! never waits behind a large transfer (INV-BOUND: control traffic still flows).
 
+use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -8,6 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use hearth_fabric::{ConnectionTimeouts, RdmaListener, SocketFile, VerbsError};
+use hearth_store::NumaNode;
 use hearth_tls::Tls;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::runtime::Handle;
@@ -18,12 +20,27 @@ use super::NodeError;
 use super::block_service::StoreService;
 use super::threads::ThreadPool;
 
-/// The threads of the block service.
-pub(crate) struct DataPlane(ThreadPool);
+/// The threads of the block service: those that run anywhere, and those of each NUMA node by its number.
+pub(crate) struct DataPlane(ThreadPool, BTreeMap<u32, ThreadPool>);
 
 impl DataPlane {
     pub(crate) fn start() -> Result<Self, NodeError> {
-        ThreadPool::start("hearth-data", None).map(Self).map_err(|e| failed(&e))
+        let mut by_node = BTreeMap::new();
+        for node in NumaNode::detect() {
+            let (numa_node, name) = (node.number, format!("hearth-data-{}", node.number));
+            tracing::info!(
+                numa_node,
+                cpus = node.cpus.len(),
+                "clients on a NUMA node are served by its processors"
+            );
+            by_node.insert(numa_node, ThreadPool::start_on(&name, node).map_err(|e| failed(&e))?);
+        }
+        Ok(Self(ThreadPool::start("hearth-data", None).map_err(|e| failed(&e))?, by_node))
+    }
+
+    /// The runtime of each NUMA node by its number. A host with one node has none.
+    pub(crate) fn numa_runtimes(&self) -> BTreeMap<u32, Handle> {
+        self.1.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
     /// Serves blocks over TCP, or TLS, until `stop` is cancelled. The future ends when all
@@ -111,6 +128,9 @@ impl DataPlane {
 
     pub(crate) async fn stop(&mut self) {
         self.0.stop().await;
+        for threads in self.1.values_mut() {
+            threads.stop().await;
+        }
     }
 }
 

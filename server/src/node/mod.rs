@@ -29,7 +29,7 @@ use hearth_encryption::{EncryptionKeys, KeyError};
 use hearth_proto::DirectoryGroups;
 use hearth_proto::v1::NodeState;
 use hearth_router_service::Routing;
-use hearth_store::{NvmeConfig, Store, StoreConfig};
+use hearth_store::{NumaNode, NvmeConfig, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -576,7 +576,11 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
         data_key: data_dir.data_key().cloned(),
         ..config.disk.to_nvme_config(data_dir.path("blocks"), config.nvme_capacity_bytes)
     });
-    let store_config = StoreConfig { nvme, ..StoreConfig::in_memory(config.host_capacity_bytes) };
+    let store_config = StoreConfig {
+        nvme,
+        numa_nodes: NumaNode::detect(),
+        ..StoreConfig::in_memory(config.host_capacity_bytes)
+    };
     let opening = tokio::task::spawn_blocking(move || Store::open(store_config)).await;
     let (store, recovery) = opening.expect("opening the store does not panic and is not cancelled")?;
     tracing::info!(

@@ -195,6 +195,7 @@ impl Node {
                 new_blocks: Arc::clone(&self.replication.new_blocks),
                 pool: Arc::clone(&self.replication.pool),
                 durable_budget: durable_budget.clone(),
+                numa_runtimes: self.data_plane.numa_runtimes(),
             })
         };
         let serve_tcp = self.data_plane.serve(

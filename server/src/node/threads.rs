@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use hearth_store::NumaNode;
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// Longest time that the threads have to end after their work has drained.
@@ -18,6 +19,14 @@ impl ThreadPool {
         if let Some(count) = count {
             builder.worker_threads(count);
         }
+        Ok(Self(Some(builder.enable_all().thread_name(name).build()?)))
+    }
+
+    /// Starts a thread for each processor of a NUMA node, within the CPU quota of the process. They run only there.
+    pub(crate) fn start_on(name: &str, node: NumaNode) -> io::Result<Self> {
+        let count = node.cpus.len().min(std::thread::available_parallelism()?.get());
+        let mut builder = Builder::new_multi_thread();
+        builder.worker_threads(count).on_thread_start(move || node.pin_thread());
         Ok(Self(Some(builder.enable_all().thread_name(name).build()?)))
     }
 

@@ -3,13 +3,14 @@
 
 use std::ffi::CStr;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd};
 use std::ptr::{self, NonNull};
 
 use rustix::fs::{SealFlags, fcntl_add_seals};
 
 const NAME: &CStr = c"hearth-arena";
-const HUGE_PAGE_BYTES: usize = 2 << 20;
+pub(super) const HUGE_PAGE_BYTES: usize = 2 << 20;
 const PAGE_BYTES: usize = 4_096;
 
 /// A shared, writable mapping of a memfd, unmapped on drop.
@@ -112,24 +113,25 @@ impl Mapping {
         NonNull::new(base.cast()).ok_or_else(|| io::Error::other("mapped at the null address"))
     }
 
-    /// Moves the whole region into huge pages now, if it has none yet and the system permits it.
+    /// Allocates the memory of a range now, in huge pages if the system permits it. An error means that a part of the range
+    /// is in single pages, or is allocated on first use.
     ///
     /// A transfer has as many segments as its memory. In single pages, which can lie anywhere, a transfer of
     /// 1 MiB takes up to twice as long and twice the CPU time. This is also the fastest way to allocate the
     /// memory. Its contents do not change, and it can be used meanwhile.
-    pub(super) fn collapse(&self) {
-        if self.is_hugetlb {
-            return;
-        }
-        for offset in (0..self.mapped_bytes).step_by(HUGE_PAGE_BYTES) {
-            // Only pages that are present can be collapsed.
-            if let Err(error) = self.advise(offset, PAGE_BYTES, libc::MADV_POPULATE_READ) {
-                return tracing::debug!(%error, "the arena could not be faulted in");
-            }
-        }
-        if let Err(error) = self.advise(0, self.mapped_bytes, libc::MADV_COLLAPSE) {
-            tracing::info!(%error, "a part of the arena is not in huge pages: large transfers cost more");
-        }
+    pub(super) fn prefault(&self, range: Range<usize>) -> io::Result<()> {
+        // One call for each huge page, because other threads cannot change mappings during a call.
+        let populate = |len: usize| {
+            let mut offsets = range.clone().step_by(HUGE_PAGE_BYTES);
+            offsets.try_for_each(|at| self.advise(at, len.min(range.end - at), libc::MADV_POPULATE_WRITE))
+        };
+        // Only huge pages of which a part is present can be collapsed. They are allocated on the NUMA node of that part.
+        populate(PAGE_BYTES)?;
+        let collapsed = match self.is_hugetlb {
+            true => Ok(()),
+            false => self.advise(range.start, range.len(), libc::MADV_COLLAPSE),
+        };
+        populate(HUGE_PAGE_BYTES).and(collapsed)
     }
 
     fn advise_huge(&self) {

@@ -3,9 +3,13 @@
 //! A slot has one exclusive owner while it is filled ([`SlotMut`]). Then it becomes an immutable block that
 //! any number of [`Lease`]s share. Its memory returns to the arena with the last reference, which may belong
 //! to the index, to a lease or to a transfer in flight.
+//!
+//! On a host with several NUMA nodes, each node has an equal range of the arena, which is one stripe of the space map. A
+//! slot comes from the range of the calling thread's node if that has space. All ranges share one order of eviction.
 
 mod block;
 mod mapping;
+mod numa;
 mod prefetch;
 mod slot;
 pub(crate) mod space;
@@ -21,7 +25,8 @@ pub(crate) use block::HostBlock;
 pub use block::Lease;
 use hearth_proto::Generation;
 use hearth_proto::limits::SECTOR_BYTES;
-use mapping::Mapping;
+use mapping::{HUGE_PAGE_BYTES, Mapping};
+pub use numa::NumaNode;
 pub(crate) use prefetch::prefetch;
 pub(crate) use slot::Slot;
 pub use slot::SlotMut;
@@ -31,34 +36,87 @@ use wait_queue::{WaitQueue, WaitQueues};
 use crate::error::OpenError;
 use crate::sync::{Clock, lock};
 
+/// Extents that each NUMA node gets at least. No slot spans two ranges, so smaller ones would waste much of the arena.
+const RANGE_EXTENTS_MIN: usize = 2;
+/// At most 1/N of the arena is kept free so that slots can come from the caller's NUMA node, where N is this value.
+const LOCALITY_FREE_DIVISOR: u64 = 64;
+/// Smallest part of the arena for which a thread is started to allocate it.
+const PREFAULT_BYTES_MIN: usize = 64 << 20;
+
 pub(crate) struct Arena {
     mapping: Mapping,
+    /// The bytes of each stripe, and their NUMA node. An arena that is not placed has one range without a node.
+    ranges: Vec<(Range<usize>, Option<NumaNode>)>,
     space: Mutex<SpaceMap>,
     /// Calls that wait for a free slot.
     wait_queues: WaitQueues,
 }
 
 impl Arena {
+    /// An arena that the system places.
+    #[cfg(any(test, feature = "sim"))]
     pub(crate) fn new(arena_bytes: u64, extent_bytes: usize) -> Result<Arc<Self>, OpenError> {
+        Self::on_nodes(arena_bytes, extent_bytes, &[])
+    }
+
+    /// An arena that is divided among NUMA nodes, if it is large enough.
+    pub(crate) fn on_nodes(
+        arena_bytes: u64,
+        extent_bytes: usize,
+        nodes: &[NumaNode],
+    ) -> Result<Arc<Self>, OpenError> {
         let extents = arena_bytes / extent_bytes as u64;
         let bytes = usize::try_from(extents * extent_bytes as u64)
             .map_err(|_| OpenError::Config { detail: "arena_bytes exceeds the address space".into() })?;
         let mapping = Mapping::new(bytes).map_err(OpenError::io(format!("map an arena of {bytes} bytes")))?;
         let extent_sectors =
             u32::try_from(extent_bytes / SECTOR_BYTES).expect("checked with the configuration");
-        let mut space = SpaceMap::new(extent_sectors, 1, Generation(0));
-        for n in 0..extents {
-            let extent = space.add_extent(0, n > 0);
-            space.put_in_service(extent);
+        let extents = bytes / extent_bytes;
+        let nodes = if extents >= nodes.len() * RANGE_EXTENTS_MIN { nodes } else { &[] };
+        let stripes = u16::try_from(nodes.len().max(1)).expect("Linux supports 1,024 NUMA nodes");
+        let mut space = SpaceMap::new(extent_sectors, stripes, Generation(0));
+        let mut ranges = Vec::new();
+        for stripe in 0..stripes {
+            let [first, end] = [stripe, stripe + 1].map(|n| usize::from(n) * extents / usize::from(stripes));
+            for n in first..end {
+                let extent = space.add_extent(stripe, n > first);
+                space.put_in_service(extent);
+            }
+            let (range, node) = (first * extent_bytes..end * extent_bytes, nodes.get(usize::from(stripe)));
+            if let Some(node) = node {
+                node.prefer_for(mapping.at(range.start), range.len());
+                tracing::info!(
+                    numa_node = node.number,
+                    bytes = range.len(),
+                    "a range of the arena is on a NUMA node"
+                );
+            }
+            ranges.push((range, node.cloned()));
         }
-        Ok(Arc::new(Self { mapping, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
+        Ok(Arc::new(Self { mapping, ranges, space: Mutex::new(space), wait_queues: WaitQueues::default() }))
     }
 
     /// Allocates a slot for a payload; evicts nothing.
     pub(crate) fn allocate(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
-        let sector = lock(&self.space).allocate(sectors)?;
+        let stripe = self.local_stripe();
+        let sector = lock(&self.space).allocate_preferring(stripe, sectors)?;
         Some(self.slot_at(sector, sectors, payload_len))
+    }
+
+    /// True if the range of the caller's NUMA node has no space for `sectors`, and so little of the arena is free that
+    /// evicting blocks for it is worthwhile.
+    pub(crate) fn needs_local_space(&self, sectors: u32) -> bool {
+        self.local_stripe().is_some_and(|stripe| {
+            let space = lock(&self.space);
+            let free_bytes = self.len_bytes() - space.used_bytes();
+            !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
+        })
+    }
+
+    fn local_stripe(&self) -> Option<u16> {
+        let is_local = |node: &Option<NumaNode>| node.as_ref().is_some_and(NumaNode::is_current);
+        self.ranges.iter().position(|(_, node)| is_local(node)).map(|stripe| stripe as u16)
     }
 
     /// Allocates a slot like [`Arena::allocate`], but only from the reserved range. Returns `None` until all blocks
@@ -81,9 +139,28 @@ impl Arena {
         self.mapping.len_bytes() as u64
     }
 
-    /// Allocates all memory of the arena now, in huge pages if possible. This takes time.
+    /// Allocates all memory of the arena now, in huge pages if possible. The processors of each range share its work.
     pub(crate) fn prefault(&self) {
-        self.mapping.collapse();
+        let cores = std::thread::available_parallelism().map_or(1, usize::from);
+        let result = std::thread::scope(|scope| {
+            let mut threads = Vec::new();
+            for (range, node) in &self.ranges {
+                let count = node.as_ref().map_or(cores, |node| node.cpus.len().clamp(1, cores));
+                let step =
+                    range.len().div_ceil(count).max(PREFAULT_BYTES_MIN).next_multiple_of(HUGE_PAGE_BYTES);
+                for start in range.clone().step_by(step) {
+                    let thread = std::thread::Builder::new().name("hearth-arena".into());
+                    threads.push(thread.spawn_scoped(scope, move || {
+                        node.iter().for_each(NumaNode::pin_thread);
+                        self.mapping.prefault(start..range.end.min(start + step))
+                    })?);
+                }
+            }
+            threads.into_iter().try_for_each(|thread| thread.join().expect("system calls do not panic"))
+        });
+        if let Err(error) = result {
+            tracing::info!(%error, "a part of the arena is not in huge pages: large transfers cost more");
+        }
     }
 
     /// The memory behind the arena, and its address range in this process.

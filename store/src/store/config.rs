@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use hearth_encryption::DataKey;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
 
+use crate::arena::NumaNode;
 use crate::error::OpenError;
 use crate::nvme::device::DiskDriver;
 use crate::nvme::format::FOOTER_BYTES;
@@ -30,6 +31,9 @@ pub struct StoreConfig {
     /// Unit in which the tiers grow and shrink, and are taken out of service after an I/O error; a multiple of 4 KiB. It is
     /// fixed when the NVMe tier is created. A payload must fit into one extent together with its footer.
     pub extent_bytes: usize,
+    /// The NUMA nodes among which the arena is divided, usually from [`NumaNode::detect`]. The threads of a slab run on the
+    /// node of its device. If empty, the system places memory and threads.
+    pub numa_nodes: Vec<NumaNode>,
 }
 
 /// Configuration of the NVMe tier.
@@ -91,7 +95,7 @@ impl NvmeConfig {
 impl StoreConfig {
     /// An arena of `arena_bytes` without an NVMe tier, with extents of the default size.
     pub fn in_memory(arena_bytes: u64) -> Self {
-        Self { arena_bytes, nvme: None, extent_bytes: EXTENT_BYTES }
+        Self { arena_bytes, nvme: None, extent_bytes: EXTENT_BYTES, numa_nodes: Vec::new() }
     }
 
     /// The largest payload in bytes that this store accepts.

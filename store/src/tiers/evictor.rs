@@ -260,6 +260,20 @@ impl Evictor {
         lock(space).has_space(sectors) || may_clear_window && self.clear_window(space, sectors, blocks)
     }
 
+    /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
+    pub(crate) fn evict_while(
+        &mut self,
+        now_us: u64,
+        blocks: &impl EvictableBlocks,
+        is_needed: impl Fn() -> bool,
+    ) {
+        self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
+        for _ in (0..EVICTIONS_MAX).take_while(|_| is_needed()) {
+            let Some(next) = self.next(now_us, blocks) else { return };
+            blocks.evict(self, next, EvictionGoal::Space);
+        }
+    }
+
     /// Evicts the adjacent blocks with the lowest value that make space for a record. Returns false if there are none, or if
     /// one of them is in use by now.
     fn clear_window(&mut self, space: &Mutex<SpaceMap>, sectors: u32, blocks: &impl EvictableBlocks) -> bool {

@@ -71,6 +71,18 @@ impl Core {
 
     /// Returns a slot, after evictions if necessary; `None` if no slot can be freed now. Never waits.
     pub(crate) fn try_reserve(&self, payload_len: usize) -> Option<SlotMut> {
+        let sectors = record_sectors(payload_len);
+        // In a full arena, a slot would be wherever the last victim was. Further evictions leave space on other NUMA nodes
+        // for the callers there. Without an NVMe tier, they would lose blocks.
+        let needs_local_space = || self.arena.needs_local_space(sectors);
+        if self.nvme.is_some() && needs_local_space() {
+            let now_us = self.clock.now_us();
+            lock(&self.host_evictor).evict_while(
+                now_us,
+                &HostCandidates { core: self, now_us },
+                needs_local_space,
+            );
+        }
         for _ in 0..EVICTION_ATTEMPTS_MAX {
             if let Some(slot) = self.arena.allocate(payload_len) {
                 return Some(slot);
@@ -78,7 +90,6 @@ impl Core {
             let now_us = self.clock.now_us();
             self.expire_pins(now_us);
             let blocks = HostCandidates { core: self, now_us };
-            let sectors = record_sectors(payload_len);
             let is_freed = lock(&self.host_evictor).free_space(self.arena.space(), sectors, now_us, &blocks);
             if !is_freed && !self.enqueue_waiting_writes(now_us) {
                 return None;

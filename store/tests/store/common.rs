@@ -40,7 +40,12 @@ pub(crate) fn config(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) 
     let extent_bytes = EXTENT_BYTES as u64;
     let data_key = std::env::var_os(ENCRYPTED).map(|_| DATA_KEY);
     let nvme = |dir| NvmeConfig { data_key, ..NvmeConfig::one_file(dir, nvme_extents * extent_bytes) };
-    StoreConfig { arena_bytes: arena_extents * extent_bytes, nvme: dir.map(nvme), extent_bytes: EXTENT_BYTES }
+    StoreConfig {
+        arena_bytes: arena_extents * extent_bytes,
+        nvme: dir.map(nvme),
+        extent_bytes: EXTENT_BYTES,
+        numa_nodes: Vec::new(),
+    }
 }
 
 pub(crate) fn open(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) -> (Store, RecoveryReport) {

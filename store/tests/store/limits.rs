@@ -243,3 +243,27 @@ async fn pinned_blocks_keep_their_space() {
     );
     assert!(error.to_string().contains("remove pins"), "{error}");
 }
+
+#[tokio::test]
+async fn a_full_arena_keeps_serving_slots_from_the_numa_node_of_the_caller() {
+    use hearth_store::{NumaNode, StoreConfig};
+
+    let dir = tempdir().unwrap();
+    // Every thread runs on the second node, which has the upper half of the arena.
+    let numa_nodes = [0..0, 0..4_096].map(|cpus| NumaNode { number: 0, cpus: cpus.collect() }).into();
+    let (store, _) = Store::open(StoreConfig { numa_nodes, ..config(Some(dir.path()), 4, 16) }).unwrap();
+    let upper_half = store.arena().1.start + 2 * EXTENT_BYTES;
+    let is_local = |n| store.get_host(&id(n)).unwrap().as_ptr().addr() >= upper_half;
+    // The arena has 256 slots. Three stay free, which is less than 1/64.
+    for n in 0..253 {
+        put(&store, n, AckLevel::Durable).await;
+        assert_eq!(is_local(n), n < 128, "block {n}: the other node is used before a block is evicted");
+    }
+    // A victim on the other node makes 1/64 free, so the evictions end without local space.
+    for (n, victim, expected) in [(253, 5, (true, 1)), (254, 200, (false, 2))] {
+        assert!(store.retain(&id(victim), retention(20)));
+        put(&store, n, AckLevel::Durable).await;
+        assert_eq!((is_local(n), store.stats().evicted_host), expected, "block {n}");
+    }
+    store.close().await;
+}

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs in the emulated machine. Tests the store's device drivers on two raw NVMe controllers, with sectors of 512 bytes
-# and 4 KiB, and on files on a third one with ext4. Usage: nvme.sh FILTER BINARY
+# and 4 KiB, and on files on a third one with ext4. Then tests a node on two NUMA nodes.
+# Usage: nvme.sh FILTER STORE_TESTS LARGE_HOST_TESTS
 set -euo pipefail
 
 for module in nvme ext4 loop; do modprobe "$module"; done
@@ -12,3 +13,4 @@ grep . /sys/block/nvme*/queue/logical_block_size
 # Loop devices of this kernel do not return errors after the end of their file.
 "$2" "${1:-device::}" --test-threads 2 --skip a_lost_block_device
 "$2" "${1:-every_driver_serves_an_nvme_controller}" --ignored
+"$3" "${1:-numa_nodes}" --ignored

@@ -13,6 +13,7 @@ use std::time::Duration;
 use hearth_proto::frame::{Body, Goodbye, GoodbyeReason};
 use hearth_proto::limits::{ACCEPT_PAUSE_MS, CONNECTIONS_MAX};
 use hearth_tls::{CertificateRole, PeerCertificate, Tls};
+use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -63,6 +64,8 @@ pub(crate) struct AcceptedStream<I, O, L> {
     pub(crate) shm: Option<ShmServer<L>>,
     /// Transfers between this node's RDMA device and the client's memory, if there is a device.
     pub(crate) rdma: Option<RdmaTransfers>,
+    /// The threads near the client or its device, if they are to serve the connection.
+    pub(crate) runtime: Option<Handle>,
 }
 
 /// Serves the clients of `acceptor` until `shutdown` is cancelled. Then it finishes the requests in progress, sends a
@@ -157,7 +160,9 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
     };
     // The listener must close as soon as the server stops accepting.
     drop(acceptor);
-    let Some(AcceptedStream { input, output, caller, certificate, shm, rdma }) = opened else { return };
+    let Some(AcceptedStream { input, output, caller, certificate, shm, rdma, runtime }) = opened else {
+        return;
+    };
     let (namespace, caller) = match caller.and_then(|caller| Ok((service.namespace(&caller)?, caller))) {
         Ok(admitted) => admitted,
         Err(reason) => {
@@ -170,9 +175,14 @@ async fn serve_connection<S: BlockService, A: Acceptor<S>>(
         slot.set_owner(ConnectionOwner::Tenant(name.clone()));
     }
     let admission = Admission { slot: Arc::new(slot), certificate };
-    ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts }
-        .serve(admission)
-        .await;
+    let serving =
+        ServerConnection { reader, output, service, caller, namespace, shm, rdma, shutdown, timeouts }
+            .serve(admission);
+    let Some(runtime) = runtime else { return serving.await };
+    // Dropping the join set aborts the task with this one.
+    let mut task = JoinSet::new();
+    task.spawn_on(serving, &runtime);
+    task.join_next().await;
 }
 
 async fn open<S: BlockService, A: Acceptor<S>>(

@@ -99,6 +99,7 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
             certificate: None,
             shm: None,
             rdma,
+            runtime: None,
         })
     }
 }

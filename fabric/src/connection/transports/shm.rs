@@ -7,6 +7,7 @@ use std::time::Instant;
 
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{UnixListener, UnixStream};
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -17,7 +18,7 @@ use crate::connection::{
 };
 use crate::service::{BlockService, Caller};
 use crate::shm::{ByteQuota, ShmClient, ShmServer, check_sealed, handshake};
-use crate::topology::Locality;
+use crate::topology::{Locality, NumaNode};
 
 /// Serves blocks to processes on this host until `shutdown` is cancelled, then ends like [`crate::serve_tcp`].
 ///
@@ -75,8 +76,14 @@ impl<S: BlockService> Acceptor<S> for ShmAcceptor {
     ) -> io::Result<AcceptedStream<Self::ReadHalf, Self::WriteHalf, S::Lease>> {
         let arena = service.arena().ok_or(io::ErrorKind::Unsupported)?;
         check_sealed(arena.memfd)?;
-        handshake::send(&stream, arena.memfd).await?;
-        let client_memory = handshake::receive(&stream).await?;
+        handshake::send(&stream, arena.memfd, None).await?;
+        let (client_memory, numa_node) = handshake::receive(&stream).await?;
+        let runtime = numa_node.and_then(|number| service.runtime_on(number));
+        // The runtime that serves the connection also waits for its socket.
+        let stream = {
+            let _runtime = runtime.as_ref().map(Handle::enter);
+            UnixStream::from_std(stream.into_std()?)?
+        };
         let shm = ShmServer::new(client_memory, &arena, Arc::clone(&self.lease_quota), &self.mapping_quota)?;
         let (input, output) = stream.into_split();
         Ok(AcceptedStream {
@@ -86,6 +93,7 @@ impl<S: BlockService> Acceptor<S> for ShmAcceptor {
             certificate: None,
             shm: Some(shm),
             rdma: None,
+            runtime,
         })
     }
 }
@@ -104,8 +112,8 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
-            handshake::send(&stream, options.memory.staging()?.memfd()).await?;
-            let shm = ShmClient::new(options.memory.map_arena(&handshake::receive(&stream).await?)?);
+            handshake::send(&stream, options.memory.staging()?.memfd(), NumaNode::current_number()).await?;
+            let shm = ShmClient::new(options.memory.map_arena(&handshake::receive(&stream).await?.0)?);
             let (input, output) = stream.into_split();
             let tasks = TaskTracker::new();
             Ok(RawConnection {

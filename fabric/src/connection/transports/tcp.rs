@@ -75,6 +75,7 @@ impl<S: BlockService> Acceptor<S> for TcpAcceptor {
             certificate: None,
             shm: None,
             rdma: None,
+            runtime: None,
         })
     }
 }

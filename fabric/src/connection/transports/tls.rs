@@ -79,7 +79,7 @@ impl<S: BlockService> Acceptor<S> for TlsAcceptor {
         let (stream, connection) = stream.into_inner();
         let (input, output) = split_stream(stream, connection.into(), None);
         let certificate = Some((self.tls.clone(), certificate));
-        Ok(AcceptedStream { input, output, caller, certificate, shm: None, rdma: None })
+        Ok(AcceptedStream { input, output, caller, certificate, shm: None, rdma: None, runtime: None })
     }
 }
 

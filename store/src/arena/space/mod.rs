@@ -216,22 +216,29 @@ impl SpaceMap {
 
     /// True if a record fits into a free run.
     pub(crate) fn has_space(&self, sectors: u32) -> bool {
-        (0..self.stripes).any(|stripe| self.free.tightest(stripe, sectors.into()).is_some())
+        (0..self.stripes).any(|stripe| self.has_space_on(stripe, sectors))
+    }
+
+    /// True if a record fits into a free run of a stripe.
+    pub(crate) fn has_space_on(&self, stripe: u16, sectors: u32) -> bool {
+        self.free.tightest(stripe, sectors.into()).is_some()
     }
 
     /// The stripe whose turn it is, if the next record does not fit there.
     pub(crate) fn stripe_to_grow(&self, sectors: u32) -> Option<u16> {
-        self.cursor
-            .order(self.stripes)
-            .next()
-            .filter(|stripe| self.free.tightest(*stripe, sectors.into()).is_none())
+        self.cursor.order(self.stripes).next().filter(|stripe| !self.has_space_on(*stripe, sectors))
     }
 
     /// Allocates the tightest free run for a record, on the stripe whose turn it is if possible. Returns its first
     /// sector; `None` if no run is long enough.
     pub(crate) fn allocate(&mut self, sectors: u32) -> Option<u64> {
+        self.allocate_preferring(None, sectors)
+    }
+
+    /// Like [`SpaceMap::allocate`], but tries the stripe `preferred` first.
+    pub(crate) fn allocate_preferring(&mut self, preferred: Option<u16>, sectors: u32) -> Option<u64> {
         assert!((1..=RECORD_SECTORS_MAX).contains(&sectors), "the length of a record is bounded");
-        let mut order = self.cursor.order(self.stripes);
+        let mut order = preferred.into_iter().chain(self.cursor.order(self.stripes));
         let (stripe, run) =
             order.find_map(|stripe| Some((stripe, self.free.tightest(stripe, sectors.into())?)))?;
         self.cursor.advance(stripe, sectors, self.extent_sectors);
@@ -342,7 +349,7 @@ impl SpaceMap {
 
     /// The sector after the last extent.
     fn end(&self) -> u64 {
-        self.sectors_of(self.count()).start
+        u64::from(self.count()) * self.extent_sectors
     }
 
     fn set_state(&mut self, extent: u32, state: ExtentState) {

@@ -12,6 +12,7 @@ use rustix::fs::{FallocateFlags, fallocate, fstatvfs, ioctl_blksszget, major, mi
 use rustix::io::Errno;
 
 use super::FileSystemSpace;
+use crate::arena::NumaNode;
 use crate::error::DeviceError;
 
 /// How long opening a block device waits for its previous user: the kernel releases the ring of an ended
@@ -68,6 +69,12 @@ impl SlabFile {
             FileKind::File => (metadata.dev(), metadata.ino()),
             FileKind::BlockDevice => (u64::MAX, metadata.rdev()),
         })
+    }
+
+    /// The number of the NUMA node of the device, or of the device that holds the file.
+    pub(crate) fn numa_node(&self) -> Option<u32> {
+        let metadata = self.file.metadata().ok()?;
+        NumaNode::number_of_device(if self.kind == FileKind::File { metadata.dev() } else { metadata.rdev() })
     }
 
     /// Locks a file, so that no other store writes to it. Block devices are opened exclusively instead.

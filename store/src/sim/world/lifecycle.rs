@@ -324,6 +324,7 @@ impl World {
                 ..NvmeConfig::one_file("simulated", self.shape.disk_extents * extent_bytes)
             }),
             extent_bytes: self.shape.extent_bytes,
+            numa_nodes: Vec::new(),
         }
     }
 }

@@ -79,7 +79,7 @@ pub(crate) fn open(
 }
 
 fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<OpenedStore, OpenError> {
-    let arena = Arena::new(config.arena_bytes, config.extent_bytes)?;
+    let arena = Arena::on_nodes(config.arena_bytes, config.extent_bytes, &config.numa_nodes)?;
     let clock = Clock::real();
     let seed = random_seed()?;
     let Some(nvme) = &config.nvme else {
@@ -97,7 +97,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.
     arena.prefault();
-    let started = start(nvme, slabs)?;
+    let started = start(config, nvme, slabs)?;
     let devices: Vec<_> = started.iter().map(|(_, device)| Arc::clone(device)).collect();
     let slabs = volume_slabs(config, nvme, &started);
     let wait = Box::new(ReadFuture::wait);
@@ -150,13 +150,30 @@ fn fill_randomly(bytes: &mut [u8]) -> Result<(), OpenError> {
     filled.map(drop).map_err(|error| OpenError::io("read random bytes")(error.into()))
 }
 
-/// Starts the driver of each slab.
-fn start(nvme: &NvmeConfig, slabs: Vec<(SlabFile, Superblock)>) -> Result<Vec<StartedSlab>, OpenError> {
+/// Starts the driver of each slab, on the NUMA node of its device.
+fn start(
+    config: &StoreConfig,
+    nvme: &NvmeConfig,
+    slabs: Vec<(SlabFile, Superblock)>,
+) -> Result<Vec<StartedSlab>, OpenError> {
     let mut all: Vec<StartedSlab> = Vec::new();
     for (slab, superblock) in slabs {
         let key = nvme.data_key.as_ref();
         let cipher = key.map(|key| key.sector_cipher(&superblock.store_id.0, superblock.slab));
-        match device::start(slab, nvme.driver, cipher) {
+        let number = slab.numa_node();
+        let start_driver = || device::start(slab, nvme.driver, cipher);
+        let started = match config.numa_nodes.iter().find(|node| Some(node.number) == number) {
+            Some(node) => {
+                tracing::info!(
+                    slab = superblock.slab,
+                    numa_node = node.number,
+                    "a slab is served on its NUMA node"
+                );
+                node.run(start_driver)
+            }
+            None => start_driver(),
+        };
+        match started {
             Ok(started) => all.push((superblock, started)),
             Err(error) => {
                 all.iter().for_each(|(_, device)| device.stop());

@@ -63,6 +63,7 @@ fn config(dir: &TempDir, arena_extents: u64, nvme_extents: u64) -> StoreConfig {
             ..NvmeConfig::one_file(dir.path(), nvme_extents * EXTENT_BYTES)
         }),
         extent_bytes: EXTENT_BYTES as usize,
+        numa_nodes: Vec::new(),
     }
 }
 

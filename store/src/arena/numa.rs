@@ -1,0 +1,141 @@
+//! The NUMA nodes that this process may use, and the placement of memory and threads on them.
+//!
+//! Placement only affects speed, so a system call that is refused is logged and otherwise ignored.
+#![allow(unsafe_code)] // System calls that take masks by their addresses.
+
+use std::fs::{canonicalize, read_dir, read_to_string};
+use std::io;
+use std::path::Path;
+use std::ptr::null;
+
+use rustix::fs::{major, minor};
+
+/// Memory and the processors that are close to it, usually one socket.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NumaNode {
+    /// The system's number of the node.
+    pub number: u32,
+    /// The processors of the node that this process may use, in ascending order.
+    pub cpus: Vec<u32>,
+}
+
+impl NumaNode {
+    /// Returns the nodes of which the cpuset and the affinity of this process allow both memory and processors.
+    ///
+    /// Returns none if there is nothing to place: only one node is allowed, or the operator has chosen a memory policy,
+    /// as with `numactl --interleave`.
+    pub fn detect() -> Vec<Self> {
+        let status = read_to_string("/proc/self/status").unwrap_or_default();
+        let cpu_list = |number| read_to_string(format!("/sys/devices/system/node/node{number}/cpulist")).ok();
+        if has_memory_policy() { Vec::new() } else { Self::allowed(&status, cpu_list) }
+    }
+
+    /// Restricts the calling thread, and the threads that it starts later, to the processors of this node.
+    pub fn pin_thread(&self) {
+        let mask = bit_mask(&self.cpus);
+        // SAFETY: `sched_setaffinity` reads the given number of bytes, which the mask has.
+        if unsafe { libc::syscall(libc::SYS_sched_setaffinity, 0, size_of_val(&*mask), mask.as_ptr()) } != 0 {
+            let error = io::Error::last_os_error();
+            tracing::warn!(%error, numa_node = self.number, "a thread cannot be bound to its NUMA node");
+        }
+    }
+
+    /// Runs `work` on a thread of this node and waits for it. The threads that it starts stay on this node.
+    pub(crate) fn run<T: Send>(&self, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
+        std::thread::scope(|scope| {
+            let thread = std::thread::Builder::new().spawn_scoped(scope, || {
+                self.pin_thread();
+                work()
+            })?;
+            thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        })
+    }
+
+    /// Takes the pages of a mapping from this node while it has free memory. The policy also keeps the kernel's
+    /// automatic balancing from moving them. Containers may refuse it: the thread that touches a page first then decides.
+    pub(super) fn prefer_for(&self, address: *mut u8, len_bytes: usize) {
+        let mask = bit_mask(&[self.number]);
+        // The kernel ignores the last bit.
+        let bits = mask.len() * u64::BITS as usize + 1;
+        // SAFETY: `mbind` reads the mask, which has `bits - 1` bits, and changes no contents of the range.
+        let result = unsafe {
+            libc::syscall(libc::SYS_mbind, address, len_bytes, libc::MPOL_PREFERRED, mask.as_ptr(), bits, 0)
+        };
+        if result != 0 {
+            tracing::debug!(error = %io::Error::last_os_error(), "the system refuses a memory policy");
+        }
+    }
+
+    /// True if the calling thread runs on this node at the moment.
+    pub(super) fn is_current(&self) -> bool {
+        // SAFETY: `sched_getcpu` has no arguments and no conditions.
+        u32::try_from(unsafe { libc::sched_getcpu() }).is_ok_and(|cpu| self.cpus.binary_search(&cpu).is_ok())
+    }
+
+    /// Returns the number of the node to which a block device is attached. Virtual devices, such as a RAID, have none.
+    pub(crate) fn number_of_device(device: u64) -> Option<u32> {
+        let path = canonicalize(format!("/sys/dev/block/{}:{}", major(device), minor(device))).ok()?;
+        let number_in = |folder: &Path| read_to_string(folder.join("numa_node")).ok()?.trim().parse().ok();
+        path.ancestors().find_map(|folder| match folder.file_name()?.to_str()?.starts_with("nvme-subsys") {
+            // With native multipath, a namespace is below its subsystem, which has links to the controllers.
+            true => read_dir(folder).ok()?.find_map(|entry| number_in(&entry.ok()?.path())),
+            false => number_in(folder),
+        })
+    }
+
+    /// *Source*: proc_pid_status(5).
+    fn allowed(status: &str, cpu_list: impl Fn(u32) -> Option<String>) -> Vec<Self> {
+        let list =
+            |name| parse_list(status.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_default());
+        let allowed_cpus = list("Cpus_allowed_list:");
+        let node = |number| {
+            let mut cpus = parse_list(&cpu_list(number)?);
+            cpus.retain(|cpu| allowed_cpus.contains(cpu));
+            (!cpus.is_empty()).then_some(Self { number, cpus })
+        };
+        let nodes: Vec<_> = list("Mems_allowed_list:").into_iter().filter_map(node).collect();
+        if nodes.len() > 1 { nodes } else { Vec::new() }
+    }
+}
+
+fn has_memory_policy() -> bool {
+    let mut mode = libc::MPOL_DEFAULT;
+    // SAFETY: without a mask and an address, `get_mempolicy` writes only the mode.
+    unsafe {
+        libc::syscall(libc::SYS_get_mempolicy, &raw mut mode, null::<u64>(), 0_usize, null::<u8>(), 0_usize)
+    };
+    mode != libc::MPOL_DEFAULT
+}
+
+/// Parses a list such as `0-3,8`.
+fn parse_list(text: &str) -> Vec<u32> {
+    let range = |part: &str| {
+        let (first, last) = part.split_once('-').unwrap_or((part, part));
+        Some(first.parse::<u32>().ok()?..=last.parse().ok()?)
+    };
+    text.trim().split(',').filter_map(range).flatten().collect()
+}
+
+fn bit_mask(numbers: &[u32]) -> Vec<u64> {
+    let mut mask = vec![0; numbers.iter().max().map_or(0, |max| max / u64::BITS + 1) as usize];
+    numbers.iter().for_each(|number| mask[(number / u64::BITS) as usize] |= 1 << (number % u64::BITS));
+    mask
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_nodes_with_allowed_memory_and_processors_count() {
+        // Node 2 has only memory.
+        let cpu_list =
+            |number| ["0-1,4-5\n", "2-3,6-7\n", "\n"].get(number as usize).map(|list| (*list).to_owned());
+        let allowed = |cpus: &str, memory: &str| -> Vec<_> {
+            let status = format!("Cpus_allowed_list:\t{cpus}\nMems_allowed_list:\t{memory}\n");
+            NumaNode::allowed(&status, cpu_list).into_iter().map(|node| (node.number, node.cpus)).collect()
+        };
+        assert_eq!(allowed("1-4,7", "0-2"), [(0, vec![1, 4]), (1, vec![2, 3, 7])]);
+        assert_eq!([allowed("0-1", "0-2"), allowed("0-7", "1"), allowed("", "")], [[], [], []]);
+    }
+}
