@@ -6,6 +6,7 @@ The artifacts declare what the programs really need, so a build for tests gives 
 """
 
 import argparse
+import configparser
 import hashlib
 import json
 import os
@@ -80,6 +81,10 @@ class Release:
             f"Requires-Python: {project['requires-python']}\n{classifiers}Description-Content-Type: text/markdown\n\n"
             + (source / "README.md").read_text()
         )
+        entry_points = configparser.ConfigParser()
+        entry_points.read_dict(project["entry-points"])
+        with (info / "entry_points.txt").open("w") as file:
+            entry_points.write(file)
         platform = "linux" if "libstdc++6" in self.libraries else "manylinux_{}_{}".format(*self.glibc)
         tag = f"cp311-abi3-{platform}_{self.architecture}"
         (info / "WHEEL").write_text(f"Wheel-Version: 1.0\nGenerator: hearth\nRoot-Is-Purelib: false\nTag: {tag}\n")

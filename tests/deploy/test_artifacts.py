@@ -94,6 +94,8 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     environment = {"PATH": str(programs), "HOME": str(tmp_path), "HEARTH_SOCKET_DIR": str(tmp_path / "sockets")}
     run("pip", "install", "--no-index", only(dist, "hearth_kv-*.whl"), env=environment)
     assert "Name: hearth-kv\n" in run("pip", "show", "hearth-kv", env=environment)
+    plugin = "from importlib.metadata import entry_points; entry_points(group='vllm.general_plugins')['hearth'].load()"
+    run("python", "-c", plugin, env=environment)
     with running_node([programs / "hearthd"], environment) as clients:
         run("python", ROOT / "examples/python/put_and_get.py", clients["HEARTH_ADDR"], env=clients)
     run("hearth-gateway", "--version", env=environment)

@@ -2,11 +2,13 @@
 
 import os
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
 from conftest import BLOCK_BYTES
-from cuda import Array, Driver, Pieces, Tensor
+from cuda import Array, Driver, Memory, Pieces, Tensor
+from nodes import Node
 
 import hearth
 
@@ -47,6 +49,42 @@ def test_torch_tensors_round_trip(client, blocks):
     got = torch.zeros_like(rows)
     assert client.get_into(keys, got).prefix == 4
     assert torch.equal(got, rows)
+
+
+def test_the_self_test_of_a_worker_passes(hearthd: Path, tmp_path: Path):
+    """`HEARTH_TEST_RDMA` is the address and a free port of an RDMA device, if there is one."""
+    torch = pytest.importorskip("torch")
+    if not torch.cuda.is_available():
+        pytest.skip("torch finds no GPU")
+    from hearth.engine.device.self_test import SelfTestResult, check_in_child
+
+    rdma = os.environ.get("HEARTH_TEST_RDMA")
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in {"HEARTH_RDMA_LISTEN": rdma, "HEARTH_RDMA_TRUSTED": "true"}.items() if rdma else ():
+            patch.setenv(name, value)
+        node = Node(hearthd, tmp_path / "node")
+    try:
+        result = check_in_child([node.addr], None, torch.device("cuda:0"))
+        assert result == SelfTestResult(["shm", "gpudirect", "tcp"] if rdma else ["shm", "tcp"])
+    finally:
+        node.kill()
+
+
+def test_pages_of_a_cache_come_back_without_a_copy_by_the_cpu(cluster: list[Node], driver):
+    """Two layers have four pages each."""
+    gpu, pages, keys = hearth.Gpu(0, ring_bytes=8 << 20), [os.urandom(8_192) for _ in range(8)], [os.urandom(32)]
+    memory = Memory(driver, b"".join(pages))
+    assert bytes(memory) == b"".join(pages)
+    cache = hearth.GpuCache(gpu, [(memory.address, memory.length, memory)], [(0, 0, at, 8_192, 8_192) for at in (0, 32_768)])
+    with hearth.Client(cluster[0].addr, gpu=gpu, deadline_ms=10_000) as client:
+        assert client.probe_gpu("shm", *cache.blocks([0, 0], 2)) == "shm" and gpu.wait_until_pinned(60)
+        counters = hearth.process_counters()
+        assert client.put_from(keys, gpu.snapshot(cache.blocks([3, 0], 1), 0)).prefix == 1
+        assert client.get_into(keys, cache.blocks([1, 2], 1)).prefix == 1
+        assert hearth.process_counters() == counters
+    assert bytes(memory) == b"".join(pages[number] for number in (0, 3, 0, 3, 4, 7, 4, 7))
+    with pytest.raises(hearth.BufferError, match="bytes were requested"):
+        cache.blocks([4], 1)
 
 
 def strided(driver: Driver) -> Array:

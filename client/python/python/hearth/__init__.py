@@ -11,7 +11,7 @@ A problem of the store never fails a request: every call returns by its deadline
 unavailable looks like one without the blocks. Only invalid arguments raise exceptions (`hearth.Error`).
 """
 
-from ._hearth import BlockResults, CompletionQueue, Job
+from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, GpuCache, Job, Snapshot, process_counters
 from .client import Client
 from .errors import (
     AccessError,
@@ -36,7 +36,12 @@ __all__ = [
     "ConfigError",
     "DeviceError",
     "Error",
+    "Gpu",
+    "GpuBlock",
+    "GpuCache",
     "Job",
     "Layout",
     "RequestError",
+    "Snapshot",
+    "process_counters",
 ]

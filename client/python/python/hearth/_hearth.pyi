@@ -1,5 +1,6 @@
-from collections.abc import Generator, Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from os import PathLike
+from pathlib import Path
 from typing import Any, final
 
 from .kv_events import BlockNames
@@ -25,6 +26,45 @@ class CompletionQueue:
     def drain(self) -> list[Job]: ...
 
 @final
+class Gpu:
+    """A CUDA GPU with the ring and the staging memory that its blocks pass through."""
+
+    def __init__(self, ordinal: int, *, ring_bytes: int = ..., staging_bytes: int = ...) -> None: ...
+    def snapshot(self, blocks: Sequence[GpuBlock], stream: int) -> list[Snapshot]: ...
+    def wait_for_stream(self, stream: int) -> None: ...
+    def read(self, block: GpuBlock) -> tuple[bytes, int]: ...
+    def write(self, block: GpuBlock, content: bytes) -> int: ...
+    def wait_until_pinned(self, timeout: int) -> bool: ...
+    def disable_gpudirect(self, reason: str) -> None: ...
+    @property
+    def gpudirect_problem(self) -> str | None: ...
+    @property
+    def loaded_bytes(self) -> dict[str, int]: ...
+
+@final
+class GpuCache:
+    """The KV cache of an engine on a GPU, which is described once."""
+
+    def __init__(
+        self,
+        gpu: Gpu,
+        allocations: Sequence[tuple[int, int, object]],
+        runs: Sequence[tuple[int, int, int, int, int]],
+        *,
+        columns: int = 1,
+        null_page: int | None = None,
+    ) -> None: ...
+    def blocks(self, pages: Sequence[int], count: int) -> list[GpuBlock]: ...
+
+@final
+class GpuBlock:
+    """The memory of one block in a `GpuCache`, as a buffer for gets and puts."""
+
+@final
+class Snapshot:
+    """The bytes of a block at one point of a stream, as a buffer for one put."""
+
+@final
 class Job:
     """A running or completed operation on blocks."""
 
@@ -43,7 +83,10 @@ class Job:
 
 @final
 class NativeClient:
-    def __init__(self, seeds: list[str], namespace: str | None, tls_dir: str | PathLike[str] | None) -> None: ...
+    def __init__(
+        self, seeds: list[str], namespace: str | None, tls_dir: str | PathLike[str] | None, gpu: Gpu | None = None
+    ) -> None: ...
+    def probe_gpu(self, transport: str, source: GpuBlock, target: GpuBlock, deadline_ms: int) -> str | None: ...
     def with_trace(self, traceparent: str) -> NativeClient: ...
     def with_parts(self, first: int, end: int, count: int) -> NativeClient: ...
     def close(self) -> None: ...
@@ -88,6 +131,8 @@ class NativeClient:
         durable: bool,
     ) -> Job: ...
 
+def process_counters() -> dict[str, int]: ...
+def socket_dir() -> Path | None: ...
 def layout_id(
     model: str,
     revision: str,

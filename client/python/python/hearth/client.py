@@ -4,7 +4,7 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal, Self
 
-from ._hearth import BlockResults, CompletionQueue, Job, NativeClient
+from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, Job, NativeClient
 from .errors import RequestError
 from .kv_events import BlockNames
 from .layout import Layout
@@ -40,7 +40,8 @@ class Client:
     any other type is treated as bytes.
 
     **On a GPU**, copies start after the earlier work in the buffer's stream, which is the current stream for torch.
-    When the job has ended, the blocks are visible to all streams.
+    When the job has ended, the blocks are visible to all streams. No CPU copies them unless they arrive by TCP. For a
+    paged cache, `GpuCache` makes the buffers from page numbers.
 
     **If the store is unavailable**, blocks are misses by the deadline. After the first call without a response, the
     client probes the store in the background, and all calls return at once until it responds. The logger `hearth`
@@ -58,6 +59,7 @@ class Client:
         block_bytes: int | None = None,
         deadline_ms: int = DEADLINE_MS_DEFAULT,
         tls_dir: str | os.PathLike[str] | None = None,
+        gpu: Gpu | None = None,
     ) -> None:
         """Creates a client.
 
@@ -70,6 +72,7 @@ class Client:
             block_bytes: The size of every block, if it is known. Buffers of another size are then rejected at once.
             deadline_ms: The default deadline of a call.
             tls_dir: Folder with the certificates, for a cluster with TLS. The default is the variable `HEARTH_TLS_DIR`.
+            gpu: An open GPU, whose ring and staging memory the client shares with others.
 
         Raises:
             ConfigError: An address or a certificate is invalid.
@@ -77,7 +80,7 @@ class Client:
         """
         seeds = [addr] if isinstance(addr, str) else list(addr)
         tls_dir = tls_dir or os.environ.get("HEARTH_TLS_DIR") or None
-        self._native = NativeClient(seeds, namespace, tls_dir)
+        self._native = NativeClient(seeds, namespace, tls_dir, gpu)
         self._layout = layout or Layout("raw")
         self._parts = 1
         self._block_bytes = block_bytes
@@ -439,6 +442,16 @@ class Client:
             durable,
         )
         return _notify(queue, job)
+
+    def probe_gpu(self, transport: str, source: GpuBlock, target: GpuBlock, *, deadline_ms: int | None = None) -> str | None:
+        """Stores `source` on a node by `shm`, `rdma` or `tcp`, loads it into `target`, and removes it again. Returns the path
+        on which it has arrived, or `None` if no node that answers has the transport.
+
+        Raises:
+            ConfigError: The node has the transport, but cannot be reached by it.
+            DeviceError: The GPU has failed, or the block is corrupt.
+        """
+        return self._native.probe_gpu(transport, source, target, self._deadline(deadline_ms))
 
     @property
     def needs_block_names(self) -> bool:

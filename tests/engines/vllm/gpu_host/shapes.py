@@ -57,7 +57,8 @@ class ModelShape:
                 kv_connector_module_path="hearth.vllm",
                 kv_role=role,
                 kv_load_failure_policy="recompute",
-                kv_connector_extra_config={"addr": "127.0.0.1:1"},
+                # The model stands in for CUDA's runtime, and has no driver for the GPU transport.
+                kv_connector_extra_config={"addr": "127.0.0.1:1", "gpu_transport": "portable"},
             ),
         )
         # vLLM's build for CPUs rejects or replaces these values while it creates a configuration.

@@ -12,9 +12,9 @@ import torch
 from nodes import Node, until
 
 import hearth
+from hearth.engine.device.pages import CachePages
 from hearth.vllm.connector.plan import PlannedLoad, SegmentTransfer
 from hearth.vllm.connector.transfers.loader import LoadResult, SegmentLoader
-from hearth.vllm.connector.transfers.pages import CachePages
 from hearth.vllm.connector.transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer
 
 BLOCKS, STAGED_BLOCKS = 6, 2

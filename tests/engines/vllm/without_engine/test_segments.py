@@ -19,6 +19,7 @@ if vllm.__version_tuple__[:2] != (0, 32):
     pytest.skip("the stand-in for a model uses the internal interfaces of vLLM 0.32", allow_module_level=True)
 
 from configuration import attention, cache_of, served
+from fake_gpu import FakeGpu
 from follower import Follower
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
@@ -34,10 +35,11 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
 from hearth.engine import segments
+from hearth.engine.device import self_test
 from hearth.vllm import HearthConnector, layout
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.transfers.saver import SegmentSaver
-from hearth.vllm.connector.transfers.staging import CopyStream
+from hearth.vllm.connector.transfers.staging import CopyStream, DirectStream
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
 STATE = MambaSpec(block_size=PAGE_TOKENS, shapes=((2_048,),), dtypes=(torch.bfloat16,), mamba_cache_mode="align")
@@ -276,7 +278,38 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
     monkeypatch.setattr(CopyStream, "__init__", create_with_stream)
     monkeypatch.setattr(torch.accelerator, "current_stream", Mock(return_value=Mock()))
     monkeypatch.setattr(torch.accelerator, "set_device_index", lambda _: None)
-    ours, dice, known = engine(model, pages=200, staging_bytes=8 << 20), random.Random(model), [prompt(1_300) for _ in range(3)]
+    serve_concurrently_with_aborts(engine(model, pages=200, staging_bytes=8 << 20), random.Random(model))
+
+
+@pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
+def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, model: str):
+    """An engine on the portable path loads what the transport has saved."""
+    portable, fake_gpu, to_host = engine(model), FakeGpu(monkeypatch), DirectStream.to_host
+    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    monkeypatch.setattr(DirectStream, "to_host", lambda *given: to_host(*given) or fake_gpu.finish_step())
+    ours = engine(model, pages=200, staging_bytes=8 << 20, ring_bytes=8 << 20)
+    counters = hearth.process_counters()
+    known = serve_concurrently_with_aborts(ours, random.Random(model))
+    assert hearth.process_counters() == counters, "no CPU has copied a byte, and nothing was registered"
+    assert ours.counters["loaded_shm_bytes"] >= ours.counters["loaded_bytes"] and "loaded_portable_bytes" not in ours.counters
+    assert portable.serve(known[0]) >= 1_248 and portable.counters["loaded_portable_bytes"] == portable.counters["loaded_bytes"]
+
+
+def test_an_engine_continues_after_its_gpu_transport_has_failed(engine, monkeypatch, caplog):
+    fake_gpu, tokens = FakeGpu(monkeypatch), prompt(600)
+    monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
+    engine(gpu_transport="portable").serve(tokens)
+    ours = engine(ring_bytes=8 << 20, staging_bytes=8 << 20)
+    for worker in ours.workers:
+        worker._worker._saver._stream._gpu = Mock(**{"snapshot.side_effect": hearth.DeviceError("the GPU is gone")})
+    fake_gpu.inject("FlippedBit")
+    assert ours.serve(tokens + prompt(600)) < 512
+    assert ours.counters["load_failed_blocks"] and ours.counters["save_failed_blocks"] and "the GPU is gone" in caplog.text
+
+
+def serve_concurrently_with_aborts(ours: Engine, dice: random.Random) -> list[list[int]]:
+    """Returns the prompts whose prefixes were served."""
+    known = [prompt(1_300) for _ in range(3)]
     for _ in range(4):
         lengths = [dice.randrange(1, 6) * SEGMENT_TOKENS + dice.choice([-17, -16, 0, 1, 16]) for _ in range(6)]
         requests = [ours.add(dice.choice(known)[:length] + prompt(dice.choice([0, 40])), 8) for length in lengths]
@@ -288,6 +321,7 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
     for tokens in known:
         ours.serve(tokens)
         assert ours.scheduler.reset_prefix_cache() and ours.serve(tokens) >= 1_248
+    return known
 
 
 @pytest.mark.parametrize("tokens", [900, 1_500, 2_000])

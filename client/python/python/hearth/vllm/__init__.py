@@ -26,6 +26,26 @@ __all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings"]
 MODULES = {"HearthConnector": "connector", "HearthTier": "tier", "OffloadingConnector": "offloading"}
 
 
+def install_plugin() -> None:
+    """The entry point among vLLM's general plugins. A worker with a `HearthConnector` then reserves the ring of the GPU
+    transport before vLLM measures the memory that is left for its cache. Other engines are not affected.
+    """
+    from vllm.v1.worker.worker_base import WorkerWrapperBase
+
+    init_device = WorkerWrapperBase.init_device
+    if init_device.__module__ == __name__:
+        # vLLM may load its plugins several times.
+        return
+
+    def init_device_and_reserve(wrapper: Any) -> None:
+        init_device(wrapper)
+        transfer, device = wrapper.vllm_config.kv_transfer_config, getattr(wrapper.worker, "device", None)
+        if "HearthConnector" in str(transfer) and getattr(device, "type", None) == "cuda":
+            import_module(".connector.reservation", __name__).reserve_transports(transfer, device)
+
+    WorkerWrapperBase.init_device = init_device_and_reserve
+
+
 def __getattr__(name: str) -> Any:
     """Imports a class when vLLM uses it. `HearthTier` needs vLLM 0.31, and the connector works with older ones."""
     if name not in MODULES:

@@ -8,6 +8,11 @@ from vllm.v1.metrics.utils import create_metric_per_engine
 COUNTERS = {
     "loaded_blocks": "Blocks loaded from Hearth.",
     "loaded_bytes": "Bytes loaded from Hearth.",
+    "loaded_shm_bytes": "Bytes that the GPU has read from the memory of a node on this host.",
+    "loaded_gpudirect_bytes": "Bytes that the RDMA device of a node has written into the GPU.",
+    "loaded_rdma_host_bytes": "Bytes that have reached the GPU by RDMA into host memory.",
+    "loaded_tcp_bytes": "Bytes that have reached the GPU by TCP.",
+    "loaded_portable_bytes": "Bytes that a CPU has copied to staging memory, and PyTorch to the cache.",
     "load_failed_blocks": "Blocks that were stored in Hearth but not loaded in time, and were computed instead.",
     "saved_blocks": "Blocks saved to Hearth, including those that were stored already.",
     "saved_bytes": "Bytes of the saved blocks.",

@@ -11,6 +11,7 @@ from vllm.v1.kv_cache_interface import KVCacheConfig
 
 from ... import Client
 from ...client import BLOCK_BYTES_MAX
+from ...engine.device.pages import CachePages, memory_order
 from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
 from ..layout import WorkerRegistration, worker_registration
@@ -19,10 +20,10 @@ from ..settings import Settings
 from .metrics import HearthStats
 from .plan import LoadMeasurement, PlannedLoad, TransferPlan, WorkerReport, split_groups
 from .replicas import count_replicas
+from .reservation import staging_limits, take_transport
 from .segment_format import ATTENTION, SegmentFormat
 from .transfers import loader, saver
-from .transfers.pages import CachePages, memory_order
-from .transfers.staging import UNIT_BYTES, CopyStream, StagingBuffer, count_units
+from .transfers.staging import UNIT_BYTES, CopyStream, DirectStream, StagingBuffer, count_units
 
 STEPS_IN_FLIGHT = 3
 """The staging memory has space for the blocks of this many steps: one is queued, one is computed, and one is stored."""
@@ -92,14 +93,14 @@ class Worker:
         """Allocates the staging memory, and starts the loader and the saver."""
         device = next(iter(caches.values())).device
         blocks, limits = self.registration.segment_blocks, self._config.scheduler_config
-        sizes = [pages.block_bytes * (blocks if cache == ATTENTION else 1) for cache, pages in caches.items()]
+        segments = [(pages, blocks if cache == ATTENTION else 1) for cache, pages in caches.items()]
+        sizes = [pages.block_bytes * count for pages, count in segments]
         if max(sizes) > BLOCK_BYTES_MAX:
             raise ConfigError(
                 f"{block_tokens} tokens have {max(sizes)} bytes in the cache of a worker, but the limit of a block is "
                 f"{BLOCK_BYTES_MAX}; reduce --block-size or use more tensor parallel ranks"
             )
-        # Half of the staging memory is for saves, and at most half for loads.
-        half_bytes = (1 << self._settings.staging_bytes.bit_length()) // 4
+        load_bytes, half_bytes = staging_limits(self._settings)
         least_bytes = _pinned_size(sum(count_units(size) * UNIT_BYTES for size in sizes))
         if half_bytes < least_bytes:
             raise ConfigError(
@@ -108,20 +109,23 @@ class Worker:
             )
         step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
         save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
-        load_bytes = min(half_bytes, 2 * loader.REQUESTED_BYTES_MAX)
+        self._transport = take_transport(self._settings, device)
+        self._transport.register(segments, self._cache.num_blocks)
         # Loads have connections of their own, so that no get waits behind a put.
-        self._load_client, self._save_client = (Client(self._settings.addr, tls_dir=self._settings.tls_dir) for _ in range(2))
+        self._load_client, self._save_client = self._transport.connect(), self._transport.connect()
         if instance := self._settings.instance:
             rank = self._config.parallel_config.data_parallel_index
             self._load_client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
-        stream = CopyStream(device, max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2)))
-        self._loader = loader.SegmentLoader(caches, StagingBuffer(load_bytes, device), stream, self._settings.load_timeout_ms)
+        load_batch_bytes = max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2))
         # The worker saves only its share of a step.
         batch_bytes = step_bytes // self.registration.replicas + least_bytes
-        stream = CopyStream(device, max(*sizes, min(batch_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes)))
-        staging, timeout_ms = StagingBuffer(save_bytes, device), self._settings.save_timeout_ms
-        self._saver = saver.SegmentSaver(self._save_client, caches, staging, stream, self._stats, timeout_ms)
-        self._caches, self._save_bytes = caches, staging.size_bytes
+        save_batch_bytes = max(*sizes, min(batch_bytes, cache_bytes // DEVICE_BUFFER_DIVISOR, save_bytes))
+        gpu, streams = self._transport.gpu, (load_batch_bytes, save_batch_bytes)
+        loads, saves = (DirectStream(device, size, gpu) if gpu else CopyStream(device, size) for size in streams)
+        for_loads, for_saves = (StagingBuffer(size, torch.device("meta") if gpu else device) for size in (load_bytes, save_bytes))
+        self._loader = loader.SegmentLoader(caches, for_loads, loads, self._settings.load_timeout_ms)
+        self._saver = saver.SegmentSaver(self._save_client, caches, for_saves, saves, self._stats, self._settings.save_timeout_ms)
+        self._caches, self._save_bytes = caches, for_saves.size_bytes
 
     def begin_step(self, plan: TransferPlan) -> None:
         """Starts the planned loads before the engine queues the work of a step, so that they do not wait for it."""
@@ -163,6 +167,8 @@ class Worker:
         finished, failed = set(), set()
         for result in self._loader.take_results():
             request, transfers = result.planned.request, result.planned.transfers
+            by_path = self._transport.take_loaded_bytes(result.size_bytes)
+            self._stats.count(**{f"loaded_{path}_bytes": size for path, size in by_path.items()})
             loaded, missing = result.planned.count_blocks(result.keys)
             self._stats.count(loaded_blocks=loaded, loaded_bytes=result.size_bytes, load_failed_blocks=missing)
             if ATTENTION in self._caches and result.seconds is not None:
@@ -206,6 +212,7 @@ class Worker:
             self._saver.close()
             self._load_client.close()
             self._save_client.close()
+            self._transport.close()
 
 
 def _pinned_size(size_bytes: int) -> int:

@@ -1,1 +1,1 @@
-"""The loads and saves of a worker: the portable path through host memory, for every device that PyTorch supports."""
+"""The loads and saves of a worker, by the GPU transport or by the portable path through host memory."""

@@ -18,10 +18,10 @@ import torch
 
 from .... import Client, CompletionQueue, Job
 from ....client import KEYS_MAX
+from ....engine.device.pages import CachePages
 from ....engine.traces import FailedLoads
 from ..plan import PlannedLoad, SegmentTransfer
 from .load_deadline import LoadDeadline
-from .pages import CachePages
 from .staging import CopyStream, StagingBuffer
 
 log = logging.getLogger("hearth")
@@ -203,8 +203,9 @@ class SegmentLoader:
                 if load.requested_bytes >= bytes_max or (rows := self._staging.take(count, key_bytes)) is None:
                     return
                 piece = transfer.cut(load.requested - first, load.requested - first + len(rows))
+                buffers = self._stream.load_buffers(self._caches[transfer.cache], piece.pages, rows)
                 job = client.submit_get(
-                    piece.keys, rows.numpy(), deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
+                    piece.keys, buffers, deadline_ms=self._timeout_ms, urgency=load.planned.urgency, queue=self._queue
                 )
                 self._batches[job] = LoadBatch(load, load.requested, piece, rows, time.monotonic())
                 load.active_at = load.active_at if load.jobs else time.monotonic()

@@ -6,6 +6,7 @@ and never waits for the store. A thread waits for the copies and stores the bloc
 
 import logging
 import time
+from collections import deque
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from dataclasses import dataclass
@@ -14,12 +15,12 @@ from itertools import chain, compress
 import torch
 
 from .... import Client, CompletionQueue, Job
+from ....engine.device.pages import CachePages
 from ...kv_events import StoredPart
 from ..metrics import HearthStats
 from ..plan import SegmentTransfer
 from ..scheduling.shared_prefill import SETTLE_SECONDS
 from ..segment_format import SegmentFormat, WorkerPart
-from .pages import CachePages
 from .staging import UNIT_BYTES, CopyStream, StagedBlocks, StagingBuffer, count_units
 
 log = logging.getLogger("hearth")
@@ -75,6 +76,7 @@ class SegmentSaver:
         self._free_jobs = JOBS_MAX
         self._queue = CompletionQueue()
         self._sent: dict[Job, tuple[StagedSave, slice]] = {}
+        self._unsent: deque[tuple[StagedSave, slice]] = deque()
         self._skipped: dict[tuple[str, int], int] = {}
         self._stored: list[StoredPart] = []
         self._sender = ThreadPoolExecutor(1, "hearth-saves", initializer=stream.select_device)
@@ -92,8 +94,8 @@ class SegmentSaver:
 
     def process_completions(self) -> None:
         """Releases the memory of completed puts, and records their results."""
-        for job in self._queue.drain():
-            (save, put), results = self._sent.pop(job), job.result()
+        finished = [(*self._sent.pop(job), list(job.result())) for job in self._queue.drain()]
+        for save, put, results in finished + [(*self._unsent.popleft(), []) for _ in range(len(self._unsent))]:
             save.finished_puts += 1
             if save.finished_puts == len(save.puts):
                 self._staging.release(save.blocks.rows)
@@ -105,7 +107,7 @@ class SegmentSaver:
             self._stats.count(
                 saved_blocks=saved * transfer.key_blocks,
                 saved_bytes=saved * save.blocks.rows.shape[1],
-                save_failed_blocks=(len(results) - saved) * transfer.key_blocks,
+                save_failed_blocks=(len(save.positions[put]) - saved) * transfer.key_blocks,
             )
 
     @property
@@ -188,10 +190,13 @@ class SegmentSaver:
                 self._put(save, put, segment_format)
 
     def _put(self, save: StagedSave, put: slice, segment_format: SegmentFormat) -> None:
-        transfer = save.transfer
+        transfer, buffers = save.transfer, save.blocks.buffers(put)
+        if not len(buffers):
+            self._unsent.append((save, put))
+            return
         job = transfer.client_for(self._client, segment_format, save.part).submit_put(
-            [transfer.keys[position] for position in save.positions[put]],
-            save.blocks.rows[put].numpy(),
+            [transfer.keys[position] for position in save.positions[put][: len(buffers)]],
+            buffers,
             deadline_ms=self._timeout_ms,
             depth=transfer.depth + save.positions[put.start],
             priority=transfer.retention.priority,

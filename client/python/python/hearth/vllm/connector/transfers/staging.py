@@ -1,18 +1,24 @@
-"""Staging memory in the host, and copies between it and a worker's cache on a stream of their own."""
+"""Staging memory in the host, and copies between it and a worker's cache: with PyTorch, or by the GPU transport."""
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
-from itertools import chain, groupby
+from itertools import chain, groupby, islice
+from typing import Any
 
 import torch
 
-from .pages import CachePages
+from .... import Error, Gpu, Snapshot
+from ....engine.device import pages as device_pages
+from ....engine.device.pages import CachePages
+
+log = logging.getLogger("hearth")
 
 UNIT_BYTES = 64 << 10
 """Staging memory is reserved in multiples of this size."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class StagedBlocks:
     """Some blocks of a cache, and their staging memory."""
 
@@ -20,17 +26,26 @@ class StagedBlocks:
     pages: Sequence[Sequence[int]]
     """The page numbers of each group of layers."""
     rows: torch.Tensor
+    snapshots: list[Snapshot] | None = None
+    """The copies of the first rows, if the GPU transport has made them."""
+
+    def buffers(self, keys: slice) -> Any:
+        """Returns the buffers for the put of some rows. The last ones are missing if they could not be copied."""
+        return self.rows[keys].numpy() if self.snapshots is None else self.snapshots[keys]
 
 
 class StagingBuffer:
     """Host memory for blocks in flight. It is allocated at the start of the engine: a device can copy asynchronously only
     to pinned memory, and pinning takes longer than a step of the engine.
+
+    For the device `meta` it has no memory, and only limits the use of the GPU transport's staging memory.
     """
 
     def __init__(self, size_bytes: int, device: torch.device) -> None:
         self._is_taken = bytearray(count_units(size_bytes))
         self.size_bytes = self.free_bytes = len(self._is_taken) * UNIT_BYTES
-        self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, pin_memory=device.type != "cpu")
+        place, is_pinned = "meta" if device.type == "meta" else "cpu", device.type not in ("cpu", "meta")
+        self._memory = torch.empty(self.size_bytes, dtype=torch.uint8, device=place, pin_memory=is_pinned)
 
     def take(self, count: int, item_bytes: int) -> torch.Tensor | None:
         """Reserves adjacent memory for `count` items, or for fewer if there is not enough space; `None` without any space.
@@ -109,6 +124,10 @@ class CopyStream:
         self._last_copy_to_host = self._stream.record_event()
         return self._last_copy_to_host
 
+    def load_buffers(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> Any:
+        """Returns the buffers for the get of one batch, after which `to_device` is called."""
+        return rows.numpy()
+
     def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> torch.Event | None:
         """Copies one batch from staging memory to pages that the engine does not use, and returns the event of its end."""
         if self._stream is None:
@@ -122,6 +141,33 @@ class CopyStream:
         """Waits for all copies."""
         if self._stream:
             self._stream.synchronize()
+
+
+class DirectStream(CopyStream):
+    """The GPU transport in place of PyTorch's copies. A get ends with its blocks in their pages, and a put waits for its
+    snapshots, so there are no events.
+    """
+
+    def __init__(self, device: torch.device, batch_bytes: int, gpu: Gpu) -> None:
+        super().__init__(device, 0)
+        self.batch_bytes, self._gpu, self._has_failed = batch_bytes, gpu, False
+
+    def to_host(self, batch: list[StagedBlocks]) -> None:
+        try:
+            blocks = [block for each in batch for block in each.cache.gpu_blocks(each.pages, len(each.rows))]
+            snapshots = iter(self._gpu.snapshot(blocks, device_pages.current_cuda_stream(self.device)))
+        except Error as error:
+            if not self._has_failed:
+                log.warning("blocks are not saved to Hearth: %s", error)
+            snapshots, self._has_failed = iter([]), True
+        for each in batch:
+            each.snapshots = list(islice(snapshots, len(each.rows)))
+
+    def load_buffers(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> Any:
+        return cache.gpu_blocks(pages, len(rows))
+
+    def to_device(self, cache: CachePages, pages: Sequence[Sequence[int]], rows: torch.Tensor) -> None:
+        return None
 
 
 def count_units(size_bytes: int) -> int:

@@ -1,11 +1,16 @@
-"""Indexed copies between the pages of a worker's cache and consecutive blocks in a buffer on the same device."""
+"""Indexed copies between the pages of a worker's cache and consecutive blocks in a buffer on the same device, and the
+description of the same bytes for the GPU transport.
+"""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import islice
 from math import gcd
 
 import numpy as np
 import torch
+
+from ... import Gpu, GpuBlock, GpuCache
 
 ELEMENT_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """The types as which bytes are copied, by their size. Wider ones are faster."""
@@ -68,12 +73,34 @@ class CachePages:
                     storage, self.device = cache.untyped_storage(), cache.device
                     allocations.setdefault(storage.data_ptr(), (storage, {}))[1].update(dict.fromkeys(_runs(cache, column)))
         unit_bytes = gcd(*(gcd(run.offset, run.stride, run.size) for _, runs in allocations.values() for run in runs))
+        self._runs = [(storage, list(runs)) for storage, runs in allocations.values()]
+        self._on_gpu: GpuCache | None = None
         self._allocations: list[CacheAllocation] = []
         self.block_bytes = 0
         for storage, runs in allocations.values():
             memory = torch.empty(0, dtype=torch.uint8, device=self.device).set_(storage)
             self._allocations.append(CacheAllocation(memory, list(runs), unit_bytes, self.block_bytes))
             self.block_bytes = self._allocations[-1].bytes_in_block.stop
+
+    def use_gpu(self, gpu: Gpu | None) -> None:
+        """Describes the cache to the GPU transport; `None` releases that.
+
+        Raises:
+            hearth.Error: The cache is not in the memory of that GPU.
+        """
+        allocations = [(storage.data_ptr(), storage.nbytes(), storage) for storage, _ in self._runs]
+        runs = [(at, run.column, run.offset, run.stride, run.size) for at, (_, own) in enumerate(self._runs) for run in own]
+        self._on_gpu = gpu and GpuCache(gpu, allocations, runs, columns=sum(self._pages_per_block), null_page=0)
+
+    def gpu_blocks(self, pages: Sequence[Sequence[int]], count: int) -> list[GpuBlock]:
+        """Returns the buffers of `count` keys for the GPU transport, among which the pages are divided evenly."""
+        assert self._on_gpu is not None, "use_gpu is called first"
+        return self._on_gpu.blocks(self._by_block(pages).ravel().tolist(), count)
+
+    def last_block(self, page_count: int) -> list[list[int]]:
+        """Returns the page numbers of each group for a block in the last pages of the cache."""
+        numbers = iter(range(page_count - 1, 0, -1))
+        return [list(islice(numbers, count)) for count in self._pages_per_block]
 
     def gather(self, pages: Sequence[Sequence[int]], buffer: torch.Tensor) -> None:
         """Copies blocks to a buffer of their size. `pages` are the page numbers of each group, block by block."""
@@ -108,6 +135,17 @@ class CachePages:
         groups = zip(pages, self._pages_per_block, strict=True)
         arrays = [np.array(numbers, np.int64).reshape(-1, count) for numbers, count in groups]
         return arrays[0] if len(arrays) == 1 else np.hstack(arrays)
+
+
+def wait_for_device(device: torch.device) -> None:
+    """Waits for the work in the current stream of a device."""
+    if device.type != "cpu":
+        torch.accelerator.current_stream(device).synchronize()
+
+
+def current_cuda_stream(device: torch.device) -> int:
+    """Returns the `cudaStream_t` in which PyTorch queues work now."""
+    return torch.cuda.current_stream(device).cuda_stream
 
 
 def memory_order(cache: torch.Tensor) -> list[int]:

@@ -1,0 +1,166 @@
+"""The self-test of the GPU transport: a pattern passes through each path, and is compared with PyTorch's indexing.
+
+A worker runs it in a child process first, because a kernel that faults ruins the CUDA context of its process. As a program,
+it checks a host without an engine:
+
+    python -m hearth.engine.device.self_test 127.0.0.1:7400 --device cuda:0
+"""
+
+import argparse
+import json
+import os
+import signal
+import sys
+import zlib
+from dataclasses import asdict, dataclass, field
+from subprocess import DEVNULL, PIPE, Popen, TimeoutExpired
+
+import torch
+
+from ... import Client, ConfigError, DeviceError, Error, Gpu
+from .pages import CachePages, wait_for_device
+
+CHILD_COMMAND = [sys.executable, "-m", "hearth.engine.device.self_test"]
+CHILD_SECONDS_MAX = 120
+"""Limit of the child process, which imports PyTorch and opens a context while all other workers do the same."""
+PROBE_TIMEOUT_MS = 5_000
+"""Limit of each connection to a node, and of the way of a pattern there and back."""
+PAGE_BYTES = (8 << 10, 1_001)
+"""The sizes of the pages of the pattern. The kernel copies the odd one byte by byte."""
+PORTABLE_FIX = "report this with the output of `nvidia-smi`"
+
+
+@dataclass
+class SelfTestResult:
+    """What works on this host."""
+
+    paths: list[str] = field(default_factory=list)
+    """The paths that have delivered the pattern. There are none if no node has answered."""
+    problems: list[str] = field(default_factory=list)
+    """Why a node that offers a transport is not reached by it."""
+    gpudirect_problem: str | None = None
+
+
+def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -> SelfTestResult:
+    """Runs `check_paths` in a new process.
+
+    Raises:
+        DeviceError: The test has failed, crashed or taken too long.
+    """
+    command = [*CHILD_COMMAND, *addr, f"--device={device}", *([f"--tls-dir={tls_dir}"] if tls_dir else [])]
+    # Ray and other launchers extend the path within the process.
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
+    try:
+        child = Popen(command, env=environment, stdin=DEVNULL, stdout=PIPE, stderr=PIPE)
+    except OSError as error:
+        raise DeviceError(f"the process of the self-test does not start: {error}") from error
+    try:
+        output, errors = child.communicate(timeout=CHILD_SECONDS_MAX)
+    except TimeoutExpired:
+        # Nothing waits for the process, because one that hangs in the driver does not end.
+        child.kill()
+        raise DeviceError(f"the self-test did not end within {CHILD_SECONDS_MAX} s; check the GPU with `nvidia-smi`") from None
+    if child.returncode < 0:
+        raise DeviceError(f"the self-test was ended by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
+    if child.returncode:
+        raise DeviceError(errors.decode(errors="replace").strip().rpartition("\n")[2])
+    return SelfTestResult(**json.loads(output.splitlines()[-1]))
+
+
+def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResult:
+    """Checks the kernel, and each transport that a node offers. It disables GPUDirect if that delivers wrong bytes.
+
+    Raises:
+        DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
+    """
+    result = SelfTestResult()
+    for page_bytes in PAGE_BYTES:
+        memory = _pattern(3 * 4 * page_bytes, device).view(3, 4, page_bytes)
+        cache = CachePages([list(memory)], [1])
+        cache.use_gpu(gpu)
+        check_cache(gpu, cache, 4)
+        for transport in ("shm", "rdma", "tcp"):
+            try:
+                path = _check_transport(gpu, client, transport, memory, cache)
+            except ConfigError as error:
+                path, problem = None, f"{transport} is not used: {error}"
+                result.problems += [problem] * (problem not in result.problems)
+            result.paths += [path] if path and path not in result.paths else []
+    result.gpudirect_problem = gpu.gpudirect_problem
+    return result
+
+
+def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
+    """Checks that the kernel reads and writes a block of a cache as PyTorch does. The pages keep their content.
+
+    Raises:
+        DeviceError: The GPU has failed, or the bytes differ.
+    """
+    # The last pages have the greatest offsets.
+    pages = cache.last_block(page_count)
+    (block,) = cache.gpu_blocks(pages, 1)
+    kept, found = torch.empty((2, cache.block_bytes), dtype=torch.uint8, device=cache.device)
+    saved, loaded = _pattern(2 * cache.block_bytes, cache.device).view(2, -1)
+    saved_bytes, loaded_bytes = (pattern.cpu().numpy().tobytes() for pattern in (saved, loaded))
+    cache.gather(pages, kept)
+    try:
+        cache.scatter(saved, pages)
+        wait_for_device(cache.device)
+        if gpu.read(block) != (saved_bytes, zlib.crc32(saved_bytes)):
+            raise DeviceError(f"the kernel reads other bytes from the cache than PyTorch; {PORTABLE_FIX}")
+        crc32 = gpu.write(block, loaded_bytes)
+        cache.gather(pages, found)
+        if crc32 != zlib.crc32(loaded_bytes) or not torch.equal(found, loaded):
+            raise DeviceError(f"the kernel writes other bytes to the cache than PyTorch; {PORTABLE_FIX}")
+    finally:
+        cache.scatter(kept, pages)
+        wait_for_device(cache.device)
+
+
+def _check_transport(gpu: Gpu, client: Client, transport: str, memory: torch.Tensor, cache: CachePages) -> str | None:
+    """Sends two pages of each layer to a node, and loads them into two others. Returns the path."""
+    memory.copy_(_pattern(memory.numel(), memory.device).view_as(memory))
+    expected = memory.clone()
+    # Page 0 is a placeholder, which must not be written.
+    expected[:, 1] = memory[:, 3]
+    wait_for_device(memory.device)
+    source, target = cache.gpu_blocks([[3, 2, 1, 0]], 2)
+    try:
+        path = client.probe_gpu(transport, source, target, deadline_ms=PROBE_TIMEOUT_MS)
+        if path and not torch.equal(memory, expected):
+            raise DeviceError(f"the path {path} delivers wrong bytes; {PORTABLE_FIX}")
+    except DeviceError as error:
+        if transport != "rdma" or gpu.gpudirect_problem:
+            raise
+        gpu.disable_gpudirect(f"the self-test failed ({error}); turn off ACS and set iommu=pt between the NIC and the GPU")
+        return _check_transport(gpu, client, transport, memory, cache)
+    return path
+
+
+def _pattern(size_bytes: int, device: torch.device) -> torch.Tensor:
+    """Returns random bytes. PyTorch's generators are not used, because the engine's sampling depends on them."""
+    return torch.frombuffer(bytearray(os.urandom(size_bytes)), dtype=torch.uint8).to(device)
+
+
+def main() -> None:
+    """Prints the result as JSON, or the reason for a failure as the last line of the standard error."""
+    parser = argparse.ArgumentParser(description="Checks the paths between the nodes of Hearth and a GPU.")
+    parser.add_argument("addr", nargs="+", help="HOST:PORT of nodes, that of this host first")
+    parser.add_argument("--device", type=torch.device, default="cuda:0")
+    parser.add_argument("--tls-dir")
+    arguments = parser.parse_args()
+    try:
+        if arguments.device.type == "cuda":
+            torch.cuda.set_device(arguments.device)
+        gpu = Gpu(arguments.device.index or 0, ring_bytes=8 << 20)
+        client = Client(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
+        print(json.dumps(asdict(check_paths(gpu, client, arguments.device))), flush=True)
+    except (Error, RuntimeError) as error:
+        print(str(error).partition("\n")[0], file=sys.stderr, flush=True)
+        os._exit(1)
+    # An orderly end would wait until a large arena is pinned and unpinned.
+    os._exit(0)
+
+
+if __name__ == "__main__":
+    main()

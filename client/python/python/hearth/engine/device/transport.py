@@ -1,0 +1,144 @@
+"""The GPU transport of one worker: its start with the self-test, and the report of the paths that it uses."""
+
+import fcntl
+import json
+import logging
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TextIO
+
+import torch
+
+from ... import Client, DeviceError, Error, Gpu
+from ..._hearth import socket_dir
+from ..settings import EngineSettings
+from . import self_test
+from .pages import CachePages
+
+log = logging.getLogger("hearth")
+
+PINNING_SECONDS_MAX = 60
+"""How long the start of an engine waits for the rest of a local arena to be pinned, which has begun before the model was
+loaded. Until then, a CPU copies the blocks in that rest."""
+
+
+class DeviceTransport:
+    """The way of blocks between a worker's device and Hearth. Failures select the portable path, and are not raised."""
+
+    def __init__(self, device: torch.device, settings: EngineSettings, ring_bytes: int, staging_bytes: int) -> None:
+        """Opens the GPU transport if the device has one and `ring_bytes` is not 0. That takes the time of a child process."""
+        self.gpu: Gpu | None = None
+        """`None` on the portable path."""
+        self._device, self._settings = device, settings
+        self._result = self_test.SelfTestResult()
+        self._counted_bytes: dict[str, int] = {}
+        self._status: tuple[Path, TextIO] | None = None
+        self._first_client: Client | None = None
+        if ring_bytes and is_nvidia(device):
+            try:
+                self._open(ring_bytes, staging_bytes)
+            except (Error, RuntimeError) as error:
+                self._use_portable_path(str(error))
+        elif ring_bytes and device.type != "cpu":
+            self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
+
+    def connect(self) -> Client:
+        """Returns a client with connections of its own, which the caller closes."""
+        client, self._first_client = self._first_client, None
+        return client or Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
+
+    def register(self, caches: Sequence[tuple[CachePages, int]], page_count: int) -> None:
+        """Checks the engine's caches before their first use, and reports the paths. Each cache comes with the number of the
+        engine's blocks in a segment.
+        """
+        if self.gpu is None:
+            return
+        try:
+            for cache, blocks in caches:
+                cache.use_gpu(self.gpu)
+                # A segment must fit into the ring.
+                cache.gpu_blocks([numbers * blocks for numbers in cache.last_block(page_count)], 1)
+                self_test.check_cache(self.gpu, cache, page_count)
+        except (Error, RuntimeError) as error:
+            # The ring is freed, because the portable path needs buffers of its own.
+            for cache, _ in caches:
+                cache.use_gpu(None)
+            return self._use_portable_path(str(error))
+        try:
+            self.gpu.wait_until_pinned(PINNING_SECONDS_MAX)
+        except DeviceError as error:
+            self._result.problems.append(f"a CPU copies blocks, because memory cannot be pinned ({error}); raise `ulimit -l`")
+        self._counted_bytes = self.gpu.loaded_bytes
+        self._report()
+
+    def take_loaded_bytes(self, total_bytes: int) -> dict[str, int]:
+        """Returns the bytes that each path has loaded since the last call, if finished loads have `total_bytes`."""
+        if self.gpu is None:
+            return {"portable": total_bytes}
+        if self.gpu.gpudirect_problem != self._result.gpudirect_problem:
+            self._result.gpudirect_problem = self.gpu.gpudirect_problem
+            self._result.paths = ["rdma_host" if path == "gpudirect" else path for path in self._result.paths]
+            self._report()
+        before, self._counted_bytes = self._counted_bytes, self.gpu.loaded_bytes
+        return {path: size - before[path] for path, size in self._counted_bytes.items()}
+
+    def close(self) -> None:
+        """Removes the report for `hearth doctor`."""
+        if self._status:
+            (path, file), self._status = self._status, None
+            path.unlink(missing_ok=True)
+            file.close()
+
+    def _open(self, ring_bytes: int, staging_bytes: int) -> None:
+        addr = self._settings.addr
+        in_child = self_test.check_in_child([addr] if isinstance(addr, str) else addr, self._settings.tls_dir, self._device)
+        self.gpu = Gpu(self._device.index or 0, ring_bytes=ring_bytes, staging_bytes=staging_bytes)
+        if in_child.gpudirect_problem:
+            self.gpu.disable_gpudirect(in_child.gpudirect_problem)
+        # The connections of this client keep the arena pinned, and register the ring with the RDMA devices.
+        self._first_client = self.connect()
+        self._result = self_test.check_paths(self.gpu, self._first_client, self._device)
+
+    def _use_portable_path(self, reason: str) -> None:
+        if self._first_client:
+            self._first_client.close()
+        self.gpu = self._first_client = None
+        self._result = self_test.SelfTestResult(["the portable path"], [reason])
+        self._report()
+
+    def _report(self) -> None:
+        """Logs the paths, and writes them to a file for `hearth doctor`, which is locked as long as the worker runs."""
+        paths, problems = self._result.paths, self._result.problems
+        if self._result.gpudirect_problem:
+            problems = [*problems, f"RDMA passes through host memory: {self._result.gpudirect_problem}"]
+        used = ", ".join(paths) or "the GPU transport, whose paths are unchecked because no node has answered"
+        level = logging.WARNING if problems else logging.INFO
+        log.log(level, "%s loads from Hearth through %s", self._device, ". ".join([used, *problems]))
+        self.close()
+        status = {"device": str(self._device), "pid": os.getpid(), "paths": paths, "problem": ". ".join(problems) or None}
+        # The folder need not exist, or be writable for an engine.
+        with suppress(OSError):
+            if folder := socket_dir():
+                self._status = _write_locked(Path(folder), json.dumps(status))
+
+
+def is_nvidia(device: torch.device) -> bool:
+    """Returns whether a device has NVIDIA's driver. PyTorch names AMD's devices `cuda` too."""
+    return device.type == "cuda" and torch.version.hip is None
+
+
+def _write_locked(folder: Path, text: str) -> tuple[Path, TextIO]:
+    """Writes a new report, and removes those of workers that were killed."""
+    for other in folder.glob("*.gpu"):
+        with suppress(OSError), other.open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            other.unlink()
+    # Process ids are not unique among containers.
+    path = folder / f"{os.urandom(8).hex()}.new"
+    file = path.open("x")
+    fcntl.flock(file, fcntl.LOCK_EX)
+    file.write(text)
+    file.flush()
+    return path.rename(path.with_suffix(".gpu")), file

@@ -1,0 +1,173 @@
+"""The start of the GPU transport and its self-test, with the fake CUDA driver and real nodes."""
+
+import json
+import logging
+import os
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+import torch
+from fake_gpu import FakeGpu
+from nodes import Node
+from vllm.config import KVTransferConfig
+from vllm.v1.worker.worker_base import WorkerWrapperBase
+
+import hearth
+from hearth.engine.device import self_test, transport
+from hearth.engine.device.pages import CachePages
+from hearth.engine.device.transport import DeviceTransport
+from hearth.vllm import Settings, install_plugin
+from hearth.vllm.connector import reservation
+
+CPU, PAGES = torch.device("cpu"), 9
+LAYOUTS = ["LBHNC", "LBNHC", "LHBNC", "BLHNC", "BLNHC", "BHLNC"]
+
+
+@pytest.fixture
+def fake_gpu(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeGpu]:
+    yield (gpu := FakeGpu(monkeypatch))
+    gpu.inject("Reset")
+
+
+@pytest.fixture
+def start(cluster: list[Node], fake_gpu: FakeGpu, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., DeviceTransport]]:
+    """Starts transports with a registered cache, by default without the child process."""
+    started, check_in_child = [], self_test.check_in_child
+
+    def make(cache: CachePages | None = None, blocks: int = 1, *, has_child: bool = False, addr: str = "") -> DeviceTransport:
+        monkeypatch.setattr(self_test, "check_in_child", check_in_child if has_child else lambda *_: self_test.SelfTestResult())
+        started.append(DeviceTransport(CPU, Settings(addr or cluster[0].addr), 8 << 20, 0))
+        started[-1].register([(cache or CachePages([list(layers_in("LBHNC"))], [1]), blocks)], PAGES)
+        return started[-1]
+
+    yield make
+    for each in started:
+        each.close()
+
+
+def layers_in(layout: str) -> torch.Tensor:
+    """Returns a cache with the memory order of one of vLLM's layouts. *Shape*: layers, pages, heads, tokens, content."""
+    sizes = {"L": 3, "B": PAGES, "H": 2, "N": 16, "C": 64}
+    memory = torch.randint(1 << 15, [sizes[name] for name in layout], dtype=torch.int16)
+    return memory.permute([layout.index(name) for name in "LBHNC"])
+
+
+def reports() -> list[dict[str, Any]]:
+    return [json.loads(path.read_text()) for path in Path(hearth._hearth.socket_dir()).glob("*.gpu")]
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_both_paths_store_the_same_bytes_in_every_layout(start, layout: str):
+    layers, keys = layers_in(layout), [os.urandom(32) for _ in range(2)]
+    cache, before = CachePages([list(layers)], [1]), layers.clone()
+    ours = start(cache, 2)
+    assert torch.equal(layers, before), "the self-test restores the pages"
+    with ours.connect() as client:
+        portable, stored = torch.empty((2, 2, 2 * cache.block_bytes), dtype=torch.uint8)
+        cache.gather([[1, 4, 2, 3]], portable.view(-1))
+        counters = hearth.process_counters()
+        assert client.put_from(keys, ours.gpu.snapshot(cache.gpu_blocks([[1, 4, 2, 3]], 2), 0), deadline_ms=30_000).prefix == 2
+        assert client.get_into(keys, cache.gpu_blocks([[0, 8, 5, 7]], 2), deadline_ms=30_000).prefix == 2
+        assert hearth.process_counters() == counters, "no CPU has copied a byte, and nothing was registered"
+        assert client.get_into(keys, stored.numpy(), deadline_ms=30_000).prefix == 2 and torch.equal(stored, portable)
+    before[:, [8, 5, 7]] = before[:, [4, 2, 3]]
+    assert torch.equal(layers, before)
+    assert ours.take_loaded_bytes(0) == {"shm": portable.numel(), "gpudirect": 0, "rdma_host": 0, "tcp": 0}
+
+
+def test_the_log_and_the_doctor_show_the_paths(start, cluster: list[Node], caplog: pytest.LogCaptureFixture):
+    with caplog.at_level(logging.INFO, "hearth"):
+        ours = start(has_child=True)
+    assert caplog.messages == ["cpu loads from Hearth through shm, tcp"]
+    command = [Path(os.environ["HEARTHD"]).with_name("hearth"), "--addr", cluster[0].addr, "doctor"]
+    assert f"the worker {os.getpid()} on cpu loads through shm" in subprocess.run(command, capture_output=True, text=True).stdout
+    ours.gpu.disable_gpudirect("turn off ACS")
+    ours.take_loaded_bytes(0)
+    assert [report["problem"] for report in reports()] == ["RDMA passes through host memory: turn off ACS"]
+    ours.close()
+    assert reports() == []
+
+
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        ("KernelFaults", "context was destroyed or has failed"),
+        ("KernelMisplaces", "other bytes"),
+        ("OldVersion", "too old: install"),
+        ("Crashes", "signal"),
+        ("Hangs", "did not end"),
+    ],
+)
+def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, caplog, fault: str, text: str):
+    monkeypatch.setenv("FAKE_CUDA_FAULT", fault)
+    monkeypatch.setattr(transport, "Gpu", Mock(side_effect=AssertionError("the worker must not run the kernel")))
+    if fault == "Hangs":
+        monkeypatch.setattr(self_test, "CHILD_SECONDS_MAX", 1)
+    ours = start(has_child=True)
+    (line,) = caplog.messages
+    assert ours.gpu is None and "the portable path" in line and text in line
+    assert ours.take_loaded_bytes(7) == {"portable": 7}
+
+
+@pytest.mark.parametrize(
+    ("fault", "blocks", "is_direct", "text"),
+    [("NoMemory", 1, False, "smaller ring"), ("NoPins", 1, True, "ulimit -l"), ("Reset", 200, False, "four times its size")],
+)
+def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault: str, blocks: int, is_direct: bool, text: str):
+    fake_gpu.inject(fault)
+    assert (start(blocks=blocks).gpu is not None) == is_direct
+    (line,) = caplog.messages
+    assert text in line and text in reports()[0]["problem"]
+
+
+def test_wrong_bytes_by_gpudirect_select_the_next_path(fake_gpu: FakeGpu):
+    """The client stands in for a NIC whose writes do not reach the GPU. The lab tests the real transport."""
+    gpu = hearth.Gpu(0, ring_bytes=8 << 20)
+
+    def probe_gpu(kind: str, source: hearth.GpuBlock, target: hearth.GpuBlock, **_: int) -> str | None:
+        if kind == "rdma" and gpu.gpudirect_problem:
+            gpu.write(target, gpu.read(source)[0])
+            return "rdma_host"
+        return "gpudirect" if kind == "rdma" else None
+
+    result = self_test.check_paths(gpu, SimpleNamespace(probe_gpu=probe_gpu), CPU)
+    assert result.paths == ["rdma_host"] and "iommu=pt" in result.gpudirect_problem
+
+
+def test_an_engine_starts_before_its_store(start):
+    assert start(addr="127.0.0.1:1").gpu is not None
+
+
+def test_a_forked_process_is_refused_and_the_parent_continues(start):
+    cache, key = CachePages([list(layers_in("LBHNC"))], [1]), os.urandom(32)
+    with start(cache).connect() as client:
+        blocks = cache.gpu_blocks([[1]], 1)
+        if (child := os.fork()) == 0:
+            try:
+                client.get_into([key], blocks)
+            except hearth.DeviceError as error:
+                os._exit(0 if "spawn" in str(error) else 1)
+            finally:
+                os._exit(2)
+        assert os.waitpid(child, 0)[1] == 0
+        assert client.put_from([key], blocks, deadline_ms=30_000).prefix == 1
+
+
+def test_the_plugin_reserves_the_ring_when_the_worker_has_its_device(monkeypatch: pytest.MonkeyPatch):
+    order, options = [], {"addr": "127.0.0.1:1", "ring_bytes": 64 << 20}
+    monkeypatch.setattr(WorkerWrapperBase, "init_device", lambda _: order.append("device"))
+    monkeypatch.setattr(reservation, "DeviceTransport", lambda *given: order.append(given[2]) or len(order))
+    install_plugin()
+    install_plugin()
+    ours = {"kv_connector": "HearthConnector", "kv_role": "kv_both", "kv_connector_extra_config": options}
+    both = {**ours, "kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [{"kv_connector": "B"}, ours]}}
+    for config in (None, KVTransferConfig(**ours), KVTransferConfig(**both)):
+        worker, config = SimpleNamespace(device=torch.device("cuda:3")), SimpleNamespace(kv_transfer_config=config)
+        WorkerWrapperBase.init_device(SimpleNamespace(worker=worker, vllm_config=config))
+    assert order == ["device", "device", 64 << 20, "device", 64 << 20]
+    assert [reservation.take_transport(Settings.read(options), CPU) for _ in range(3)] == [3, 5, 6]
