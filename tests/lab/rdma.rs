@@ -5,20 +5,26 @@
 #[path = "../../fabric/tests/rdma/cable.rs"]
 mod cable;
 
+use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
 use cable::Cable;
-use hearth_client::{Client, ClientConfig, RdmaDevices, TransportKind};
+use hearth_client::{Client, ClientConfig, PrefetchResult, PrefetchTarget, RdmaDevices, TransportKind};
 use hearth_proto::limits::{DEADLINE_GRACE_MS, SLAB_DATA_OFFSET_BYTES};
-use hearth_proto::{AckLevel, Tier};
+use hearth_proto::{AckLevel, NodeId, Tier};
 use hearth_tests::blocks::{ChainGetResult, chain, get_all, put_all};
 use hearth_tests::{ClusterOptions, NodeOptions, TestCluster, free_port, http_get};
 
 const NODE: &str = "10.8.0.2:7403";
 const CLIENT: [u8; 4] = [10, 8, 0, 1];
+/// The ends of both cables, and their network devices.
+const NODE_RAILS: &str = "10.8.0.2:7403,10.9.0.2:7403";
+const CLIENT_RAILS: [[u8; 4]; 2] = [CLIENT, [10, 9, 0, 1]];
+const NODE_PORTS: [&str; 2] = ["vb", "vd"];
+const CLIENT_PORTS: [&str; 2] = ["va", "vc"];
 
 const BLOCK: usize = 128 << 10;
 const BLOCKS: usize = 12;
@@ -49,6 +55,15 @@ async fn start_at(devices: &str) -> TestCluster {
     TestCluster::start(options).await.expect("the node starts")
 }
 
+/// Restarts the node, so that its blocks are only on NVMe.
+async fn restart(cluster: &mut TestCluster) {
+    if cluster.nodes[0].is_running() {
+        cluster.nodes[0].kill().expect("the node was running");
+    }
+    cluster.nodes[0].launch().expect("the node restarts");
+    cluster.nodes[0].wait_ready(STARTUP_TIMEOUT).await.expect("the node is ready again");
+}
+
 /// Erases the headers that earlier tests have written to a device, so that a new store can use it.
 fn wipe(slab: &str) -> std::io::Result<()> {
     let mut device = File::options().write(true).open(slab)?;
@@ -60,15 +75,18 @@ async fn client(cluster: &TestCluster) -> Client {
     client_at(cluster, &[CLIENT]).await
 }
 
-/// Connects a client with these RDMA devices, without shared memory, as if it were on another host.
 async fn client_at(cluster: &TestCluster, devices: &[[u8; 4]]) -> Client {
-    let config = ClientConfig {
+    Client::connect(client_config(cluster, devices)).await.expect("the node answers")
+}
+
+/// Configures a client with these RDMA devices, without shared memory, as if it were on another host.
+fn client_config(cluster: &TestCluster, devices: &[[u8; 4]]) -> ClientConfig {
+    ClientConfig {
         socket_dir: None,
         rdma: RdmaDevices::Addresses(devices.iter().copied().map(Into::into).collect()),
         deadline: CALL_TIMEOUT,
         ..ClientConfig::new(cluster.seeds(0))
-    };
-    Client::connect(config).await.expect("the node answers")
+    }
 }
 
 /// Gets a chain, and checks every byte and the deadline.
@@ -99,13 +117,22 @@ fn has_half_passed(devices: [&str; 2], before: [u64; 2], blocks: usize) -> bool 
     devices.map(sent_bytes).iter().zip(before).all(|(now, before)| now - before >= half)
 }
 
-/// Returns the payload bytes put by RDMA according to the node's metrics.
-async fn rdma_put_bytes(cluster: &TestCluster) -> u64 {
+/// Asserts that the bytes that two devices have sent since `before` differ by at most 20%.
+fn assert_balanced(devices: [&str; 2], before: [u64; 2]) {
+    let [one, other] = [0, 1].map(|index| sent_bytes(devices[index]) - before[index]);
+    assert!(5 * one.abs_diff(other) <= one.max(other), "{devices:?} have sent {one} and {other} bytes");
+}
+
+const RDMA_PUT_BYTES: &str = "hearth_transferred_bytes_total{transport=\"rdma\",operation=\"put\"}";
+
+/// Returns a counter of a node.
+async fn metric(cluster: &TestCluster, node: usize, name: &str) -> u64 {
+    // The node answers with the same text for a short time.
+    tokio::time::sleep(Duration::from_millis(250)).await;
     let (_, text) =
-        http_get(cluster.nodes[0].http_port, "/metrics", CALL_TIMEOUT).await.expect("metrics are served");
-    let name = "hearth_transferred_bytes_total{transport=\"rdma\",operation=\"put\"} ";
+        http_get(cluster.nodes[node].http_port, "/metrics", CALL_TIMEOUT).await.expect("metrics are served");
     let value = text.lines().find_map(|line| line.strip_prefix(name));
-    value.expect("the metric is exported").parse().expect("a number")
+    value.expect("the metric is exported").trim().parse().expect("a number")
 }
 
 /// Adds or removes an RDMA device. Removal ends when no process uses the device any more.
@@ -143,20 +170,20 @@ macro_rules! lab {
     )*};
 }
 
+// After the macro, which it uses.
+mod gpu;
+
 lab! {
     async fn rdma_moves_blocks_between_nvme_and_client_memory() {
         let mut cluster = start().await;
         let writer = client(&cluster).await;
         put_all(&writer, &chain(1, BLOCKS), BLOCK, AckLevel::Durable).await.expect("stored by TCP");
         wait_rdma(&writer, 1).await;
-        let before = rdma_put_bytes(&cluster).await;
+        let before = metric(&cluster, 0, RDMA_PUT_BYTES).await;
         put_all(&writer, &chain(2, BLOCKS), BLOCK, AckLevel::Durable).await.expect("stored by RDMA");
-        assert_eq!(rdma_put_bytes(&cluster).await - before, (BLOCKS * BLOCK) as u64);
+        assert_eq!(metric(&cluster, 0, RDMA_PUT_BYTES).await - before, (BLOCKS * BLOCK) as u64);
 
-        // A restart removes the blocks in memory, so that gets read from NVMe.
-        cluster.nodes[0].kill().expect("the node was running");
-        cluster.nodes[0].launch().expect("the node restarts");
-        cluster.nodes[0].wait_ready(STARTUP_TIMEOUT).await.expect("the node is ready again");
+        restart(&mut cluster).await;
         let reader = client(&cluster).await;
         wait_rdma(&reader, 1).await;
         let got = get(&reader, 2).await;
@@ -170,23 +197,23 @@ lab! {
     }
 
     async fn large_calls_use_all_devices_and_survive_the_loss_of_one() {
-        let cluster = start_at(&format!("{NODE},10.9.0.2:7403")).await;
+        let cluster = start_at(NODE_RAILS).await;
         let client = client_at(&cluster, &[[10, 9, 0, 1], CLIENT]).await;
         let blocks = 4 * BLOCKS;
         put_all(&client, &chain(1, blocks), BLOCK, AckLevel::Host).await.expect("stored");
         let is_split_evenly = async || {
-            let before = ["vb", "vd"].map(sent_bytes);
+            let before = NODE_PORTS.map(sent_bytes);
             let got = get_all(&client, &chain(1, blocks), BLOCK, CALL_TIMEOUT).await;
             let got = got.expect("no byte is wrong");
             assert_eq!(got.hits.len(), blocks, "{:?}", got.misses);
-            has_half_passed(["vb", "vd"], before, blocks)
+            has_half_passed(NODE_PORTS, before, blocks)
         };
         TestCluster::wait_until("each device sends half of the blocks", STARTUP_TIMEOUT, is_split_evenly)
             .await
             .expect("both devices are used");
-        let before = ["va", "vc"].map(sent_bytes);
+        let before = CLIENT_PORTS.map(sent_bytes);
         put_all(&client, &chain(2, blocks), BLOCK, AckLevel::Host).await.expect("stored");
-        assert!(has_half_passed(["va", "vc"], before, blocks), "puts use both devices too");
+        assert!(has_half_passed(CLIENT_PORTS, before, blocks), "puts use both devices too");
 
         let cable = Cable::with_fault(&["loss", "100%"]);
         let before = sent_bytes("vd");
@@ -215,9 +242,70 @@ lab! {
         };
         let (complete_gets, killed) = tokio::join!(getting, kill);
         assert!(killed.elapsed() < CALL_TIMEOUT + SLACK, "{:?} after {complete_gets} gets", killed.elapsed());
-        cluster.nodes[0].launch().expect("the node restarts");
-        cluster.nodes[0].wait_ready(STARTUP_TIMEOUT).await.expect("the node is ready again");
+        restart(&mut cluster).await;
         wait_rdma(&client, 1).await;
+    }
+
+    async fn nodes_copy_blocks_over_all_rails_without_registrations() {
+        let node = |index| NodeOptions {
+            host_capacity: "128MiB".into(),
+            extra: ["--rdma-trusted", "--rdma-listen", ["10.8.0.1:7403,10.9.0.1:7403", NODE_RAILS][index]]
+                .map(str::to_owned)
+                .into(),
+            ..NodeOptions::default()
+        };
+        let options = ClusterOptions { nodes: 2, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
+        let cluster = TestCluster::start_each(options, node).await.expect("the nodes start");
+        let node = Some(NodeId(cluster.node_id(1).await.expect("the node answers")));
+        let seeds = Cell::new(0);
+        // Returns the bytes that the other node has received by RDMA.
+        let copy = async || {
+            let (chain, before) = (chain(seeds.replace(seeds.get() + 1), BLOCKS), metric(&cluster, 1, RDMA_PUT_BYTES).await);
+            let client = cluster.put_on(0, &chain, BLOCK, AckLevel::Host).await.expect("stored");
+            let target = PrefetchTarget { node, tier: Tier::Host };
+            let results = client.prefetch(&chain, target, Some(CALL_TIMEOUT)).await.expect("a valid request");
+            assert_eq!(results, [PrefetchResult::Ready; BLOCKS]);
+            metric(&cluster, 1, RDMA_PUT_BYTES).await - before
+        };
+        let uses_both_rails = async || {
+            let before = CLIENT_PORTS.map(sent_bytes);
+            copy().await == (BLOCKS * BLOCK) as u64 && has_half_passed(CLIENT_PORTS, before, BLOCKS)
+        };
+        TestCluster::wait_until("copies use both rails", STARTUP_TIMEOUT, uses_both_rails).await.expect("RDMA works");
+        let registrations = async |node| metric(&cluster, node, "hearth_rdma_registrations_total").await;
+        let (before, sent) = ([registrations(0).await, registrations(1).await], CLIENT_PORTS.map(sent_bytes));
+        assert_eq!(copy().await, (BLOCKS * BLOCK) as u64);
+        assert_balanced(CLIENT_PORTS, sent);
+        assert_eq!([registrations(0).await, registrations(1).await], before);
+        let _cable = Cable::with_fault(&["loss", "100%"]);
+        copy().await;
+    }
+
+    // The test runs again in a process that may lock little memory, and so may its node.
+    async fn a_limit_of_locked_memory_leaves_tcp_and_names_the_fix() {
+        const SEED_VARIABLE: &str = "HEARTH_TEST_SEED_NODE";
+        let Ok(unlimited) = std::env::var(SEED_VARIABLE) else {
+            let cluster = start().await;
+            let mut limited = tokio::process::Command::new("prlimit");
+            limited.args(["--memlock=8388608", "setpriv", "--bounding-set=-ipc_lock"]);
+            limited.arg(std::env::current_exe().expect("a test has a file")).args(["a_limit_of_locked", "--ignored"]);
+            let status = limited.env(SEED_VARIABLE, &cluster.seeds(0)[0]).status().await;
+            return assert!(status.expect("the lab has util-linux").success());
+        };
+        let extra = ["--rdma-trusted", "--rdma-listen", "10.9.0.2:7403"].map(str::to_owned).into();
+        let node = NodeOptions { extra, ..NodeOptions::default() };
+        let options = ClusterOptions { nodes: 1, node, timeout: STARTUP_TIMEOUT, ..ClusterOptions::default() };
+        let cluster = TestCluster::start(options).await.expect("the node starts");
+        assert!(cluster.nodes[0].read_log().contains("ulimit -l"), "{}", cluster.nodes[0].log_tail());
+        for seeds in [cluster.seeds(0), vec![unlimited]] {
+            let config = ClientConfig { seeds, ..client_config(&cluster, &CLIENT_RAILS) };
+            let client = Client::connect(config).await.expect("the node answers");
+            put_all(&client, &chain(1, BLOCKS), BLOCK, AckLevel::Host).await.expect("stored");
+            for _ in 0..3 {
+                let got = get(&client, 1).await;
+                assert_eq!((got.hits.len(), got.transports), (BLOCKS, BTreeSet::from([TransportKind::Tcp])));
+            }
+        }
     }
 
     async fn calls_use_tcp_while_the_rdma_device_is_removed() {

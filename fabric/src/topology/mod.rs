@@ -65,6 +65,11 @@ impl Locality {
         Self { numa_node: number.and_then(NumaNode::new), pcie_root }
     }
 
+    /// Returns the system's number of the NUMA node, if it is known.
+    pub(crate) fn numa_node_number(self) -> Option<u32> {
+        self.numa_node.map(|node| node.0)
+    }
+
     /// Returns what the two locations are known to have in common.
     pub fn proximity(self, other: Self) -> Proximity {
         if self.pcie_root.is_some() && self.pcie_root == other.pcie_root {

@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 
 /// A NUMA node, by the system's number: memory, and the devices that are close to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct NumaNode(u32);
+pub(crate) struct NumaNode(pub(super) u32);
 
 impl NumaNode {
     /// Returns the node with this number of the system; negative numbers mean none.

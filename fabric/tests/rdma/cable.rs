@@ -2,22 +2,27 @@
 
 use std::process::Command;
 
-/// A fault of the cable, in both directions, until this is dropped.
-pub(crate) struct Cable;
+/// A fault of the cable, until this is dropped. It has the network devices whose packets are affected.
+pub(crate) struct Cable(&'static [&'static str]);
 
 impl Cable {
-    /// Starts a fault with these arguments of netem: see tc-netem(8).
+    /// Starts a fault in both directions, with these arguments of netem: see tc-netem(8).
     pub(crate) fn with_fault(fault: &[&str]) -> Self {
-        for end in ["va", "vb"] {
+        Self::with_fault_at(&["va", "vb"], fault)
+    }
+
+    /// Starts a fault for the packets that some ends send.
+    pub(crate) fn with_fault_at(ends: &'static [&'static str], fault: &[&str]) -> Self {
+        for end in ends {
             tc(&[&["qdisc", "replace", "dev", end, "root", "netem", "limit", "100000"], fault].concat());
         }
-        Self
+        Self(ends)
     }
 }
 
 impl Drop for Cable {
     fn drop(&mut self) {
-        for end in ["va", "vb"] {
+        for end in self.0 {
             tc(&["qdisc", "del", "dev", end, "root"]);
         }
     }

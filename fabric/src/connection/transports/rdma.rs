@@ -6,6 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::time::Instant;
 
+use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -91,7 +92,10 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
         let channel = accepted.await.map_err(io::Error::other)?;
         let (input, output) = split(&channel);
         let rdma = Some(RdmaTransfers::new(&channel));
-        self.channels.spawn(channel.run());
+        // Threads near the device take the slots of its puts from the memory near it.
+        let numa_node = Locality::of_rdma_device(&channel.pair().domain().device_name()).numa_node_number();
+        let runtime = numa_node.and_then(|number| service.runtime_on(number));
+        self.channels.spawn_on(channel.run(), &runtime.clone().unwrap_or_else(Handle::current));
         Ok(AcceptedStream {
             input,
             output,
@@ -99,7 +103,7 @@ impl<S: BlockService> Acceptor<S> for RdmaAcceptor {
             certificate: None,
             shm: None,
             rdma,
-            runtime: None,
+            runtime,
         })
     }
 }
