@@ -158,8 +158,8 @@ serviceMonitor:
   gatewayTlsConfig: {}
 
 # Settings of hearthd for all nodes (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
-# Keys: compression, directory_groups, disk_driver, http_hosts, insecure, kv_events_listen, log_format, log_level,
-# nvme_reuse_failed_extents, rdma_listen, remove_down_after_s, resp_listen.
+# Keys: compression, directory_groups, disk_driver, expected_block_size, http_hosts, insecure, kv_events_listen, log_format,
+# log_level, nvme_reuse_failed_extents, rdma_listen, rdma_trusted, remove_down_after_s, resp_listen.
 settings: {}
 
 # More variables of hearthd, such as [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector:4318"}].

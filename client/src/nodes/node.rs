@@ -1,10 +1,11 @@
 //! The client's state for one node: control channel, block connections and health.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
+    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, VerbsError,
+    socket_path,
 };
 use hearth_proto::NodeId;
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
@@ -280,6 +281,10 @@ impl DataPeer {
                     other => {
                         lock(&peer.rails).record_failure(&address, Instant::now());
                         let error = other.err();
+                        if let Some(ConnectError::NoRdma(error @ VerbsError::Registration { .. })) = &error {
+                            static WARNED: Once = Once::new();
+                            WARNED.call_once(|| tracing::warn!(%error, "blocks use TCP instead of RDMA"));
+                        }
                         let error = error.as_ref().map(|error| error as &dyn std::error::Error);
                         tracing::debug!(%address, error, "cannot connect over RDMA; using TCP");
                     }
@@ -294,7 +299,7 @@ impl DataPeer {
         let options = connection_options(config);
         let socket = config.socket_dir.as_ref().map(|dir| socket_path(dir, &self.address));
         if let Some(socket) = socket.filter(|socket| socket.exists()) {
-            match Connection::shm(&socket, options, deadline).await {
+            match Connection::shm(&socket, options.clone(), deadline).await {
                 // A node that does not respond here does not respond over the network either.
                 result @ (Ok(_) | Err(ConnectError::DeadlineExceeded)) => return result,
                 Err(error) => tracing::debug!(address = %self.address, %error, "no shared memory connection"),

@@ -36,6 +36,42 @@ pub(crate) struct BlockListeners {
     pub(crate) events: Option<TcpListener>,
 }
 
+impl BlockListeners {
+    /// Registers the arena with the advertised RDMA devices, for clients and for copies to other nodes. If a device cannot
+    /// register it, the node uses TCP alone and removes the devices from `addresses`.
+    pub(crate) async fn register_rdma(
+        &mut self,
+        data_plane: &DataPlane,
+        arena: Range<usize>,
+        addresses: &mut NodeAddresses,
+    ) -> Option<OwnRails> {
+        let (listener, advertised) = (self.rdma.take()?, addresses.rdma.take()?);
+        let register = move || {
+            let (memory, mut devices) = (TransferMemory::of_arena(arena.clone()), Vec::new());
+            for address in advertised.split(',').flat_map(ToSocketAddrs::to_socket_addrs).flatten() {
+                match listener
+                    .register_arena(address, arena.clone())
+                    .and_then(|()| memory.register_rdma(address))
+                {
+                    Ok(()) => devices.push(address.ip()),
+                    Err(error @ VerbsError::Registration { .. }) => {
+                        tracing::warn!(%error, %address, "blocks use TCP instead of RDMA");
+                        return None;
+                    }
+                    // With a wildcard, the advertised address need not belong to a device of this host.
+                    Err(error) => tracing::debug!(%error, %address, "no RDMA device has this address"),
+                }
+            }
+            let devices =
+                if devices.is_empty() { RdmaDevices::Auto } else { RdmaDevices::Addresses(devices) };
+            Some((listener, advertised, OwnRails { memory, devices }))
+        };
+        let (listener, advertised, own_rails) = data_plane.handle().spawn_blocking(register).await.ok()??;
+        (self.rdma, addresses.rdma) = (Some(listener), Some(advertised));
+        Some(own_rails)
+    }
+}
+
 /// Listener for Redis clients, with their password and the timeout of one command.
 pub(crate) struct RedisListener {
     pub(crate) listener: TcpListener,
@@ -75,40 +111,6 @@ impl Listeners {
                 events,
             },
         })
-    }
-
-    /// Registers the arena with the advertised RDMA devices, for clients and for copies to other nodes. If a device cannot
-    /// register it, the node uses TCP alone and removes the devices from `addresses`.
-    pub(crate) async fn register_rdma(
-        &mut self,
-        data_plane: &DataPlane,
-        arena: Range<usize>,
-        addresses: &mut NodeAddresses,
-    ) -> Option<OwnRails> {
-        let (listener, advertised) = (self.blocks.rdma.take()?, addresses.rdma.take()?);
-        let register = move || {
-            let (memory, mut devices) = (TransferMemory::of_arena(arena.clone()), Vec::new());
-            for address in advertised.split(',').flat_map(ToSocketAddrs::to_socket_addrs).flatten() {
-                match listener
-                    .register_arena(address, arena.clone())
-                    .and_then(|()| memory.register_rdma(address))
-                {
-                    Ok(()) => devices.push(address.ip()),
-                    Err(error @ VerbsError::Registration { .. }) => {
-                        tracing::warn!(%error, %address, "blocks use TCP instead of RDMA");
-                        return None;
-                    }
-                    // With a wildcard, the advertised address need not belong to a device of this host.
-                    Err(error) => tracing::debug!(%error, %address, "no RDMA device has this address"),
-                }
-            }
-            let devices =
-                if devices.is_empty() { RdmaDevices::Auto } else { RdmaDevices::Addresses(devices) };
-            Some((listener, advertised, OwnRails { memory, devices }))
-        };
-        let (listener, advertised, own_rails) = data_plane.handle().spawn_blocking(register).await.ok()??;
-        (self.blocks.rdma, addresses.rdma) = (Some(listener), Some(advertised));
-        Some(own_rails)
     }
 
     pub(crate) fn endpoints(&self) -> Result<Endpoints, NodeError> {

@@ -271,7 +271,7 @@ impl Node {
         let mut data_dir =
             DataDir::open(&config.data_dir, name, &default_name, config.cluster_id, keys.as_ref())?;
         let store = open_store(&config, &data_dir).await?;
-        let own_rails = listeners.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
+        let own_rails = listeners.blocks.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
         let (tls_files, control) = (tls.as_ref(), &mut listeners.control);
         let found =
             membership::resolve(&config, &mut data_dir, &addresses, tls_files, control, &health, &access)

@@ -74,8 +74,9 @@ impl ProcessFacts {
     }
 
     fn locked_memory_finding(&self, config: &Config) -> Finding {
-        // Each RDMA listener registers the whole arena.
-        let needed = config.host_capacity_bytes.saturating_mul(config.rdma_listen.len() as u64);
+        // Each RDMA device registers the whole arena twice: for clients, and for copies to other nodes. The kernel counts
+        // every registration, although the pages are the same.
+        let needed = config.host_capacity_bytes.saturating_mul(2 * config.rdma_listen.len() as u64);
         if needed == 0 {
             return Finding::skipped("locked-memory", "the node does not use RDMA");
         }
@@ -155,7 +156,7 @@ mod tests {
         let good = || ProcessFacts {
             node_pid: None,
             open_files: OPEN_FILES_MIN,
-            locked_bytes: 1 << 30,
+            locked_bytes: 2 << 30,
             io_uring: Ok(()),
             is_io_uring_disabled: false,
         };
@@ -164,8 +165,8 @@ mod tests {
             (good(), "", Level::Ok, "created a ring"),
             (ProcessFacts { open_files: 1_024, ..good() }, "", Level::Warning, "LimitNOFILE"),
             (good(), "--host-capacity 2GiB", Level::Skipped, "does not use RDMA"),
-            (good(), "--rdma-listen 10.0.0.1:7403", Level::Ok, "may lock 1.0 GiB"),
-            (good(), "--rdma-listen 10.0.0.1:7403,10.0.1.1:7403", Level::Warning, "needs 2.0 GiB"),
+            (good(), "--rdma-listen 10.0.0.1:7403", Level::Ok, "may lock 2.0 GiB"),
+            (good(), "--rdma-listen 10.0.0.1:7403,10.0.1.1:7403", Level::Warning, "needs 4.0 GiB"),
             (refused(), "", Level::Warning, "seccomp"),
             (ProcessFacts { is_io_uring_disabled: true, ..refused() }, "", Level::Warning, "sysctl"),
             (refused(), "--disk-driver io-uring", Level::Error, "refuses a ring"),

@@ -73,6 +73,7 @@ impl RdmaFacts {
                 VerbsError::NotInstalled => "install rdma-core (Debian: librdmacm1 and ibverbs-providers)",
                 VerbsError::NoKernelSupport(_) => "run `modprobe rdma_ucm`; give a container /dev/infiniband",
                 VerbsError::NoDevice => "install ibverbs-providers; give a container /dev/infiniband",
+                VerbsError::Registration { .. } => "raise the limit of locked memory",
                 VerbsError::Call { .. } => "use the address of the network interface that `rdma link` shows",
             };
             return warning(format!("cannot listen on {ip}: {error}"), fix);

@@ -160,4 +160,20 @@ mod tests {
             assert_only(findings(&[("a".into(), &facts)], &client), level, text);
         }
     }
+
+    #[test]
+    fn only_running_workers_are_reported() {
+        let folder = tempfile::tempdir().expect("a folder");
+        let path = folder.path().join("7.gpu");
+        let status =
+            r#"{"device": "cuda:1", "pid": 7, "paths": ["shm", "rdma_host"], "problem": "no dma-buf"}"#;
+        std::fs::write(&path, status).expect("written");
+        let findings =
+            || GpuWorker::read_all(folder.path()).into_iter().map(GpuWorker::finding).collect::<Vec<_>>();
+        assert!(findings().is_empty());
+        let worker = File::open(&path).expect("the file exists");
+        worker.lock().expect("the file is not locked");
+        assert_only(findings(), Level::Warning, "no dma-buf");
+        assert_only(findings(), Level::Warning, "on cuda:1 loads through shm");
+    }
 }
