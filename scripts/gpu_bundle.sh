@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Packs the tests and benchmarks for a GPU into one archive of at most 50 MiB, for a machine without network, Rust or
 # vLLM. It needs Linux with glibc 2.28 or newer, a CUDA driver, and Python 3.11 or newer with numpy.
-# Usage: gpu_bundle.sh TARGET_DIR PYTHON_DIR ARCHIVE. Unpack the archive there, and run `./run.sh`.
+# Usage: gpu_bundle.sh TARGET_DIR PYTHON_DIR ARCHIVE. docs/operations/gpu.md describes the use of the archive.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -24,14 +24,31 @@ mkdir "$folder/bundle/tests"
 cp client/python/tests/*.py "$folder/bundle/tests"
 cat >"$folder/bundle/run.sh" <<'RUN'
 #!/usr/bin/env bash
-# Runs the tests and benchmarks for the first GPU. The figures are written to gpu.json.
+# Checks every path between a node and one GPU for the right bytes, and measures it. Writes report.txt and gpu.json.
+# Usage: run.sh [GPU [ADDRESS]]. ADDRESS is the IP address of the RDMA device nearest to that GPU; without it, RDMA is left out.
 cd "$(dirname "$0")" || exit
-status=0
-./gpu-tests --ignored --test-threads 1 device:: || status=1
-python3 -m pip install --quiet --no-index --no-deps --upgrade --target site wheels/*.whl &&
-  (cd tests && HEARTHD=../hearthd HEARTH_CUDA=libcuda.so.1 PYTHONPATH=../site python3 -m pytest -q test_gpu.py) || status=1
-./hearth-bench fabric --part gpu --json gpu.json || status=1
-exit "$status"
+export CUDA_DEVICE_ORDER=PCI_BUS_ID CUDA_VISIBLE_DEVICES="${1:-${CUDA_VISIBLE_DEVICES:-0}}" PYTHONPATH="$PWD/site"
+export HEARTHD="$PWD/hearthd" HEARTH_CUDA="${HEARTH_CUDA:-libcuda.so.1}" HEARTH_TEST_RDMA="${2:+$2:7413}"
+exec > >(tee report.txt) 2>&1
+results=()
+step() { # NAME COMMAND...
+  echo "== $1"
+  if "${@:2}"; then results+=("passed: $1"); else results+=("FAILED: $1"); fi
+}
+python_tests() {
+  python3 -m pip install --quiet --no-index --no-deps --upgrade --target site wheels/*.whl &&
+    python3 -m pytest -q -rs -p no:cacheprovider tests/test_gpu.py
+}
+uname -sr
+echo "locked memory: $(ulimit -l)"
+nvidia-smi --query-gpu=index,name,driver_version,pci.bus_id --format=csv
+nvidia-smi topo -m
+rdma link
+step "kernel, streams and local paths" ./gpu-tests --ignored --test-threads 1 device::
+step "Python client and self-test" python_tests
+step "bytes and rates of all paths" ./hearth-bench fabric --part gpu ${2:+--rdma-address "$HEARTH_TEST_RDMA"} --json gpu.json
+printf '%s\n' "" "${results[@]}"
+[[ "${results[*]}" != *FAILED* ]]
 RUN
 chmod +x "$folder/bundle/run.sh"
 tar -C "$folder" -cJf "$archive" bundle
