@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Packs the tests and benchmarks for a GPU into one archive of at most 50 MiB, for a machine without network, Rust or
-# vLLM. It needs Linux with glibc 2.28 or newer, a CUDA driver, and Python 3.11 or newer with numpy.
+# vLLM. It needs the C library of this machine or a newer one, a CUDA driver, and Python 3.11 or newer with numpy.
 # Usage: gpu_bundle.sh TARGET_DIR PYTHON_DIR ARCHIVE. docs/operations/gpu.md describes the use of the archive.
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -45,8 +45,11 @@ nvidia-smi --query-gpu=index,name,driver_version,pci.bus_id --format=csv
 nvidia-smi topo -m
 rdma link
 step "kernel, streams and local paths" ./gpu-tests --ignored --test-threads 1 device::
-step "Python client and self-test" python_tests
+step "Python client" python_tests
+python3 -c 'import torch' 2>/dev/null || results+=("skipped: the self-test of workers, which needs PyTorch")
 step "bytes and rates of all paths" ./hearth-bench fabric --part gpu ${2:+--rdma-address "$HEARTH_TEST_RDMA"} --json gpu.json
+[ -n "${2:-}" ] || results+=("skipped: RDMA, which needs an address")
+step "no path is missing" [ -z "$(grep -o 'absent: [^"]*' gpu.json | grep -v 'no --rdma-address')" ]
 printf '%s\n' "" "${results[@]}"
 [[ "${results[*]}" != *FAILED* ]]
 RUN

@@ -65,6 +65,7 @@ struct GpuBench {
 /// Measures one GPU. Returns the figures and the number of wrong blocks. Without a GPU, the only figure has the reason.
 pub(super) async fn measure(args: &GpuArgs, rounds: usize) -> anyhow::Result<(Vec<Figure>, u64)> {
     let fake_cuda = args.fake_driver.as_deref().map(FakeCuda::install_from).transpose()?;
+    fake_cuda.iter().for_each(FakeCuda::use_native_kernel);
     let absent =
         |path: &str, why: &str| Figure::new(format!("gpu, {path}"), "GB/s", None).with_absent_peer(path, why);
     let mut bench = match Gpu::open(args.gpu, RING_BYTES_DEFAULT) {
@@ -136,7 +137,9 @@ impl GpuBench {
         if let Some(problem) = self.gpu.paths().gpudirect_problem().filter(|_| path == GpuPath::GpuDirect) {
             return Err(anyhow!("{problem}"));
         }
-        self.memory.wait_until_pinned(deadline).context("the driver does not pin memory")?;
+        if path == GpuPath::Shm {
+            self.memory.wait_until_pinned(deadline)?;
+        }
         Ok(connection)
     }
 

@@ -30,7 +30,7 @@ pub(crate) struct EngineMemory {
     pieces: Vec<(*mut c_void, usize)>,
     len: usize,
     access: Arc<ReadAccess>,
-    /// The same pieces, if they are on a GPU.
+    /// The GPU and the scatter list of the pieces, if they are in GPU memory.
     on_gpu: Option<(Gpu, ScatterList)>,
 }
 

@@ -137,7 +137,7 @@ impl JobExecutor {
                     if Instant::now() < until { place.into_payload(payload_lease.clone()) } else { None };
                 match payload {
                     Some(Payload::Host(bytes)) => {
-                        blocks.push(block(index, bytes.clone(), crc32fast::hash(&bytes)))
+                        blocks.push(block(index, bytes.clone(), crc32fast::hash(&bytes)));
                     }
                     Some(Payload::Gpu(gpu, list)) => on_gpus.push((index, gpu, list)),
                     Some(Payload::Snapshot(snapshot)) => snapshots.push((index, Ok(snapshot))),

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    GpuError, GpuPath, PageRun, PagedCache, ProcessCounters, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
+    GpuPath, PageRun, PagedCache, ProcessCounters, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
 };
 use hearth_proto::limits::STAGING_BYTES;
 use pyo3::prelude::*;
@@ -17,7 +17,8 @@ use crate::error::ClientError;
 /// A CUDA GPU with the memory that its blocks pass through: a ring on the GPU, and pinned staging memory on the host.
 ///
 /// A client opens one by itself for the first buffer on a GPU. An engine opens it before it sizes its cache, and passes it
-/// to its clients. A block may take a quarter of `ring_bytes`. Raises `DeviceError` with the cause and the fix.
+/// to its clients. A block may take a quarter of `ring_bytes`. The ring grows if the `step_bytes` that the engine saves at once
+/// exceed that. Raises `DeviceError` with the cause and the fix.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Gpu {
     pub(crate) gpu: hearth_client::Gpu,
@@ -27,17 +28,22 @@ pub(crate) struct Gpu {
 #[pymethods]
 impl Gpu {
     #[new]
-    #[pyo3(signature = (ordinal, *, ring_bytes=RING_BYTES_DEFAULT, staging_bytes=STAGING_BYTES))]
+    #[pyo3(signature = (ordinal, *, ring_bytes=RING_BYTES_DEFAULT, staging_bytes=STAGING_BYTES, step_bytes=0))]
     fn new(
         py: Python<'_>,
         ordinal: u32,
         ring_bytes: usize,
         staging_bytes: usize,
+        step_bytes: usize,
     ) -> Result<Self, ClientError> {
         py.detach(|| {
-            let (gpu, memory) =
-                (hearth_client::Gpu::open(ordinal, ring_bytes)?, TransferMemory::new(staging_bytes));
+            let (gpu, memory) = (
+                hearth_client::Gpu::open_for_steps(ordinal, ring_bytes, step_bytes)?,
+                TransferMemory::new(staging_bytes),
+            );
             memory.attach(&gpu);
+            // Copies to memory that is not pinned would make the engine's thread wait for its stream.
+            memory.wait_until_pinned(Instant::now())?;
             Ok(Self { gpu, memory })
         })
     }
@@ -46,11 +52,17 @@ impl Gpu {
     /// Later work in that stream may overwrite the blocks. Pass each result to one put.
     ///
     /// The result ends before the first block for which no memory is free.
-    fn snapshot(&self, blocks: Vec<Bound<'_, GpuBlock>>, stream: u64) -> Result<Vec<Snapshot>, ClientError> {
+    fn snapshot(
+        &self,
+        py: Python<'_>,
+        blocks: Vec<Bound<'_, GpuBlock>>,
+        stream: u64,
+    ) -> Result<Vec<Snapshot>, ClientError> {
         let lists = blocks.iter().map(|block| block.get().list.clone());
         let staged = lists.map_while(|list| self.memory.staging_buf(list.len()).map(|staged| (list, staged)));
+        let staged = staged.collect();
         // SAFETY: the caller guarantees a stream of this GPU.
-        let snapshots = unsafe { self.gpu.snapshot_in_stream(staged.collect(), stream) }?;
+        let snapshots = py.detach(|| unsafe { self.gpu.snapshot_in_stream(staged, stream) })?;
         Ok(snapshots.into_iter().map(|snapshot| Snapshot(Mutex::new(Some(snapshot)))).collect())
     }
 
@@ -58,18 +70,6 @@ impl Gpu {
     fn wait_for_stream(&self, stream: u64) -> Result<(), ClientError> {
         // SAFETY: the caller guarantees a stream of this GPU.
         Ok(unsafe { self.gpu.wait_for_stream(stream) }?)
-    }
-
-    /// Returns the bytes of a block and their crc32, as the kernel of a save reads and computes them.
-    fn read<'py>(
-        &self,
-        py: Python<'py>,
-        block: &GpuBlock,
-    ) -> Result<(Bound<'py, PyBytes>, u32), ClientError> {
-        let staged = self.memory.staging_buf(block.list.len()).ok_or(GpuError::Busy)?;
-        let snapshot = self.gpu.snapshot(vec![(block.list.clone(), staged)])?.pop().ok_or(GpuError::Busy)?;
-        let (bytes, crc32) = py.detach(|| futures::executor::block_on(snapshot.into_payload()))?;
-        Ok((PyBytes::new(py, &bytes), crc32))
     }
 
     /// Places bytes in a block as the kernel of a load does, and returns the crc32 that it has computed.
@@ -182,6 +182,17 @@ pub(crate) struct GpuBlock {
 /// ended, or until this is deleted.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct Snapshot(Mutex<Option<hearth_client::Snapshot>>);
+
+#[pymethods]
+impl Snapshot {
+    /// Waits for the copy, and returns its bytes with the crc32 that the kernel has computed. No put can use it afterwards.
+    fn read<'py>(&self, py: Python<'py>) -> Result<(Bound<'py, PyBytes>, u32), ClientError> {
+        let snapshot =
+            self.take().ok_or_else(|| ClientError::Memory("a snapshot is used only once".into()))?;
+        let (bytes, crc32) = py.detach(|| futures::executor::block_on(snapshot.into_payload()))?;
+        Ok((PyBytes::new(py, &bytes), crc32))
+    }
+}
 
 impl Snapshot {
     pub(crate) fn take(&self) -> Option<hearth_client::Snapshot> {

@@ -72,6 +72,9 @@ pub enum ProbeError {
     /// A put or a get of a block failed.
     #[error("a block transfer failed: {0:?}")]
     Block(BlockStatus),
+    /// A block was stored, but has not arrived in the memory of a GPU.
+    #[error("a block has not reached the GPU: {0:?}")]
+    Load(BlockStatus),
     /// The GPU failed.
     #[error(transparent)]
     Gpu(#[from] GpuError),
@@ -118,28 +121,27 @@ impl ClientState {
         let nodes = self.nodes().await?.nodes;
         for peer in self.topology.write_targets(0) {
             let Some(node) = nodes.iter().find(|node| node.node_id == peer.node.0) else { continue };
-            let mut result = None;
-            for (transport, address) in
-                transports_of(node).filter(|(transport, _)| *transport == probe.transport)
-            {
-                result = match self.connect_to(node, transport, address, probe.timeout).await {
-                    Some(Ok(connection)) => {
-                        // The connection that later calls use keeps the node's arena pinned.
-                        peer.connection(
-                            &self.config,
-                            TransferSpec::default(),
-                            Instant::now() + probe.timeout,
-                        )
-                        .await;
-                        match round_trip(&connection, &self.config.memory, probe).await {
-                            Ok(path) => Some(Ok(path)),
-                            failed => return Ok(Some(failed)),
-                        }
-                    }
+            let offered = transports_of(node).filter(|(transport, _)| *transport == probe.transport);
+            let connect = |(transport, address)| self.connect_to(node, transport, address, probe.timeout);
+            let (mut connections, mut refusal) = (Vec::new(), None);
+            for connected in join_all(offered.map(connect)).await.into_iter().flatten() {
+                match connected {
+                    Ok(connection) => connections.push(connection),
                     // This host need not reach every device of the node.
-                    Some(Err(error)) => result.or(Some(Err(error))),
-                    None => result,
-                };
+                    Err(error) => refusal = Some(Err(error)),
+                }
+            }
+            // Loads use only the devices that are nearest to the GPU.
+            let proximity = |connection: &Connection| connection.locality().proximity(probe.gpu.locality());
+            let nearest = connections.iter().map(proximity).max();
+            let mut result = refusal;
+            for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
+                // The connection that later calls use keeps the node's arena pinned.
+                peer.connection(&self.config, TransferSpec::default(), Instant::now() + probe.timeout).await;
+                result = Some(round_trip(connection, &self.config.memory, probe).await);
+                if matches!(result, Some(Err(_))) {
+                    break;
+                }
             }
             if result.is_some() {
                 return Ok(result);
@@ -287,7 +289,7 @@ async fn round_trip(
         let buf = EngineBuf::on_gpu(gpu, target.clone())?;
         let items = vec![GetItem { key, buffer: BlockBuf::of_engine(&buf) }];
         let got = connection.get(items, Incarnation(0), Urgency::Normal, deadline).next().await;
-        got.expect("every block completes").result.map_err(ProbeError::Block)
+        got.expect("every block completes").result.map_err(ProbeError::Load)
     };
     let moved = moved.await;
     // A block that is not removed here is evicted in time.

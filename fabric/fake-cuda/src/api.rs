@@ -189,8 +189,11 @@ pub extern "C" fn cuDeviceGetPCIBusId(_: *mut c_char, _: c_int, _: c_int) -> u32
 }
 
 #[unsafe(no_mangle)]
-pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, _: c_int, _: c_int) -> u32 {
-    unsafe { value.write(1) };
+pub unsafe extern "C" fn cuDeviceGetAttribute(value: *mut c_int, attribute: c_int, _: c_int) -> u32 {
+    const READ_ONLY_HOST_REGISTER_SUPPORTED: c_int = 113;
+    let is_missing =
+        attribute == READ_ONLY_HOST_REGISTER_SUPPORTED && Driver::lock().has(DriverFault::NoReadOnlyPins);
+    unsafe { value.write(c_int::from(!is_missing)) };
     0
 }
 
@@ -317,7 +320,9 @@ pub unsafe extern "C" fn cuMemGetHandleForAddressRange(
 pub extern "C" fn cuMemHostRegister_v2(address: u64, len: usize, flags: c_uint) -> u32 {
     in_context(|driver, device| {
         const READ_ONLY: c_uint = 8;
-        if driver.has(DriverFault::NoPins) {
+        if driver.has(DriverFault::NoPins)
+            || driver.has(DriverFault::NoReadOnlyPins) && flags & READ_ONLY != 0
+        {
             return Err(NOT_SUPPORTED);
         }
         let kind = MemoryKind::Registered { is_writable: flags & READ_ONLY == 0 };
@@ -407,6 +412,11 @@ pub unsafe extern "C" fn cuStreamCreate(stream: *mut usize, _: c_uint) -> u32 {
         unsafe { stream.write(driver.stream(device, handle)) };
         Ok(())
     })
+}
+
+#[unsafe(no_mangle)]
+pub unsafe extern "C" fn cuStreamCreateWithPriority(stream: *mut usize, flags: c_uint, _: c_int) -> u32 {
+    unsafe { cuStreamCreate(stream, flags) }
 }
 
 #[unsafe(no_mangle)]

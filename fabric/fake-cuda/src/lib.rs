@@ -18,6 +18,9 @@ use std::time::Duration;
 
 use libloading::Library;
 
+/// The name by which [`FakeCuda::use_native_kernel`] controls the library.
+const NATIVE_KERNEL: &str = "NativeKernel";
+
 /// A fault of the driver or of all its devices. Tests in other languages pass its name to `hearth_fake_cuda_control`.
 #[derive(Clone, Copy, Debug)]
 pub enum DriverFault {
@@ -27,6 +30,8 @@ pub enum DriverFault {
     NoDmabufs,
     /// The driver refuses to pin memory.
     NoPins,
+    /// The devices can pin only writable memory.
+    NoReadOnlyPins,
     /// The devices have no free memory.
     NoMemory,
     /// A thread of the engine captures a graph, which affects all threads that do not declare their calls unrelated.
@@ -85,6 +90,11 @@ impl FakeCuda {
     /// Starts a fault, which lasts until the next installation.
     pub fn inject(&self, fault: DriverFault) {
         self.control(&format!("{fault:?}"), 0);
+    }
+
+    /// Replaces the interpreter of the kernel by code of the CPU that verifies nothing, until the next installation.
+    pub fn use_native_kernel(&self) {
+        self.control(NATIVE_KERNEL, 0);
     }
 
     /// Returns how often the contexts are retained. A context must be empty at its last release.

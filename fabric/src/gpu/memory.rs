@@ -134,7 +134,11 @@ impl PagedCache {
     ///
     /// # Errors
     /// `TooSmall` if a page lies beyond its allocation; otherwise as for [`ScatterList::new`].
+    ///
+    /// # Panics
+    /// If the last of the engine's blocks lacks some numbers.
     pub fn block(&self, pages: &[u32]) -> Result<ScatterList, GpuError> {
+        assert!(pages.len().is_multiple_of(self.column_count), "each block has a number for each column");
         let mut pieces = PieceList::default();
         for numbers in pages.chunks_exact(self.column_count) {
             for run in &self.runs {

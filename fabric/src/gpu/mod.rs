@@ -78,9 +78,17 @@ impl Gpu {
     /// The call blocks the thread until the driver has started and compiled the kernel, which may take a second.
     ///
     /// # Errors
-    /// `NoDriver`, `OldDriver` and `NoDevice` if this host lacks the driver or the GPU; `OutOfMemory`; `Call` if the
-    /// driver cannot compile the kernel.
+    /// `NoDriver`, `OldDriver` and `NoDevice` if this host lacks the driver or the GPU; `OutOfMemory`; `NoKernel`.
     pub fn open(ordinal: u32, ring_bytes: usize) -> Result<Self, GpuError> {
+        Self::open_for_steps(ordinal, ring_bytes, 0)
+    }
+
+    /// As [`Gpu::open`], for an engine that saves up to `step_bytes` at once. The quarter of the ring for saves grows to that
+    /// size, because the engine's stream waits for the bus for every block that does not fit.
+    ///
+    /// # Errors
+    /// As for [`Gpu::open`].
+    pub fn open_for_steps(ordinal: u32, ring_bytes: usize, step_bytes: usize) -> Result<Self, GpuError> {
         let context = Context::open(ordinal)?;
         let _entered = context.enter()?;
         let quarter_bytes = (ring_bytes / 4).max(1).next_multiple_of(RING_PAGE_BYTES);
@@ -88,7 +96,7 @@ impl Gpu {
         let inner = GpuInner {
             remote_ring: Ring::new(&context, 2 * quarter_bytes)?,
             loads: LoadQueue::start(&context, &kernel, ordinal, quarter_bytes)?,
-            saver: Saver::start(&context, &kernel, ordinal, quarter_bytes)?,
+            saver: Saver::start(&context, &kernel, ordinal, quarter_bytes.max(step_bytes))?,
             engine_sync: Stream::new(&context)?,
             locality: Locality::of_pci_device(&context.pci_address()),
             paths: Arc::default(),
@@ -222,7 +230,8 @@ impl Gpu {
     }
 
     /// As [`Gpu::snapshot`], but reads the blocks in a stream of the engine. They have the results of the earlier work in
-    /// that stream, and later work may overwrite them. The much slower copy to the host runs beside the later work.
+    /// that stream, and later work may overwrite them. The much slower copy to the host runs beside the later work, for
+    /// the blocks that fit into the ring.
     ///
     /// # Errors
     /// As for [`Gpu::snapshot`], and `Capturing`.

@@ -3,8 +3,9 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
-/// GPUDirect is given up after this many corrupt blocks without an intact one. Single blocks may be corrupt on their node.
-const CORRUPT_BLOCKS_MAX: u32 = 8;
+/// GPUDirect is given up after this many corrupt blocks or failed connections without an intact block. A single failure may
+/// be that of a node.
+const FAILURES_MAX: u32 = 8;
 
 /// How a block reaches the ring of a GPU.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +39,7 @@ impl GpuPath {
 #[derive(Default)]
 pub struct GpuPaths {
     loaded_bytes: [AtomicU64; GpuPath::ALL.len()],
-    corrupt_direct_blocks: AtomicU32,
+    direct_failures: AtomicU32,
     direct_problem: OnceLock<String>,
 }
 
@@ -60,16 +61,16 @@ impl GpuPaths {
         }
     }
 
-    /// Records a block of `len` bytes whose checksum the kernel has computed.
+    /// Records a block of `len` bytes whose checksum the kernel has computed, or that has not arrived.
     pub(crate) fn record(&self, path: GpuPath, len: usize, is_intact: bool) {
         if is_intact {
             self.loaded_bytes[path as usize].fetch_add(len as u64, Ordering::Relaxed);
         } else if path == GpuPath::GpuDirect
             && self.loaded_bytes(path) == 0
-            && self.corrupt_direct_blocks.fetch_add(1, Ordering::Relaxed) + 1 >= CORRUPT_BLOCKS_MAX
+            && self.direct_failures.fetch_add(1, Ordering::Relaxed) + 1 >= FAILURES_MAX
         {
             self.disable_gpudirect(
-                "all blocks that the RDMA device wrote to the GPU were corrupt; turn off ACS and the translation of \
+                "no block that the RDMA device was to write to the GPU has arrived intact; turn off ACS and the translation of \
                  the IOMMU (iommu=pt) between them",
             );
         }
@@ -85,7 +86,7 @@ mod tests {
         for has_worked in [false, true] {
             let paths = GpuPaths::default();
             paths.record(GpuPath::GpuDirect, 1, has_worked);
-            (0..CORRUPT_BLOCKS_MAX).for_each(|_| paths.record(GpuPath::GpuDirect, 1, false));
+            (0..FAILURES_MAX).for_each(|_| paths.record(GpuPath::GpuDirect, 1, false));
             assert_eq!(paths.gpudirect_problem().is_none(), has_worked);
         }
     }

@@ -1,4 +1,4 @@
-//! GPU memory of this library, through which blocks pass on their way to or from an engine's pages.
+//! GPU memory of this library, through which blocks pass to or from an engine's pages.
 
 use std::sync::Arc;
 

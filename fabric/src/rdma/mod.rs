@@ -10,6 +10,7 @@ mod connect;
 mod credit;
 mod device;
 mod handshake;
+mod interfaces;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -21,5 +22,6 @@ pub(crate) use channel::RdmaChannel;
 pub use connect::RdmaListener;
 pub(crate) use connect::{ConnectionRequest, RdmaConnectError, connect, resolve};
 pub(crate) use device::RegisteredDevice;
+pub use interfaces::RdmaInterface;
 pub use source::RdmaDevices;
 pub(crate) use transfers::{ExposedMemory, RdmaTransfers};

@@ -11,7 +11,7 @@ const RDMA_VARIABLE: &str = "HEARTH_RDMA";
 pub enum RdmaDevices {
     /// No RDMA.
     Off,
-    /// The devices that the system's routes select.
+    /// The device nearest to the client's GPU in the network of the node, or else the one that the system's routes select.
     #[default]
     Auto,
     /// The devices of the network interfaces with these addresses. Each RDMA device of a node is reached from
@@ -64,7 +64,7 @@ impl RdmaDevices {
 }
 
 /// Length of the common prefix in bits.
-fn common_bits(one: IpAddr, other: IpAddr) -> u32 {
+pub(super) fn common_bits(one: IpAddr, other: IpAddr) -> u32 {
     match (one, other) {
         (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
         (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),

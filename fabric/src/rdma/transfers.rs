@@ -4,7 +4,8 @@
 //! A block counts only with the checksum of its copy from there. A node that accepts a connection exposes nothing.
 
 use std::future::Future;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use hearth_proto::frame::{BlockStatus, RemoteMemory};
 use tokio::sync::oneshot;
@@ -14,26 +15,37 @@ use super::device::RegisteredDevice;
 use crate::buffer::{BlockBuf, TransitMemory, TransitSlot};
 use crate::drivers::range_pool::RangePool;
 use crate::drivers::verbs::WithheldMemory;
-use crate::gpu::Ring;
+use crate::gpu::{GpuPath, GpuPaths, Ring};
 use crate::shm::StagingMemory;
 use crate::transport::GetItem;
 
 /// Shorter blocks in memory of the host are sent inside two or three messages, which is no more work than a transfer.
 const RDMA_TRANSFER_BYTES_MIN: usize = 16 << 10;
+/// A get that has waited this long for the ring of a GPU takes staging memory too. A slow node may hold all of the ring.
+const RING_WAIT: Duration = Duration::from_millis(20);
 
 /// Memory of the client that the node of one connection may access.
 pub(crate) struct ExposedMemory {
     device: Arc<RegisteredDevice>,
     withheld: WithheldMemory,
+    /// The paths of the GPU whose ring the node was asked to write to.
+    gpu_paths: OnceLock<Arc<GpuPaths>>,
+}
+
+impl Drop for ExposedMemory {
+    /// A NIC that cannot reach the GPU ends each connection at its first write. That counts unless any block has arrived.
+    fn drop(&mut self) {
+        self.gpu_paths.get().inspect(|paths| paths.record(GpuPath::GpuDirect, 0, false));
+    }
 }
 
 impl ExposedMemory {
     pub(crate) fn new(channel: &RdmaChannel, device: Arc<RegisteredDevice>) -> Self {
-        Self { device, withheld: channel.pair().withheld_memory() }
+        Self { device, withheld: channel.pair().withheld_memory(), gpu_paths: OnceLock::new() }
     }
 
-    /// Waits for slots for the blocks of a get, as far as they fit into their memory together. All slots are in the memory
-    /// of the first block, so that the call holds nothing while it waits.
+    /// Waits for slots for the blocks of a get, as far as they fit into their memory together. All slots are in the same
+    /// memory, so that the call holds nothing while it waits.
     pub(crate) async fn reserve(&self, items: &mut [GetItem]) {
         let ring = items.first().and_then(|item| self.ring_for(&item.buffer)).cloned();
         let staging = self.device.staging();
@@ -54,16 +66,25 @@ impl ExposedMemory {
             })
             .collect();
         let lens: Vec<usize> = buffers.iter().map(|buffer| buffer.capacity()).collect();
-        let slots: Vec<TransitMemory> = match (&ring, staging) {
-            _ if lens.is_empty() => return,
-            (Some(ring), _) => {
-                let ranges = pool.take_all(&lens).await.into_iter().flatten();
-                ranges.map(|range| TransitMemory::InRing(ring.slot(range))).collect()
+        if lens.is_empty() {
+            return;
+        }
+        let in_ring = async {
+            let ring = ring.as_ref()?;
+            let ranges = ring.pool.take_all(&lens).await?;
+            Some(ranges.into_iter().map(|range| TransitMemory::InRing(ring.slot(range))).collect())
+        };
+        let staged = async {
+            if ring.is_some() {
+                tokio::time::sleep(RING_WAIT).await;
             }
-            (None, Some(staging)) => {
-                staging.allocate_all(&lens).await.into_iter().flatten().map(TransitMemory::Staged).collect()
-            }
-            (None, None) => return,
+            Some(staging?.allocate_all(&lens).await?.into_iter().map(TransitMemory::Staged).collect())
+        };
+        let slots: Vec<TransitMemory> = tokio::select! {
+            biased;
+            Some(slots) = in_ring => slots,
+            Some(slots) = staged => slots,
+            else => return,
         };
         for (buffer, memory) in buffers.into_iter().zip(slots) {
             *buffer.transit() = Some(TransitSlot::new(memory, self.withheld.clone()));
@@ -88,7 +109,10 @@ impl ExposedMemory {
         };
         let place = match &memory {
             TransitMemory::Staged(staged) => self.device.remote_bytes(staged.as_ref()),
-            TransitMemory::InRing(slot) => self.device.remote_slot(slot),
+            TransitMemory::InRing(slot) => {
+                buffer.gpu().inspect(|gpu| drop(self.gpu_paths.set(Arc::clone(gpu.paths()))));
+                self.device.remote_slot(slot)
+            }
         }?;
         *buffer.transit() = Some(TransitSlot::new(memory, self.withheld.clone()));
         Some(place)

@@ -10,6 +10,7 @@ use crate::buffer::BlockBuf;
 use crate::transport::{GetCompletion, GetItem, PutCompletion};
 
 /// One block of a get.
+#[expect(clippy::large_enum_variant, reason = "every block begins as the large variant")]
 pub(super) enum PendingBlock {
     Awaiting(GetItem),
     /// The transport has its buffer and is receiving the payload.

@@ -31,10 +31,10 @@ unsafe impl Send for Mapping {}
 // SAFETY: shared references read the memory, or write to it under the conditions of `bytes_mut`.
 unsafe impl Sync for Mapping {}
 
-/// Verifies that a process which receives the memory can neither write to it nor shrink it.
+/// Verifies that a process which receives the memory cannot shrink it. The owner adds the seal against writes together with
+/// that one, unless its operator permits them.
 pub(crate) fn check_sealed(memory: BorrowedFd<'_>) -> io::Result<()> {
-    let wanted = SealFlags::SHRINK | SealFlags::FUTURE_WRITE;
-    if fcntl_get_seals(memory)?.contains(wanted) {
+    if fcntl_get_seals(memory)?.contains(SealFlags::SHRINK) {
         return Ok(());
     }
     Err(io::Error::new(io::ErrorKind::Unsupported, "the memory is not sealed, which needs Linux 5.1"))
@@ -99,8 +99,8 @@ impl Mapping {
         // Staging memory is pinned as a whole, so that a kernel can write to any range of it.
         let is_writable = protection.contains(ProtFlags::WRITE);
         let piece_bytes = if is_writable { len } else { EXTENT_BYTES };
-        // SAFETY: `PinnedRegion::new` needs memory that stays mapped until `clear`. Dropping the mapping calls `clear`
-        // first.
+        // SAFETY: `PinnedRegion::new` needs memory that stays mapped until its pieces are dropped. Dropping the mapping
+        // does that first.
         let pinned = unsafe { PinnedRegion::new(base, len, piece_bytes, is_writable) };
         Ok(Self { base, len, pinned })
     }
@@ -155,11 +155,20 @@ impl Mapping {
 
 impl Drop for Mapping {
     fn drop(&mut self) {
-        self.pinned.clear();
-        let mapped_len = self.len.next_multiple_of(HUGE_PAGE_BYTES);
-        // SAFETY: `munmap` needs a range without references. `map` has mapped or reserved it, and all references borrow
-        // `self`.
-        let unmapped = unsafe { munmap(self.base.as_ptr().cast(), mapped_len) };
-        debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
+        let (pieces, address) = (self.pinned.take_pieces(), self.base.as_ptr().expose_provenance());
+        let (is_long, mapped_len) = (pieces.len() > 1, self.len.next_multiple_of(HUGE_PAGE_BYTES));
+        let unmap = move || {
+            drop(pieces);
+            // SAFETY: `munmap` needs a range without references. `map` has mapped or reserved it, and all references have
+            // borrowed `self`.
+            let unmapped = unsafe { munmap(ptr::with_exposed_provenance_mut(address), mapped_len) };
+            debug_assert!(unmapped.is_ok(), "a range that was mapped can be unmapped");
+        };
+        if !is_long {
+            return unmap();
+        }
+        // Unpinning a terabyte takes long, and the last reference may belong to the thread that completes loads. If no thread
+        // starts, the memory is unpinned here and stays mapped.
+        let _started = std::thread::Builder::new().name("hearth-unpin".to_owned()).spawn(unmap);
     }
 }

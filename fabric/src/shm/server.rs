@@ -8,8 +8,8 @@ mod offer_tests;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hearth_proto::limits::{CONNECTION_LEASES_MAX, STAGING_BYTES};
@@ -62,12 +62,10 @@ impl<L: AsRef<[u8]>> ShmServer<L> {
             expiries: BTreeSet::new(),
             quota,
         };
-        let mapping = Mapping::from_client(client_memory.as_fd())?.and_then(|mapping| {
-            let limit = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
-            let share = QuotaShare::take(mapping_quota, mapping.len(), limit)?;
-            Some((mapping, share))
-        });
-        Ok(Self { client_staging: ClientStaging { memory: client_memory, mapping }, leases })
+        let mapping = Mapping::from_client(client_memory.as_fd())?;
+        let limit = MAPPED_STAGING_BYTES_MAX.max(arena.len / MAPPED_STAGING_DIVISOR);
+        let client_staging = ClientStaging::new(client_memory, mapping, Arc::clone(mapping_quota), limit);
+        Ok(Self { client_staging, leases })
     }
 }
 
@@ -75,18 +73,31 @@ impl<L: AsRef<[u8]>> ShmServer<L> {
 pub(crate) struct ClientStaging {
     memory: OwnedFd,
     /// `None` if the client could shrink the memory: a system call would then fail, but reading a mapping would end
-    /// this process. Also `None` if too much staging memory is mapped, because pages that a client never wrote would be
-    /// allocated for this process.
-    mapping: Option<(Mapping, QuotaShare)>,
+    /// this process.
+    mapping: Option<Mapping>,
+    /// The mapping is read only within a quota for all clients, because pages that a client never wrote would be allocated
+    /// for this process. The first put takes the share, so that connections for gets take none.
+    share: OnceLock<Option<QuotaShare>>,
+    quota: Arc<ByteQuota>,
+    quota_bytes: usize,
 }
 
 impl ClientStaging {
+    fn new(memory: OwnedFd, mapping: Option<Mapping>, quota: Arc<ByteQuota>, quota_bytes: usize) -> Self {
+        Self { memory, mapping, share: OnceLock::new(), quota, quota_bytes }
+    }
+
     /// Copies the bytes at `offset` into a slot, and returns their crc32 if it was computed during the copy.
     ///
     /// # Errors
     /// Any error of the system, and `UnexpectedEof` if the client has no such bytes.
     pub(crate) fn read(&self, mut offset: u64, mut target: &mut [u8]) -> io::Result<Option<u32>> {
-        if let Some((mapping, _)) = &self.mapping {
+        if let Some(mapping) = &self.mapping
+            && self
+                .share
+                .get_or_init(|| QuotaShare::take(&self.quota, mapping.len(), self.quota_bytes))
+                .is_some()
+        {
             let offset = usize::try_from(offset).map_err(io::Error::other)?;
             let bytes = mapping.bytes(offset, target.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
             return Ok(Some(copy_crc32::copy(0, target, bytes)));

@@ -65,6 +65,11 @@ impl Locality {
         Self { numa_node: number.and_then(NumaNode::new), pcie_root }
     }
 
+    #[cfg(test)]
+    pub(crate) fn on_numa_node(number: i32) -> Self {
+        Self { numa_node: NumaNode::new(number), pcie_root: None }
+    }
+
     /// Returns the system's number of the NUMA node, if it is known.
     pub(crate) fn numa_node_number(self) -> Option<u32> {
         self.numa_node.map(|node| node.0)

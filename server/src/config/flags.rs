@@ -56,7 +56,7 @@ pub(super) struct Settings {
     /// selects all RDMA devices. `off` disables it. Default: off.
     #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
     pub(super) rdma_listen: Option<String>,
-    /// Declares that only hosts which may read all blocks can reach the RDMA network. RDMA has no TLS, so a node
+    /// Declares that only hosts which may read and write the blocks of all tenants can reach the RDMA network. RDMA has no TLS, so a node
     /// with --tls-dir uses it only with this flag.
     #[arg(long, env = "HEARTH_RDMA_TRUSTED", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub(super) rdma_trusted: Option<bool>,
@@ -76,6 +76,10 @@ pub(super) struct Settings {
     /// disables it. Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
     #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
     pub(super) socket_dir: Option<PathBuf>,
+    /// Lets the clients of that socket write to the node's memory. Set it only if an engine reports that its GPU cannot pin
+    /// read-only memory. Checksums still find damaged blocks.
+    #[arg(long, env = "HEARTH_WRITABLE_ARENA", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub(super) writable_arena: Option<bool>,
     /// Address of the HTTP service: /livez, /readyz, /metrics, /version and the router API (/register, /query
     /// and others). Default: 127.0.0.1:7402.
     #[arg(long, env = "HEARTH_HTTP_LISTEN", value_name = "IP:PORT")]
@@ -210,6 +214,7 @@ impl Settings {
             resp_password_file: self.resp_password_file.or(fallback.resp_password_file),
             kv_events_listen: self.kv_events_listen.or(fallback.kv_events_listen),
             socket_dir: self.socket_dir.or(fallback.socket_dir),
+            writable_arena: self.writable_arena.or(fallback.writable_arena),
             http_listen: self.http_listen.or(fallback.http_listen),
             probe_listen: self.probe_listen.or(fallback.probe_listen),
             http_hosts: self.http_hosts.or(fallback.http_hosts),

@@ -69,6 +69,8 @@ pub struct Config {
     pub kv_events_listen: Option<SocketAddr>,
     /// Folder of the socket for clients on this host, if shared memory is enabled.
     pub socket_dir: Option<PathBuf>,
+    /// Whether the clients of the socket can write to the arena.
+    pub writable_arena: bool,
     /// Address of the HTTP service: health, metrics and the router API.
     pub http_listen: SocketAddr,
     /// Address of the listener for health probes only, if enabled.
@@ -210,6 +212,7 @@ impl Config {
             resp_listen: parse_optional_address("--resp-listen", s.resp_listen)?,
             resp_password_file: s.resp_password_file,
             kv_events_listen: parse_optional_address("--kv-events-listen", s.kv_events_listen)?,
+            writable_arena: s.writable_arena.unwrap_or(false),
             socket_dir: match s.socket_dir {
                 Some(dir) => (dir.as_os_str() != "off").then_some(dir),
                 None => default_socket_dir(),
@@ -404,6 +407,7 @@ impl Config {
         ] {
             table.insert(name.into(), i64::try_from(duration).unwrap_or(i64::MAX).into());
         }
+        table.insert("writable_arena".into(), self.writable_arena.into());
         table.insert("rdma_trusted".into(), self.rdma_trusted.into());
         table.insert("insecure".into(), self.insecure.into());
         table.to_string()

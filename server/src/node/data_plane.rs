@@ -20,8 +20,13 @@ use super::NodeError;
 use super::block_service::StoreService;
 use super::threads::ThreadPool;
 
-/// The threads of the block service: those that run anywhere, and those of each NUMA node by its number.
-pub(crate) struct DataPlane(ThreadPool, BTreeMap<u32, ThreadPool>);
+/// The threads of the block service.
+pub(crate) struct DataPlane {
+    /// Those that run on any processor.
+    threads: ThreadPool,
+    /// Those of each NUMA node, by its number.
+    by_node: BTreeMap<u32, ThreadPool>,
+}
 
 impl DataPlane {
     pub(crate) fn start() -> Result<Self, NodeError> {
@@ -35,12 +40,12 @@ impl DataPlane {
             );
             by_node.insert(numa_node, ThreadPool::start_on(&name, node).map_err(|e| failed(&e))?);
         }
-        Ok(Self(ThreadPool::start("hearth-data", None).map_err(|e| failed(&e))?, by_node))
+        Ok(Self { threads: ThreadPool::start("hearth-data", None).map_err(|e| failed(&e))?, by_node })
     }
 
     /// The runtime of each NUMA node by its number. A host with one node has none.
     pub(crate) fn numa_runtimes(&self) -> BTreeMap<u32, Handle> {
-        self.1.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
+        self.by_node.iter().map(|(number, threads)| (*number, threads.handle().clone())).collect()
     }
 
     /// Serves blocks over TCP, or TLS, until `stop` is cancelled. The future ends when all
@@ -52,7 +57,7 @@ impl DataPlane {
         blocks: Arc<StoreService>,
         stop: CancellationToken,
     ) -> Result<impl Future<Output = Result<(), JoinError>> + use<>, NodeError> {
-        let runtime = self.0.handle();
+        let runtime = self.threads.handle();
         let listener = self.adopt(listener)?;
         Ok(match tls {
             Some(tls) => {
@@ -67,7 +72,7 @@ impl DataPlane {
     /// its connections.
     pub(crate) fn adopt(&self, listener: TcpListener) -> Result<TcpListener, NodeError> {
         let listener = listener.into_std().map_err(|e| failed(&e))?;
-        let _runtime = self.0.handle().enter();
+        let _runtime = self.threads.handle().enter();
         TcpListener::from_std(listener).map_err(|e| failed(&e))
     }
 
@@ -80,7 +85,7 @@ impl DataPlane {
         blocks: Arc<StoreService>,
         stop: CancellationToken,
     ) -> io::Result<impl Future<Output = Result<(), JoinError>> + use<>> {
-        let runtime = self.0.handle();
+        let runtime = self.threads.handle();
         let (file, listener) = SocketFile::bind(dir, data_address)?;
         let _runtime = runtime.enter();
         let listener = UnixListener::from_std(listener)?;
@@ -100,7 +105,7 @@ impl DataPlane {
         address: SocketAddr,
     ) -> Result<(), VerbsError> {
         // The listener must be registered with the runtime that serves its connections.
-        let _runtime = self.0.handle().enter();
+        let _runtime = self.threads.handle().enter();
         match listener {
             Some(listener) => listener.add(address),
             None => RdmaListener::bind(address).map(|new| *listener = Some(new)),
@@ -119,16 +124,16 @@ impl DataPlane {
 
     /// Runs other work that transfers blocks.
     pub(crate) fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) -> JoinHandle<()> {
-        self.0.handle().spawn(work)
+        self.threads.handle().spawn(work)
     }
 
     pub(crate) fn handle(&self) -> &Handle {
-        self.0.handle()
+        self.threads.handle()
     }
 
     pub(crate) async fn stop(&mut self) {
-        self.0.stop().await;
-        for threads in self.1.values_mut() {
+        self.threads.stop().await;
+        for threads in self.by_node.values_mut() {
             threads.stop().await;
         }
     }

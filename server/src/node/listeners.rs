@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
-use hearth_fabric::{RdmaDevices, RdmaListener, TransferMemory, VerbsError};
+use hearth_fabric::{RdmaDevices, RdmaInterface, RdmaListener, TransferMemory, VerbsError};
 use tokio::net::TcpListener;
 
 use super::data_plane::DataPlane;
@@ -49,26 +49,30 @@ impl BlockListeners {
         let register = move || {
             let (memory, mut devices) = (TransferMemory::of_arena(arena.clone()), Vec::new());
             for address in advertised.split(',').flat_map(ToSocketAddrs::to_socket_addrs).flatten() {
-                match listener
-                    .register_arena(address, arena.clone())
-                    .and_then(|()| memory.register_rdma(address))
-                {
-                    Ok(()) => devices.push(address.ip()),
+                match listener.register_arena(address, arena.clone()) {
+                    Ok(()) => devices.push(address),
                     Err(error @ VerbsError::Registration { .. }) => {
                         tracing::warn!(%error, %address, "blocks use TCP instead of RDMA");
                         return None;
                     }
-                    // With a wildcard, the advertised address need not belong to a device of this host.
-                    Err(error) => tracing::debug!(%error, %address, "no RDMA device has this address"),
+                    Err(error) => {
+                        tracing::warn!(%error, %address, "no RDMA device has this advertised address");
+                    }
                 }
             }
-            let devices =
-                if devices.is_empty() { RdmaDevices::Auto } else { RdmaDevices::Addresses(devices) };
-            Some((listener, advertised, OwnRails { memory, devices }))
+            if let Err(error) = devices.iter().try_for_each(|address| memory.register_rdma(*address)) {
+                tracing::warn!(%error, "copies to other nodes use TCP instead of RDMA");
+                return Some((listener, advertised, None));
+            }
+            let devices = match devices.is_empty() {
+                true => RdmaDevices::Auto,
+                false => RdmaDevices::Addresses(devices.iter().map(SocketAddr::ip).collect()),
+            };
+            Some((listener, advertised, Some(OwnRails { memory, devices })))
         };
         let (listener, advertised, own_rails) = data_plane.handle().spawn_blocking(register).await.ok()??;
         (self.rdma, addresses.rdma) = (Some(listener), Some(advertised));
-        Some(own_rails)
+        own_rails
     }
 }
 
@@ -137,7 +141,8 @@ impl Listeners {
         Ok(NodeAddresses {
             control: advertised_address(config, endpoints.control).await?,
             rdma: self.blocks.rdma.as_ref().map(|rdma| {
-                let addresses = rdma.addresses().map(|address| advertised_rdma_address(address, &data));
+                let own: Vec<_> = RdmaInterface::all().iter().map(|interface| interface.address).collect();
+                let addresses = rdma.addresses().map(|address| advertised_rdma_address(address, &own, &data));
                 addresses.collect::<Vec<_>>().join(",")
             }),
             data,
@@ -154,7 +159,7 @@ fn bind_rdma(data_plane: &DataPlane, config: &Config) -> Option<RdmaListener> {
     if config.is_rdma_untrusted() {
         tracing::warn!(
             "--rdma-listen is ignored, because RDMA has no TLS: blocks use TLS instead. Set --rdma-trusted if only \
-             hosts that may read all blocks can reach the RDMA network"
+             hosts that may read and write the blocks of all tenants can reach the RDMA network"
         );
         return None;
     }
@@ -208,11 +213,16 @@ fn source_address(target: SocketAddr) -> Option<IpAddr> {
     Some(socket.local_addr().ok()?.ip()).filter(|own| !own.is_unspecified())
 }
 
-/// Returns the advertised address of an RDMA listener. A wildcard listener is advertised with the host of
-/// the block service.
-fn advertised_rdma_address(address: SocketAddr, data_address: &str) -> String {
+/// Returns the advertised address of an RDMA listener. A wildcard listener is advertised with the addresses
+/// of all RDMA devices in `own`, and without any with the host of the block service.
+fn advertised_rdma_address(address: SocketAddr, own: &[IpAddr], data_address: &str) -> String {
     if !address.ip().is_unspecified() {
         return address.to_string();
+    }
+    let own = own.iter().filter(|ip| ip.is_ipv4() == address.is_ipv4());
+    let own: Vec<_> = own.map(|ip| SocketAddr::new(*ip, address.port()).to_string()).collect();
+    if !own.is_empty() {
+        return own.join(",");
     }
     let host = data_address.rsplit_once(':').map_or(data_address, |(host, _)| host);
     format!("{host}:{}", address.port())
@@ -225,7 +235,12 @@ mod tests {
     #[test]
     fn wildcard_rdma_address_is_advertised_with_the_nodes_host() {
         let address =
-            |listens: &str, data| advertised_rdma_address(listens.parse().expect("an address"), data);
+            |listens: &str, data| advertised_rdma_address(listens.parse().expect("an address"), &[], data);
+        let own = [[10, 8, 0, 2], [10, 9, 0, 2]].map(IpAddr::from);
+        assert_eq!(
+            advertised_rdma_address(([0; 4], 7403).into(), &own, "node-2:7401"),
+            "10.8.0.2:7403,10.9.0.2:7403"
+        );
         assert_eq!(address("10.8.0.2:7403", "node-2:7401"), "10.8.0.2:7403");
         assert_eq!(address("0.0.0.0:7403", "node-2:7401"), "node-2:7403");
         assert_eq!(address("[::]:7403", "[fd00::2]:7401"), "[fd00::2]:7403");

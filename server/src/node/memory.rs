@@ -88,9 +88,25 @@ impl MemoryPlan {
     }
 
     /// Checks that the machine has this memory. Logs a warning if it exists but is not free now.
-    pub(crate) fn check(&self) -> Result<(), MemoryShortage> {
-        let system = SystemMemory::read(std::process::id());
+    ///
+    /// After a restart, the former arena exists until all engines have unpinned it. The node waits for that, because the
+    /// host may lack the memory for both.
+    pub(crate) async fn check(&self) -> Result<(), MemoryShortage> {
+        const WAIT_SECONDS_MAX: u32 = 120;
+        let mut system = SystemMemory::read(std::process::id());
         let needed = self.needed_bytes(&system)?;
+        for waited_s in 0..WAIT_SECONDS_MAX {
+            if system.free_bytes >= needed || system.shared_bytes < self.arena_bytes / 2 {
+                break;
+            }
+            if waited_s == 0 {
+                tracing::warn!(
+                    "the node waits up to {WAIT_SECONDS_MAX} s for engines to release its former memory"
+                );
+            }
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+            system = SystemMemory::read(std::process::id());
+        }
         if system.free_bytes < needed {
             tracing::warn!(
                 needed_mib = needed >> 20,
@@ -129,6 +145,8 @@ pub struct SystemMemory {
     pub free_bytes: u64,
     /// Memory in reserved huge pages.
     pub reserved_bytes: u64,
+    /// Shared memory of all processes, which includes arenas.
+    pub shared_bytes: u64,
 }
 
 impl SystemMemory {
@@ -151,6 +169,7 @@ impl SystemMemory {
             limit_bytes: kib("MemTotal").min(limit.unwrap_or(u64::MAX)),
             free_bytes: kib("MemAvailable"),
             reserved_bytes: number("Hugetlb").map_or(0, |kib| kib << 10),
+            shared_bytes: number("Shmem").map_or(0, |kib| kib << 10),
         }
     }
 }
@@ -194,13 +213,15 @@ mod tests {
     #[test]
     fn system_and_container_limits_bound_the_memory() {
         let gib = |limit: u64, free: u64| SystemMemory {
+            shared_bytes: 0,
             limit_bytes: limit << 30,
             free_bytes: free << 30,
             reserved_bytes: 1 << 30,
         };
         assert_eq!(SystemMemory::parse(MEMINFO, None), gib(24, 8));
         assert_eq!(SystemMemory::parse(MEMINFO, Some(1 << 30)), gib(1, 8));
-        let unknown = SystemMemory { limit_bytes: u64::MAX, free_bytes: u64::MAX, reserved_bytes: 0 };
+        let unknown =
+            SystemMemory { limit_bytes: u64::MAX, free_bytes: u64::MAX, reserved_bytes: 0, shared_bytes: 0 };
         assert_eq!(SystemMemory::parse("", None), unknown);
     }
 

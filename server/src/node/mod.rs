@@ -571,7 +571,7 @@ fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError 
 }
 
 async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeError> {
-    MemoryPlan::of(config).check()?;
+    MemoryPlan::of(config).check().await?;
     let nvme = (config.nvme_capacity_bytes > 0).then(|| NvmeConfig {
         data_key: data_dir.data_key().cloned(),
         ..config.disk.to_nvme_config(data_dir.path("blocks"), config.nvme_capacity_bytes)
@@ -579,6 +579,7 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
     let store_config = StoreConfig {
         nvme,
         numa_nodes: NumaNode::detect(),
+        is_arena_writable: config.writable_arena,
         ..StoreConfig::in_memory(config.host_capacity_bytes)
     };
     let opening = tokio::task::spawn_blocking(move || Store::open(store_config)).await;

@@ -155,12 +155,11 @@ impl BlockPeer {
                     self.rails().connections.push((address.to_owned(), connection));
                 }
                 other => {
-                    tracing::debug!(node = %self.node, address, error = ?other.err(), "copies do not use this RDMA device")
+                    tracing::debug!(node = %self.node, address, error = ?other.err(), "copies do not use this RDMA device");
                 }
             }
         };
-        let connecting: Vec<_> =
-            node.rdma_address.split(',').filter(is_missing).map(|address| connect(address)).collect();
+        let connecting: Vec<_> = node.rdma_address.split(',').filter(is_missing).map(&connect).collect();
         futures::future::join_all(connecting).await;
         self.rails().connect_at = Some(Instant::now() + RAIL_PAUSE);
     }

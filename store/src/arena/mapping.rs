@@ -30,8 +30,19 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Maps `len_bytes` of zeroed memory, in reserved huge pages if the system has enough.
-    pub(super) fn new(len_bytes: usize) -> io::Result<Self> {
+    /// Maps `len_bytes` of zeroed memory, in reserved huge pages if the system has enough. Other processes with the
+    /// descriptor cannot truncate it, and can write to it only if `is_writable` is true.
+    pub(super) fn new(len_bytes: usize, is_writable: bool) -> io::Result<Self> {
+        let mapping = Self::map_huge(len_bytes)?;
+        let mut seals = SealFlags::SHRINK | SealFlags::GROW;
+        seals.set(SealFlags::FUTURE_WRITE, !is_writable);
+        if let Err(error) = fcntl_add_seals(&mapping.memfd, seals) {
+            tracing::debug!(%error, "the kernel does not seal the arena");
+        }
+        Ok(mapping)
+    }
+
+    fn map_huge(len_bytes: usize) -> io::Result<Self> {
         let huge_bytes = len_bytes.next_multiple_of(HUGE_PAGE_BYTES);
         match Self::map(len_bytes, huge_bytes, libc::MFD_HUGETLB | libc::MFD_HUGE_2MB) {
             Ok(mapping) => Ok(mapping),
@@ -74,11 +85,6 @@ impl Mapping {
         }
         let base = Self::map_aligned(&memfd, mapped_bytes)?;
         let is_hugetlb = flags & libc::MFD_HUGETLB != 0;
-        // These seals prevent other processes with the descriptor from writing to the arena or truncating it.
-        let seals = SealFlags::SHRINK | SealFlags::GROW | SealFlags::FUTURE_WRITE;
-        if let Err(error) = fcntl_add_seals(&memfd, seals) {
-            tracing::debug!(%error, "the kernel does not seal the arena");
-        }
         Ok(Self { base, len_bytes, mapped_bytes, is_hugetlb, memfd })
     }
 

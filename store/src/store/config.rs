@@ -15,9 +15,9 @@ use crate::nvme::format::codec::Compression;
 const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of slabs of one store.
 const SLABS_MAX: usize = 64;
-/// Maximum bytes of preallocated slots, shared by the record sizes in use. A store reads all of them when it
-/// opens.
-const PREALLOCATED_BYTES_MAX: u64 = 128 << 20;
+/// Default bytes of preallocated slots for one slab, shared by the record sizes in use. A store reads all of them
+/// when it opens.
+const PREALLOCATED_BYTES_DEFAULT: u64 = 128 << 20;
 /// Typical size of a block, to estimate how many blocks a store will hold.
 const TYPICAL_BLOCK_BYTES: u64 = 256 << 10;
 
@@ -34,6 +34,8 @@ pub struct StoreConfig {
     /// The NUMA nodes among which the arena is divided, usually from [`NumaNode::detect`]. The threads of a slab run on the
     /// node of its device. If empty, the system places memory and threads.
     pub numa_nodes: Vec<NumaNode>,
+    /// Whether processes with the descriptor of the arena can write to it. Some GPUs cannot pin read-only memory.
+    pub is_arena_writable: bool,
 }
 
 /// Configuration of the NVMe tier.
@@ -85,7 +87,7 @@ impl NvmeConfig {
             slabs,
             driver: DiskDriver::default(),
             compression: Compression::default(),
-            preallocated_bytes: PREALLOCATED_BYTES_MAX,
+            preallocated_bytes: PREALLOCATED_BYTES_DEFAULT,
             reuse_failed_extents: false,
             data_key: None,
         }
@@ -95,7 +97,13 @@ impl NvmeConfig {
 impl StoreConfig {
     /// An arena of `arena_bytes` without an NVMe tier, with extents of the default size.
     pub fn in_memory(arena_bytes: u64) -> Self {
-        Self { arena_bytes, nvme: None, extent_bytes: EXTENT_BYTES, numa_nodes: Vec::new() }
+        Self {
+            arena_bytes,
+            nvme: None,
+            extent_bytes: EXTENT_BYTES,
+            numa_nodes: Vec::new(),
+            is_arena_writable: false,
+        }
     }
 
     /// The largest payload in bytes that this store accepts.

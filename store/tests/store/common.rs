@@ -45,6 +45,7 @@ pub(crate) fn config(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) 
         nvme: dir.map(nvme),
         extent_bytes: EXTENT_BYTES,
         numa_nodes: Vec::new(),
+        is_arena_writable: false,
     }
 }
 

@@ -102,6 +102,7 @@ mod tests {
         let facts = |limit_gib: u64, free_gib: u64, huge_gib: u64, mode: &str, kernel| MemoryFacts {
             is_running: false,
             system: SystemMemory {
+                shared_bytes: 0,
                 limit_bytes: limit_gib << 30,
                 free_bytes: free_gib << 30,
                 reserved_bytes: huge_gib << 30,

@@ -127,7 +127,7 @@ impl Examination {
         let rdma = self.probe_node("rdma", config, RdmaFacts::read).await;
         self.findings.extend(rdma.iter().map(RdmaFacts::finding));
         if config.is_rdma_untrusted() {
-            let fix = "set --rdma-trusted if only hosts that may read all blocks can reach the RDMA network";
+            let fix = "set --rdma-trusted if only hosts that may read and write the blocks of all tenants can reach the RDMA network";
             self.findings.push(Finding::warning(
                 "rdma",
                 "RDMA has no TLS, so this node does not use it",

@@ -249,7 +249,12 @@ mod tests {
             let node = Config::resolve(Flags::parse_from(words)).unwrap();
             let router_bytes = node.router_memory_bytes as u64;
             let plan = MemoryPlan::of(&node);
-            let host = SystemMemory { limit_bytes: sizing.memory_bytes, free_bytes: 0, reserved_bytes: 0 };
+            let host = SystemMemory {
+                limit_bytes: sizing.memory_bytes,
+                free_bytes: 0,
+                reserved_bytes: 0,
+                shared_bytes: 0,
+            };
             assert!(plan.needed_bytes(&host).is_ok(), "{workload}: {sizing:?}");
             let least = node.host_capacity_bytes + router_bytes + sizing.directory_bytes;
             assert!(sizing.memory_bytes > least, "{workload}: {sizing:?}");

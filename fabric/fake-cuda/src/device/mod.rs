@@ -1,5 +1,6 @@
 //! State of the fake devices: contexts, memory, and the execution of operations.
 
+mod native;
 mod program;
 mod streams;
 
@@ -10,7 +11,7 @@ use std::os::fd::OwnedFd;
 use std::ptr;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 
-use crate::{DriverFault, KernelWork};
+use crate::{DriverFault, KernelWork, NATIVE_KERNEL};
 pub(crate) use program::Program;
 pub(crate) use streams::Clock;
 use streams::{Accesses, Streams};
@@ -216,6 +217,11 @@ impl Driver {
                 faulted = Some(device);
                 Accesses::default()
             }
+            OperationKind::Run { parameters, .. } if faults.contains(NATIVE_KERNEL) => {
+                // SAFETY: `move_block` needs valid parameters. The tests verify them with the interpreter.
+                unsafe { native::move_block(&parameters) };
+                Accesses::default()
+            }
             OperationKind::Run { program, groups, threads, parameters } => {
                 let (work, accesses) =
                     program.run(groups, threads, &parameters, memories, device, is_misplacing);
@@ -286,7 +292,7 @@ impl Memories {
         };
         match memory.kind {
             MemoryKind::Registered { is_writable } => {
-                assert!(is_writable || !is_write, "the memory is read-only")
+                assert!(is_writable || !is_write, "the memory is read-only");
             }
             _ => assert_eq!(memory.device, device, "a device accesses the memory of another one"),
         }

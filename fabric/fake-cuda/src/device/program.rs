@@ -102,7 +102,7 @@ impl Program {
                         len.trim_end_matches(']').parse::<usize>().expect("a length").next_multiple_of(16);
                 }
                 statement if !statement.is_empty() && !statement.starts_with(".reg") => {
-                    statements.push(statement)
+                    statements.push(statement);
                 }
                 _ => {}
             }
@@ -185,7 +185,7 @@ impl Program {
             let value = |index: usize| registers[usize::from(operands[index])];
             match *opcode {
                 Opcode::Compute(function) => {
-                    registers[usize::from(operands[0])] = function(value(1), value(2), value(3))
+                    registers[usize::from(operands[0])] = function(value(1), value(2), value(3));
                 }
                 Opcode::Load(transfer) => {
                     *if transfer.is_shared { &mut work.shared_loads } else { &mut work.global_loads } += 1;

@@ -14,6 +14,7 @@ use crate::drivers::verbs::{VerbsError, close_removed_devices};
 use crate::gpu::Gpu;
 use crate::rdma::RegisteredDevice;
 use crate::shm::{ArenaMappings, Mapping, StagingBuf, StagingMemory};
+use crate::topology::Locality;
 
 /// How long a pinned arena stays mapped after this end has closed its connection. A client replaces a connection after a
 /// timeout, and pinning a terabyte again would take minutes.
@@ -189,6 +190,11 @@ impl TransferMemory {
         !lock(&self.0.gpus).is_empty()
     }
 
+    /// Returns the location of the first GPU that was attached.
+    pub(crate) fn gpu_locality(&self) -> Option<Locality> {
+        lock(&self.0.gpus).first().map(Gpu::locality)
+    }
+
     /// Maps the arena of a node on this host.
     pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         let mapping = self.0.arenas.map(arena)?;
@@ -198,15 +204,19 @@ impl TransferMemory {
         Ok(mapping)
     }
 
-    /// Takes the arena of a connection that has ended. A thread drops it if it is pinned, because unpinning takes long.
+    /// Takes the arena of a connection that has ended. If it is pinned, a thread keeps it for the next connection.
     pub(super) fn release_arena(&self, arena: Arc<Mapping>, may_reconnect: bool) {
-        if !self.has_gpu() {
+        if !self.has_gpu() || !may_reconnect {
             return;
         }
-        let (pinning, linger) = (Arc::clone(&self.0.pinning), ARENA_LINGER * u32::from(may_reconnect));
+        let pinning = Arc::clone(&self.0.pinning);
         // A thread that does not start drops the arena here.
-        let _started = thread::Builder::new().name("hearth-unpin".to_owned()).spawn(move || {
-            drop(pinning.changed.wait_timeout_while(lock(&pinning.state), linger, |state| !state.is_closed));
+        let _started = thread::Builder::new().name("hearth-linger".to_owned()).spawn(move || {
+            drop(
+                pinning
+                    .changed
+                    .wait_timeout_while(lock(&pinning.state), ARENA_LINGER, |state| !state.is_closed),
+            );
             drop(arena);
         });
     }
@@ -215,9 +225,12 @@ impl TransferMemory {
         let (running, context) = (RunningPinner::new(&self.0.pinning), Arc::clone(context));
         // Without the thread, blocks are copied through memory of the driver.
         let _started = thread::Builder::new().name("hearth-pin".to_owned()).spawn(move || {
-            let pin_next = || arena.upgrade().map_or(Ok(false), |arena| arena.pinned().pin_next(&context));
-            if let Some(Err(error)) = std::iter::repeat_with(pin_next).find(|pinned| *pinned != Ok(true)) {
-                running.0.fail(error);
+            while let Some(arena) = arena.upgrade() {
+                match arena.pinned().pin_next(&context) {
+                    Ok(true) => {}
+                    Ok(false) => return,
+                    Err(error) => return running.0.fail(error),
+                }
             }
         });
     }
@@ -250,7 +263,7 @@ impl Drop for SharedMemory {
 impl PinningProgress {
     fn fail(&self, error: GpuError) {
         lock(&self.state).error.get_or_insert_with(|| {
-            tracing::warn!(%error, "gpu: memory is not pinned, so a CPU copies each block; raise `ulimit -l`");
+            tracing::warn!(%error, "gpu: memory is not pinned, so a CPU copies each block");
             error
         });
     }

@@ -18,8 +18,8 @@ use crate::connection::{
 };
 use crate::drivers::verbs::{Access, CmId, ProtectionDomain, VerbsError};
 use crate::rdma::{
-    ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaListener, RdmaTransfers, connect,
-    resolve,
+    ConnectionRequest, ExposedMemory, RdmaChannel, RdmaConnectError, RdmaInterface, RdmaListener,
+    RdmaTransfers, connect, resolve,
 };
 use crate::service::{BlockService, Caller};
 use crate::shm::Arena;
@@ -126,7 +126,13 @@ impl Connection {
         let connecting = async {
             let address = tokio::net::lookup_host(addr).await?.next();
             let address = address.ok_or_else(|| io::Error::from(io::ErrorKind::NotFound))?;
-            let source = from.map(|ip| (ip, 0).into());
+            let near_gpu = || {
+                options
+                    .memory
+                    .gpu_locality()
+                    .and_then(|gpu| RdmaInterface::nearest_to(&RdmaInterface::all(), gpu, address.ip()))
+            };
+            let source = from.or_else(near_gpu).map(|ip| (ip, 0).into());
             let id = resolve(address, source).await?;
             let (memory, local) = (options.memory.clone(), id.local_address().unwrap_or(address));
             let device = tokio::task::spawn_blocking(move || memory.device_at(local)).await;

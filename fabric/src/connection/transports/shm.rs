@@ -112,7 +112,13 @@ impl Connection {
     ) -> Result<Self, ConnectError> {
         let connecting = async {
             let stream = UnixStream::connect(socket).await?;
-            handshake::send(&stream, options.memory.staging()?.memfd(), NumaNode::current_number()).await?;
+            let near_gpu = options.memory.gpu_locality().and_then(Locality::numa_node_number);
+            handshake::send(
+                &stream,
+                options.memory.staging()?.memfd(),
+                near_gpu.or_else(NumaNode::current_number),
+            )
+            .await?;
             let shm = ShmClient::new(options.memory.map_arena(&handshake::receive(&stream).await?.0)?);
             let (input, output) = stream.into_split();
             let tasks = TaskTracker::new();

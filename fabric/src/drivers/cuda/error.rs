@@ -17,6 +17,25 @@ pub enum GpuError {
         /// A thousand times the major version, plus ten times the minor version.
         version: i32,
     },
+    /// The driver has refused to pin memory of the host.
+    #[error(
+        "the driver does not pin memory ({code}): raise `ulimit -l`, or the memory limit of the container"
+    )]
+    NoPins {
+        /// The driver's error code.
+        code: String,
+    },
+    /// The GPU can pin only writable memory, and the arena of the node is read-only for clients.
+    #[error("this GPU cannot pin read-only memory: start hearthd with --writable-arena")]
+    NoReadOnlyPins,
+    /// The driver cannot compile the kernel for this GPU.
+    #[error(
+        "the driver cannot compile the kernel ({code}): it needs a GPU with compute capability 7.5 or higher"
+    )]
+    NoKernel {
+        /// The driver's error code.
+        code: String,
+    },
     /// This process was forked from the one that opened the GPU.
     #[error("a forked process cannot use the GPU of its parent: start it with `spawn` instead")]
     Forked,
@@ -86,7 +105,7 @@ pub enum GpuError {
     )]
     Capturing,
     /// The limit of waiting blocks is reached, or the memory that they pass through is in use.
-    #[error("too many blocks wait for the GPU: retry later")]
+    #[error("no memory is free for a block in flight to or from the GPU: retry later")]
     Busy,
     /// Any other error of a driver function.
     #[error("{call} failed: {code}")]
@@ -118,6 +137,9 @@ impl Classified for GpuError {
             | Self::PieceCount { .. } => ErrorKind::FixRequest,
             Self::NoDmabuf { .. } => ErrorKind::Reroute,
             Self::NoDriver
+            | Self::NoPins { .. }
+            | Self::NoReadOnlyPins
+            | Self::NoKernel { .. }
             | Self::OldDriver { .. }
             | Self::Forked
             | Self::NoDevice { .. }

@@ -70,7 +70,10 @@ impl Kernel {
         // SAFETY: `cuModuleLoadData` needs a text that ends with a zero, which `PROGRAM` does, and writes a pointer to
         // `module`.
         let answer = unsafe { sys::cuModuleLoadData(&raw mut module, PROGRAM.as_ptr().cast()) };
-        check("cuModuleLoadData", answer)?;
+        check("cuModuleLoadData", answer).map_err(|error| match error {
+            GpuError::Call { code, .. } => GpuError::NoKernel { code },
+            other => other,
+        })?;
         let mut kernel = Self { module, function: ptr::null_mut(), tables };
         // SAFETY: `cuModuleGetFunction` needs a loaded module and a name that ends with a zero. Both are given, and it
         // writes a pointer.

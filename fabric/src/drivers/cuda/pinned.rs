@@ -5,6 +5,7 @@ use std::ptr::{self, NonNull};
 use std::sync::{Arc, OnceLock};
 
 use cudarc::driver::sys;
+use rustix::mm::{MprotectFlags, mprotect};
 
 use super::check;
 use super::context::Context;
@@ -30,15 +31,15 @@ impl PinnedRegion {
     /// Describes memory, without pinning it yet.
     ///
     /// # Safety
-    /// The memory stays mapped until [`PinnedRegion::clear`], and it is writable if `is_writable` is true.
+    /// The memory stays mapped until the result of [`PinnedRegion::take_pieces`] is dropped, and it is writable if `is_writable` is true.
     pub(crate) unsafe fn new(start: NonNull<u8>, len: usize, piece_bytes: usize, is_writable: bool) -> Self {
         let pieces = (0..len.div_ceil(piece_bytes)).map(|_| OnceLock::new()).collect();
         Self { start, len, piece_bytes, is_writable, pieces }
     }
 
-    /// Unpins everything, before the memory is unmapped.
-    pub(crate) fn clear(&mut self) {
-        self.pieces.clear();
+    /// Returns the pinned pieces, which are unpinned when they are dropped.
+    pub(crate) fn take_pieces(&mut self) -> Vec<impl Send + use<>> {
+        self.pieces.drain(..).filter_map(|piece| piece.into_inner()?.ok()).collect::<Vec<PinnedPages>>()
     }
 
     /// Pins the next piece, and returns whether there was one.
@@ -54,7 +55,7 @@ impl PinnedRegion {
             let first = unsafe { self.start.add(start) };
             let memory = NonNull::slice_from_raw_parts(first, self.piece_bytes.min(self.len - start));
             // SAFETY: `PinnedPages::new` needs memory that stays mapped. The range is part of the region, and is
-            // unpinned by `clear` before it is unmapped.
+            // unpinned before it is unmapped.
             unsafe { PinnedPages::new(context, memory, self.is_writable) }
         });
         pinned.as_ref().map(|_| true).map_err(GpuError::clone)
@@ -139,15 +140,28 @@ impl PinnedPages {
         let _entered = context.enter()?;
         // Portable: the pages are pinned for every GPU that this process uses.
         let mut flags = sys::CU_MEMHOSTREGISTER_PORTABLE | sys::CU_MEMHOSTREGISTER_DEVICEMAP;
-        if !is_writable {
+        let address = memory.cast::<u8>();
+        // SAFETY: `mprotect` needs mapped memory whose users keep their access. This process only reads it.
+        let protect = |access| unsafe { mprotect(address.as_ptr().cast(), memory.len(), access) };
+        let read_only = sys::CUdevice_attribute::CU_DEVICE_ATTRIBUTE_READ_ONLY_HOST_REGISTER_SUPPORTED;
+        let needs_write_access = !is_writable && context.attribute(read_only) == 0;
+        if needs_write_access {
+            protect(MprotectFlags::READ | MprotectFlags::WRITE).map_err(|_| GpuError::NoReadOnlyPins)?;
+        } else if !is_writable {
             flags |= sys::CU_MEMHOSTREGISTER_READ_ONLY;
         }
-        let address = memory.cast::<u8>();
         count_registration();
         // SAFETY: `cuMemHostRegister` needs mapped memory that is not registered yet. The caller keeps it mapped, and
         // its only `PinnedRegion` registers each piece once.
         let answer = unsafe { sys::cuMemHostRegister_v2(address.as_ptr().cast(), memory.len(), flags) };
-        check("cuMemHostRegister", answer)?;
+        if needs_write_access {
+            // The pages stay pinned. A stray write of the engine would only be found by the checksums.
+            let _stays_writable = protect(MprotectFlags::READ);
+        }
+        check("cuMemHostRegister", answer).map_err(|error| match error {
+            GpuError::Call { code, .. } => GpuError::NoPins { code },
+            other => other,
+        })?;
         Ok(Self { context: Arc::clone(context), address })
     }
 }

@@ -27,13 +27,15 @@ unsafe impl Send for Stream {}
 unsafe impl Sync for Stream {}
 
 impl Stream {
-    /// Creates a stream with the default priority, which is the lowest.
+    /// Creates a stream with the highest priority. Its kernels are short, and would otherwise each wait for one of the engine.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, GpuError> {
         let mut raw = ptr::null_mut();
         // The stream does not wait for the engine's work in the default stream.
         let flags = sys::CUstream_flags::CU_STREAM_NON_BLOCKING as u32;
-        // SAFETY: `cuStreamCreate` refuses a thread without a context, and writes the stream.
-        check("cuStreamCreate", unsafe { sys::cuStreamCreate(&raw mut raw, flags) })?;
+        // SAFETY: `cuStreamCreateWithPriority` refuses a thread without a context, limits the priority to the device's range,
+        // and writes the stream.
+        let answer = unsafe { sys::cuStreamCreateWithPriority(&raw mut raw, flags, -100) };
+        check("cuStreamCreateWithPriority", answer)?;
         Ok(Self { context: Arc::clone(context), raw, is_own: true })
     }
 

@@ -12,11 +12,9 @@ fn bytes_from_sealed_memory_are_checksummed_while_copied() {
     block.as_mut().iter_mut().enumerate().for_each(|(n, byte)| *byte = n as u8);
     let offset = allocator.offset_of(block.as_ref()).expect("the block is in the staging memory") as u64;
     let mapping = Mapping::from_client(memory.as_fd()).expect("it is memory");
-    let share = QuotaShare::take(&Arc::default(), 1, 1).expect("the quota is unused");
-    let mapping = mapping.map(|mapping| (mapping, share));
     assert!(mapping.is_some());
     let mut target = vec![0; 100_000];
-    let client_staging = ClientStaging { memory, mapping };
+    let client_staging = ClientStaging::new(memory, mapping, Arc::default(), STAGING_BYTES);
     assert_eq!(
         client_staging.read(offset, &mut target).expect("it is there"),
         Some(crc32fast::hash(&target))
@@ -33,7 +31,7 @@ fn unsealed_memory_is_read_by_the_kernel_and_files_are_refused() {
     let memory = rustix::fs::memfd_create("test", rustix::fs::MemfdFlags::CLOEXEC).expect("there is memory");
     rustix::io::pwrite(&memory, b"block", 0).expect("it is written");
     assert!(Mapping::from_client(memory.as_fd()).expect("it is memory").is_none());
-    let client_staging = ClientStaging { memory, mapping: None };
+    let client_staging = ClientStaging::new(memory, None, Arc::default(), STAGING_BYTES);
     let mut target = [0; 5];
     assert_eq!(client_staging.read(0, &mut target).expect("it is there"), None);
     assert_eq!(&target, b"block");

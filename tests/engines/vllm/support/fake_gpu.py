@@ -27,7 +27,7 @@ class FakeGpu:
         self._library, self._driver = ctypes.CDLL(LIBRARY), Driver(LIBRARY)
         self.inject("Reset")
         patch.setattr(transport, "is_nvidia", lambda _: True)
-        patch.setattr(pages, "current_cuda_stream", lambda _: 0)
+        patch.setattr(pages.CachePages, "current_stream", lambda _: 0)
         patch.setattr(pages, "GpuCache", self._adopt)
         patch.setattr(self_test, "CHILD_COMMAND", [sys.executable, __file__])
 

@@ -34,7 +34,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
-from hearth.engine import segments
+from hearth.engine import compatibility, segments
 from hearth.engine.device import self_test
 from hearth.vllm import HearthConnector, layout
 from hearth.vllm.connector.replicas import count_replicas
@@ -284,6 +284,8 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
 @pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
 def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, model: str):
     """An engine on the portable path loads what the transport has saved."""
+    # The scheduler copies its notices in this process.
+    monkeypatch.setattr(compatibility, "_check", lambda *_: None)
     portable, fake_gpu, to_host = engine(model), FakeGpu(monkeypatch), DirectStream.to_host
     monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
     monkeypatch.setattr(DirectStream, "to_host", lambda *given: to_host(*given) or fake_gpu.finish_step())

@@ -11,6 +11,8 @@ be loaded with `"kv_connector_module_path": "hearth.vllm"`, and its `secondary_t
 `Settings` documents the keys of `kv_connector_extra_config` and of the tier.
 """
 
+from collections.abc import Callable
+from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
@@ -37,11 +39,18 @@ def install_plugin() -> None:
         # vLLM may load its plugins several times.
         return
 
+    def measure_after(wait: Callable[[], None], worker: Any) -> int:
+        wait()
+        return worker.determine_available_memory()
+
     def init_device_and_reserve(wrapper: Any) -> None:
         init_device(wrapper)
         transfer, device = wrapper.vllm_config.kv_transfer_config, getattr(wrapper.worker, "device", None)
         if "HearthConnector" in str(transfer) and getattr(device, "type", None) == "cuda":
-            import_module(".connector.reservation", __name__).reserve_transports(transfer, device)
+            reservation = import_module(".connector.reservation", __name__)
+            reservation.reserve_transports(wrapper.vllm_config, device)
+            # The wrapper forwards the methods that it lacks to its worker.
+            wrapper.determine_available_memory = partial(measure_after, reservation.wait_until_pinned, wrapper.worker)
 
     WorkerWrapperBase.init_device = init_device_and_reserve
 

@@ -97,6 +97,10 @@ class CachePages:
         assert self._on_gpu is not None, "use_gpu is called first"
         return self._on_gpu.blocks(self._by_block(pages).ravel().tolist(), count)
 
+    def current_stream(self) -> int:
+        """Returns the `cudaStream_t` in which PyTorch queues work for the cache's GPU now."""
+        return torch.cuda.current_stream(self.device).cuda_stream
+
     def last_block(self, page_count: int) -> list[list[int]]:
         """Returns the page numbers of each group for a block in the last pages of the cache."""
         numbers = iter(range(page_count - 1, 0, -1))
@@ -141,11 +145,6 @@ def wait_for_device(device: torch.device) -> None:
     """Waits for the work in the current stream of a device."""
     if device.type != "cpu":
         torch.accelerator.current_stream(device).synchronize()
-
-
-def current_cuda_stream(device: torch.device) -> int:
-    """Returns the `cudaStream_t` in which PyTorch queues work now."""
-    return torch.cuda.current_stream(device).cuda_stream
 
 
 def memory_order(cache: torch.Tensor) -> list[int]:

@@ -25,8 +25,11 @@ CHILD_SECONDS_MAX = 120
 """Limit of the child process, which imports PyTorch and opens a context while all other workers do the same."""
 PROBE_TIMEOUT_MS = 5_000
 """Limit of each connection to a node, and of the way of a pattern there and back."""
-PAGE_BYTES = (8 << 10, 1_001)
-"""The sizes of the pages of the pattern. The kernel copies the odd one byte by byte."""
+PAGE_BYTES, ODD_PAGE_BYTES = 256 << 10, 1_001
+"""The sizes of the pages of the pattern, which has three layers. The kernel divides a block of the first size among its groups of
+threads, and copies the second byte by byte."""
+CHILD_RING_BYTES = 8 << 20
+"""Its quarter for saves holds two blocks, so that the kernel writes a third one to the host itself."""
 PORTABLE_FIX = "report this with the output of `nvidia-smi`"
 
 
@@ -62,9 +65,12 @@ def check_in_child(addr: list[str], tls_dir: str | None, device: torch.device) -
         raise DeviceError(f"the self-test did not end within {CHILD_SECONDS_MAX} s; check the GPU with `nvidia-smi`") from None
     if child.returncode < 0:
         raise DeviceError(f"the self-test was ended by the signal {signal.strsignal(-child.returncode)}; {PORTABLE_FIX}")
-    if child.returncode:
+    if b"busy or unavailable" in errors:
+        raise DeviceError("the GPU admits no process for the self-test; set its compute mode with `nvidia-smi -c DEFAULT`")
+    results = [line for line in output.splitlines() if line.startswith(b'{"paths"')]
+    if child.returncode or not results:
         raise DeviceError(errors.decode(errors="replace").strip().rpartition("\n")[2])
-    return SelfTestResult(**json.loads(output.splitlines()[-1]))
+    return SelfTestResult(**json.loads(results[-1]))
 
 
 def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResult:
@@ -74,18 +80,17 @@ def check_paths(gpu: Gpu, client: Client, device: torch.device) -> SelfTestResul
         DeviceError: The GPU has failed, or a path without a replacement delivers wrong bytes.
     """
     result = SelfTestResult()
-    for page_bytes in PAGE_BYTES:
+    for page_bytes in (ODD_PAGE_BYTES, PAGE_BYTES):
         memory = _pattern(3 * 4 * page_bytes, device).view(3, 4, page_bytes)
         cache = CachePages([list(memory)], [1])
         cache.use_gpu(gpu)
         check_cache(gpu, cache, 4)
-        for transport in ("shm", "rdma", "tcp"):
-            try:
-                path = _check_transport(gpu, client, transport, memory, cache)
-            except ConfigError as error:
-                path, problem = None, f"{transport} is not used: {error}"
-                result.problems += [problem] * (problem not in result.problems)
-            result.paths += [path] if path and path not in result.paths else []
+    for transport in ("shm", "rdma", "tcp"):
+        try:
+            if path := _check_transport(gpu, client, transport, memory, cache):
+                result.paths.append(path)
+        except ConfigError as error:
+            result.problems.append(f"{transport} does not work: {error}")
     result.gpudirect_problem = gpu.gpudirect_problem
     return result
 
@@ -105,8 +110,8 @@ def check_cache(gpu: Gpu, cache: CachePages, page_count: int) -> None:
     cache.gather(pages, kept)
     try:
         cache.scatter(saved, pages)
-        wait_for_device(cache.device)
-        if gpu.read(block) != (saved_bytes, zlib.crc32(saved_bytes)):
+        snapshots = gpu.snapshot([block] * 3, cache.current_stream())
+        if {snapshot.read() for snapshot in snapshots} != {(saved_bytes, zlib.crc32(saved_bytes))}:
             raise DeviceError(f"the kernel reads other bytes from the cache than PyTorch; {PORTABLE_FIX}")
         crc32 = gpu.write(block, loaded_bytes)
         cache.gather(pages, found)
@@ -152,7 +157,7 @@ def main() -> None:
     try:
         if arguments.device.type == "cuda":
             torch.cuda.set_device(arguments.device)
-        gpu = Gpu(arguments.device.index or 0, ring_bytes=8 << 20)
+        gpu = Gpu(arguments.device.index or 0, ring_bytes=CHILD_RING_BYTES)
         client = Client(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
         print(json.dumps(asdict(check_paths(gpu, client, arguments.device))), flush=True)
     except (Error, RuntimeError) as error:

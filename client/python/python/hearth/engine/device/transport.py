@@ -19,7 +19,7 @@ from .pages import CachePages
 
 log = logging.getLogger("hearth")
 
-PINNING_SECONDS_MAX = 60
+PINNING_SECONDS_MAX = 300
 """How long the start of an engine waits for the rest of a local arena to be pinned, which has begun before the model was
 loaded. Until then, a CPU copies the blocks in that rest."""
 
@@ -27,8 +27,10 @@ loaded. Until then, a CPU copies the blocks in that rest."""
 class DeviceTransport:
     """The way of blocks between a worker's device and Hearth. Failures select the portable path, and are not raised."""
 
-    def __init__(self, device: torch.device, settings: EngineSettings, ring_bytes: int, staging_bytes: int) -> None:
-        """Opens the GPU transport if the device has one and `ring_bytes` is not 0. That takes the time of a child process."""
+    def __init__(self, device: torch.device, settings: EngineSettings, sizes: dict[str, int] | None) -> None:
+        """Opens the GPU transport if the device has one, which takes the time of a child process. `sizes` are the arguments of
+        `hearth.Gpu`, and `None` selects the portable path.
+        """
         self.gpu: Gpu | None = None
         """`None` on the portable path."""
         self._device, self._settings = device, settings
@@ -36,18 +38,28 @@ class DeviceTransport:
         self._counted_bytes: dict[str, int] = {}
         self._status: tuple[Path, TextIO] | None = None
         self._first_client: Client | None = None
-        if ring_bytes and is_nvidia(device):
+        self._is_pinning = True
+        if sizes and is_nvidia(device):
             try:
-                self._open(ring_bytes, staging_bytes)
+                self._open(sizes)
             except (Error, RuntimeError) as error:
                 self._use_portable_path(str(error))
-        elif ring_bytes and device.type != "cpu":
+        elif sizes and device.type != "cpu":
             self._use_portable_path('only NVIDIA GPUs have a faster path; "gpu_transport": "portable" removes this message')
 
     def connect(self) -> Client:
         """Returns a client with connections of its own, which the caller closes."""
         client, self._first_client = self._first_client, None
         return client or Client(self._settings.addr, tls_dir=self._settings.tls_dir, gpu=self.gpu)
+
+    def wait_until_pinned(self) -> None:
+        """Waits for the memory of a local node to be pinned, for which the GPU takes page tables from its own memory."""
+        is_pinning, self._is_pinning = self._is_pinning, False
+        try:
+            if is_pinning and self.gpu and not self.gpu.wait_until_pinned(PINNING_SECONDS_MAX):
+                self._result.problems.append("The node's memory is still being pinned; reserve huge pages for it")
+        except DeviceError as error:
+            self._result.problems.append(f"A CPU copies local blocks, because {error}")
 
     def register(self, caches: Sequence[tuple[CachePages, int]], page_count: int) -> None:
         """Checks the engine's caches before their first use, and reports the paths. Each cache comes with the number of the
@@ -66,10 +78,7 @@ class DeviceTransport:
             for cache, _ in caches:
                 cache.use_gpu(None)
             return self._use_portable_path(str(error))
-        try:
-            self.gpu.wait_until_pinned(PINNING_SECONDS_MAX)
-        except DeviceError as error:
-            self._result.problems.append(f"a CPU copies blocks, because memory cannot be pinned ({error}); raise `ulimit -l`")
+        self.wait_until_pinned()
         self._counted_bytes = self.gpu.loaded_bytes
         self._report()
 
@@ -91,10 +100,10 @@ class DeviceTransport:
             path.unlink(missing_ok=True)
             file.close()
 
-    def _open(self, ring_bytes: int, staging_bytes: int) -> None:
+    def _open(self, sizes: dict[str, int]) -> None:
         addr = self._settings.addr
         in_child = self_test.check_in_child([addr] if isinstance(addr, str) else addr, self._settings.tls_dir, self._device)
-        self.gpu = Gpu(self._device.index or 0, ring_bytes=ring_bytes, staging_bytes=staging_bytes)
+        self.gpu = Gpu(self._device.index or 0, **sizes)
         if in_child.gpudirect_problem:
             self.gpu.disable_gpudirect(in_child.gpudirect_problem)
         # The connections of this client keep the arena pinned, and register the ring with the RDMA devices.
@@ -113,7 +122,9 @@ class DeviceTransport:
         paths, problems = self._result.paths, self._result.problems
         if self._result.gpudirect_problem:
             problems = [*problems, f"RDMA passes through host memory: {self._result.gpudirect_problem}"]
-        used = ", ".join(paths) or "the GPU transport, whose paths are unchecked because no node has answered"
+        if not paths and not problems:
+            problems = ["No node has answered, so only the checksums verify its paths; start Hearth before the engine"]
+        used = ", ".join(paths) or "the GPU transport"
         level = logging.WARNING if problems else logging.INFO
         log.log(level, "%s loads from Hearth through %s", self._device, ". ".join([used, *problems]))
         self.close()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import torch
+from vllm.config import VllmConfig
 
 from ...engine.device.transport import DeviceTransport
 from ..settings import Settings
@@ -14,27 +15,35 @@ from .transfers.loader import REQUESTED_BYTES_MAX
 
 SAVE_BYTES_MAX = 2 << 30
 """Limit of the staging memory for saves. A node maps at most 4 GiB of one client."""
+STEP_BYTES_MAX = 1 << 30
+"""Limit of the GPU memory in which the blocks of one step wait for the bus."""
 
 _reserved: list[tuple[Settings, DeviceTransport]] = []
 
 
-def reserve_transports(transfer_config: Any, device: torch.device) -> None:
-    """Opens a transport for each `HearthConnector` in vLLM's `KVTransferConfig`.
+def reserve_transports(config: VllmConfig, device: torch.device) -> None:
+    """Opens a transport for each `HearthConnector` of an engine.
 
     Raises:
         ConfigError: The settings of a connector are invalid.
     """
-    for options in _connector_options(vars(transfer_config)):
+    for options in _connector_options(vars(config.kv_transfer_config)):
         settings = Settings.read(options)
-        _reserved.append((settings, _open(settings, device)))
+        _reserved.append((settings, _open(config, settings, device)))
 
 
-def take_transport(settings: Settings, device: torch.device) -> DeviceTransport:
+def wait_until_pinned() -> None:
+    """Waits until the reserved transports take no more memory of the GPU."""
+    for _, transport in _reserved:
+        transport.wait_until_pinned()
+
+
+def take_transport(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
     """Returns the reserved transport. Without the plugin it opens one, for which the GPU may have no memory left."""
     for position, (reserved_for, _) in enumerate(_reserved):
         if reserved_for == settings:
             return _reserved.pop(position)[1]
-    return _open(settings, device)
+    return _open(config, settings, device)
 
 
 def staging_limits(settings: Settings) -> tuple[int, int]:
@@ -43,9 +52,24 @@ def staging_limits(settings: Settings) -> tuple[int, int]:
     return min(half_bytes, 2 * REQUESTED_BYTES_MAX), min(half_bytes, SAVE_BYTES_MAX)
 
 
-def _open(settings: Settings, device: torch.device) -> DeviceTransport:
-    ring_bytes = settings.ring_bytes if settings.gpu_transport == "auto" else 0
-    return DeviceTransport(device, settings, ring_bytes, sum(staging_limits(settings)))
+def _open(config: VllmConfig, settings: Settings, device: torch.device) -> DeviceTransport:
+    if settings.gpu_transport == "portable":
+        return DeviceTransport(device, settings, None)
+    limits = staging_limits(settings)
+    step_bytes = min(_estimate_step_bytes(config), STEP_BYTES_MAX, limits[1])
+    sizes = {"ring_bytes": settings.ring_bytes, "staging_bytes": sum(limits), "step_bytes": step_bytes}
+    return DeviceTransport(device, settings, sizes)
+
+
+def _estimate_step_bytes(config: VllmConfig) -> int:
+    """Returns the bytes that a worker saves after the longest step. The cache does not exist yet, so all layers count as
+    attention with two bytes for an element.
+    """
+    model, parallel = config.model_config, config.parallel_config
+    # All ranks have the same latent attention, and take turns to save it.
+    vectors = 1 / parallel.tensor_parallel_size if model.use_mla else 2 * model.get_num_kv_heads(parallel)
+    token_bytes = 2 * vectors * model.get_head_size() * model.get_num_layers(parallel)
+    return int(token_bytes * config.scheduler_config.max_num_batched_tokens)
 
 
 def _connector_options(config: dict[str, Any]) -> Iterator[dict[str, Any]]:

@@ -109,7 +109,7 @@ class Worker:
             )
         step_bytes = ceil(limits.max_num_batched_tokens / block_tokens) * self.registration.block_bytes
         save_bytes = min(half_bytes, _pinned_size(STEPS_IN_FLIGHT * step_bytes + limits.max_num_seqs * least_bytes))
-        self._transport = take_transport(self._settings, device)
+        self._transport = take_transport(self._config, self._settings, device)
         self._transport.register(segments, self._cache.num_blocks)
         # Loads have connections of their own, so that no get waits behind a put.
         self._load_client, self._save_client = self._transport.connect(), self._transport.connect()

@@ -9,7 +9,6 @@ from typing import Any
 import torch
 
 from .... import Error, Gpu, Snapshot
-from ....engine.device import pages as device_pages
 from ....engine.device.pages import CachePages
 
 log = logging.getLogger("hearth")
@@ -155,7 +154,7 @@ class DirectStream(CopyStream):
     def to_host(self, batch: list[StagedBlocks]) -> None:
         try:
             blocks = [block for each in batch for block in each.cache.gpu_blocks(each.pages, len(each.rows))]
-            snapshots = iter(self._gpu.snapshot(blocks, device_pages.current_cuda_stream(self.device)))
+            snapshots = iter(self._gpu.snapshot(blocks, batch[0].cache.current_stream()))
         except Error as error:
             if not self._has_failed:
                 log.warning("blocks are not saved to Hearth: %s", error)

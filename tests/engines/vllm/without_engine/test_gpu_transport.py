@@ -12,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from configuration import served
 from fake_gpu import FakeGpu
 from nodes import Node
 from vllm.config import KVTransferConfig
@@ -41,7 +42,7 @@ def start(cluster: list[Node], fake_gpu: FakeGpu, monkeypatch: pytest.MonkeyPatc
 
     def make(cache: CachePages | None = None, blocks: int = 1, *, has_child: bool = False, addr: str = "") -> DeviceTransport:
         monkeypatch.setattr(self_test, "check_in_child", check_in_child if has_child else lambda *_: self_test.SelfTestResult())
-        started.append(DeviceTransport(CPU, Settings(addr or cluster[0].addr), 8 << 20, 0))
+        started.append(DeviceTransport(CPU, Settings(addr or cluster[0].addr), {"ring_bytes": 8 << 20}))
         started[-1].register([(cache or CachePages([list(layers_in("LBHNC"))], [1]), blocks)], PAGES)
         return started[-1]
 
@@ -116,7 +117,12 @@ def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, ca
 
 @pytest.mark.parametrize(
     ("fault", "blocks", "is_direct", "text"),
-    [("NoMemory", 1, False, "smaller ring"), ("NoPins", 1, True, "ulimit -l"), ("Reset", 200, False, "four times its size")],
+    [
+        ("NoMemory", 1, False, "smaller ring"),
+        ("NoPins", 1, False, "ulimit -l"),
+        ("NoReadOnlyPins", 1, True, "--writable-arena"),
+        ("Reset", 200, False, "four times its size"),
+    ],
 )
 def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault: str, blocks: int, is_direct: bool, text: str):
     fake_gpu.inject(fault)
@@ -125,13 +131,23 @@ def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault:
     assert text in line and text in reports()[0]["problem"]
 
 
+def test_a_gpu_without_read_only_pins_reads_a_writable_arena(start, fake_gpu: FakeGpu, monkeypatch, tmp_path: Path, caplog):
+    fake_gpu.inject("NoReadOnlyPins")
+    monkeypatch.setenv("HEARTH_WRITABLE_ARENA", "true")
+    node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node")
+    try:
+        assert start(addr=node.addr).gpu.wait_until_pinned(0) and not caplog.messages
+    finally:
+        node.kill()
+
+
 def test_wrong_bytes_by_gpudirect_select_the_next_path(fake_gpu: FakeGpu):
     """The client stands in for a NIC whose writes do not reach the GPU. The lab tests the real transport."""
     gpu = hearth.Gpu(0, ring_bytes=8 << 20)
 
     def probe_gpu(kind: str, source: hearth.GpuBlock, target: hearth.GpuBlock, **_: int) -> str | None:
         if kind == "rdma" and gpu.gpudirect_problem:
-            gpu.write(target, gpu.read(source)[0])
+            gpu.write(target, gpu.snapshot([source], 0)[0].read()[0])
             return "rdma_host"
         return "gpudirect" if kind == "rdma" else None
 
@@ -139,8 +155,8 @@ def test_wrong_bytes_by_gpudirect_select_the_next_path(fake_gpu: FakeGpu):
     assert result.paths == ["rdma_host"] and "iommu=pt" in result.gpudirect_problem
 
 
-def test_an_engine_starts_before_its_store(start):
-    assert start(addr="127.0.0.1:1").gpu is not None
+def test_an_engine_starts_before_its_store(start, caplog):
+    assert start(addr="127.0.0.1:1").gpu is not None and "No node has answered" in caplog.text
 
 
 def test_a_forked_process_is_refused_and_the_parent_continues(start):
@@ -158,16 +174,24 @@ def test_a_forked_process_is_refused_and_the_parent_continues(start):
         assert client.put_from([key], blocks, deadline_ms=30_000).prefix == 1
 
 
-def test_the_plugin_reserves_the_ring_when_the_worker_has_its_device(monkeypatch: pytest.MonkeyPatch):
-    order, options = [], {"addr": "127.0.0.1:1", "ring_bytes": 64 << 20}
-    monkeypatch.setattr(WorkerWrapperBase, "init_device", lambda _: order.append("device"))
-    monkeypatch.setattr(reservation, "DeviceTransport", lambda *given: order.append(given[2]) or len(order))
-    install_plugin()
-    install_plugin()
+@pytest.mark.parametrize("connector", [None, "HearthConnector", "MultiConnector"])
+def test_the_plugin_reserves_the_ring_before_vllm_measures_the_free_memory(monkeypatch, connector: str | None):
+    calls, options, config = Mock(), {"addr": "127.0.0.1:1", "ring_bytes": 64 << 20}, served(max_num_batched_tokens=8_192)
     ours = {"kv_connector": "HearthConnector", "kv_role": "kv_both", "kv_connector_extra_config": options}
-    both = {**ours, "kv_connector": "MultiConnector", "kv_connector_extra_config": {"connectors": [{"kv_connector": "B"}, ours]}}
-    for config in (None, KVTransferConfig(**ours), KVTransferConfig(**both)):
-        worker, config = SimpleNamespace(device=torch.device("cuda:3")), SimpleNamespace(kv_transfer_config=config)
-        WorkerWrapperBase.init_device(SimpleNamespace(worker=worker, vllm_config=config))
-    assert order == ["device", "device", 64 << 20, "device", 64 << 20]
-    assert [reservation.take_transport(Settings.read(options), CPU) for _ in range(3)] == [3, 5, 6]
+    both = {**ours, "kv_connector": connector, "kv_connector_extra_config": {"connectors": [{"kv_connector": "B"}, ours]}}
+    config.kv_transfer_config = connector and KVTransferConfig(**(both if connector == "MultiConnector" else ours))
+    monkeypatch.setattr(WorkerWrapperBase, "init_device", WorkerWrapperBase.init_device)
+    monkeypatch.setattr(reservation, "DeviceTransport", calls.open)
+    install_plugin()
+    install_plugin()
+    wrapper = WorkerWrapperBase()
+    wrapper.vllm_config, wrapper.worker, calls.worker.device = config, calls.worker, torch.device("cuda:3")
+    wrapper.init_device()
+    wrapper.determine_available_memory()
+    between = ["open", "open().wait_until_pinned"] if connector else []
+    assert [name for name, *_ in calls.mock_calls] == ["worker.init_device", *between, "worker.determine_available_memory"]
+    if connector:
+        assert reservation.take_transport(config, Settings.read(options), CPU) and calls.open.call_count == 1
+        model, sizes = config.model_config.hf_config, calls.open.call_args.args[2]
+        token_bytes = 2 * model.num_hidden_layers * model.num_key_value_heads * model.head_dim * 2
+        assert (sizes["ring_bytes"], sizes["step_bytes"]) == (64 << 20, 8_192 * token_bytes)
