@@ -46,7 +46,7 @@ DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
 .PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
-.PHONY: dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
+.PHONY: dist-environment dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
@@ -118,9 +118,11 @@ python-package: dev-build
 	cp -r client/python/python "$(PACKAGE_DIR)"
 	cp "$(DEBUG_DIR)/lib_hearth.so" "$(PACKAGE_DIR)/hearth/_hearth.abi3.so"
 
-dist:
+dist-environment:
 	@scripts/setup.sh python dist
 	@scripts/venv.sh "$(DIST_DIR)" deploy/dist/requirements.txt
+
+dist: dist-environment
 	rm -rf dist
 	export PATH="$(DIST_DIR)/venv/bin:$$PATH" && binaries="$$(JOBS=$(JOBS) deploy/dist/compile.sh "$$(uname -m)")" && \
 		deploy/dist/package.py "$$binaries" dist
@@ -299,8 +301,8 @@ agents: vllm-environment
 		tests/agents/demo.py "$(VLLM_DIR)/venv/bin/vllm" "$(DEBUG_DIR)"
 
 # Packs what `run.sh` in the archive needs on a machine with a GPU, without network, Rust or vLLM.
-gpu-bundle: build wheel
-	JOBS=$(JOBS) scripts/gpu_bundle.sh "$(CARGO_TARGET_DIR)" "$(PYTHON_DIR)" "$(or $(BUNDLE),hearth-gpu.tar.xz)"
+gpu-bundle: dist-environment
+	PATH="$(DIST_DIR)/venv/bin:$$PATH" JOBS=$(JOBS) scripts/gpu_bundle.sh "$(or $(BUNDLE),hearth-gpu.tar.xz)"
 
 # Needs a GPU and its driver, but no CUDA toolkit. To run only the binary: `gpu-* --ignored device::`.
 test-gpu: setup

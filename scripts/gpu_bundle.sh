@@ -1,27 +1,27 @@
 #!/usr/bin/env bash
 # Packs the tests and benchmarks for a GPU into one archive of at most 50 MiB, for a machine without network, Rust or
-# vLLM. It needs the C library of this machine or a newer one, a CUDA driver, and Python 3.11 or newer with numpy.
-# Usage: gpu_bundle.sh TARGET_DIR PYTHON_DIR ARCHIVE. docs/operations/gpu.md describes the use of the archive.
+# vLLM. It needs Linux with glibc 2.28 or newer, a CUDA driver, and Python 3.11 or newer with numpy.
+# Usage: gpu_bundle.sh ARCHIVE, with the tools of deploy/dist on the PATH. docs/operations/gpu.md describes its use.
 set -euo pipefail
+archive="$(realpath -m "$1")"
 cd "$(dirname "$0")/.."
 
-target="$1" python="$2" archive="$(realpath -m "$3")"
 bytes_max=$((50 << 20))
 folder="$(mktemp -d)"
 trap 'rm -rf "$folder"' EXIT
 
+binaries="$(deploy/dist/compile.sh "$(uname -m)")"
 # Cargo names test binaries after a hash of their configuration.
-tests="$(cargo test --locked -j"${JOBS:-2}" --release -p hearth-fabric --test gpu --no-run --message-format=json |
-  sed -n 's/.*"name":"gpu".*"executable":"\([^"]*\)".*/\1/p')"
-mkdir -p "$folder/bundle/wheels"
-for binary in "$target"/release/{hearthd,hearth-bench} "$tests"; do
-  strip -o "$folder/bundle/$(basename "${binary/%gpu-*/gpu-tests}")" "$binary"
-done
-cp "$python"/wheel/hearth_kv-*.whl "$folder/bundle/wheels"
-"$python/venv/bin/python" -m pip --disable-pip-version-check --quiet download --only-binary :all: \
-  -d "$folder/bundle/wheels" "$(grep '^pytest==' client/python/tests/requirements.txt)"
-mkdir "$folder/bundle/tests"
+tests="$(cargo-zigbuild test --locked -j"${JOBS:-2}" --profile dist --target "$(uname -m)-unknown-linux-gnu.2.28" \
+  -p hearth-fabric --test gpu --no-run --message-format=json | sed -n 's/.*"name":"gpu".*"executable":"\([^"]*\)".*/\1/p')"
+mkdir -p "$folder/bundle/tests"
+cp "$binaries"/{hearthd,hearth-bench} "$folder/bundle"
+cp "$tests" "$folder/bundle/gpu-tests"
 cp client/python/tests/*.py "$folder/bundle/tests"
+python3 -m pip --disable-pip-version-check --quiet install --no-compile --target "$folder/bundle/site" \
+  "$(grep '^pytest==' client/python/tests/requirements.txt)"
+cp -r client/python/python/hearth "$folder/bundle/site"
+cp "$binaries/lib_hearth.so" "$folder/bundle/site/hearth/_hearth.abi3.so"
 cat >"$folder/bundle/run.sh" <<'RUN'
 #!/usr/bin/env bash
 # Checks every path between a node and one GPU for the right bytes, and measures it. Writes report.txt and gpu.json.
@@ -35,17 +35,13 @@ step() { # NAME COMMAND...
   echo "== $1"
   if "${@:2}"; then results+=("passed: $1"); else results+=("FAILED: $1"); fi
 }
-python_tests() {
-  python3 -m pip install --quiet --no-index --no-deps --upgrade --target site wheels/*.whl &&
-    python3 -m pytest -q -rs -p no:cacheprovider tests/test_gpu.py
-}
 uname -sr
 echo "locked memory: $(ulimit -l)"
 nvidia-smi --query-gpu=index,name,driver_version,pci.bus_id --format=csv
 nvidia-smi topo -m
 rdma link
 step "kernel, streams and local paths" ./gpu-tests --ignored --test-threads 1 device::
-step "Python client" python_tests
+step "Python client" python3 -m pytest -q -rs -p no:cacheprovider tests/test_gpu.py
 python3 -c 'import torch' 2>/dev/null || results+=("skipped: the self-test of workers, which needs PyTorch")
 step "bytes and rates of all paths" ./hearth-bench fabric --part gpu ${2:+--rdma-address "$HEARTH_TEST_RDMA"} --json gpu.json
 [ -n "${2:-}" ] || results+=("skipped: RDMA, which needs an address")

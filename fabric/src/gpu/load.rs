@@ -24,8 +24,9 @@ use crate::shm::{LeasedBytes, Mapping, StagingBuf};
 
 /// Maximum number of queued blocks for one GPU. It allows all blocks of two chains of maximum length.
 const QUEUED_BLOCKS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
-/// Queued blocks share the event of their end until they have this many bytes, which take the bus 0.1 ms.
-const BATCH_BYTES: usize = 4 << 20;
+/// Queued blocks share the event of their end until they fill 1/N of the ring, where N is this value. Each event wakes three
+/// threads here and one in the node. Two batches fit into the ring, and take the bus 0.6 ms each by default.
+const BATCH_DIVISOR: usize = 3;
 
 /// The memory in which a block has arrived. The block is at its start.
 pub(crate) enum ArrivedBlock {
@@ -128,7 +129,8 @@ impl Loader {
                 let submitted = self.submit(&mut load);
                 self.batch.push(load);
                 if submitted.is_err()
-                    || self.batch.iter().map(|load| load.job.len).sum::<usize>() >= BATCH_BYTES
+                    || self.batch.iter().map(|load| load.job.len).sum::<usize>()
+                        >= self.ring.pool.len() / BATCH_DIVISOR
                 {
                     self.end_batch(submitted);
                 }
