@@ -78,7 +78,7 @@ impl JobExecutor {
         until: Instant,
     ) {
         let lookup = self.lookup_blocks(chain, job, until).await;
-        if !wait_for_gpus(job.gpus(), until).await {
+        if !wait_for_gpus(job.gpus(), job, chain.len(), until).await {
             return;
         }
         let is_held = |index: &usize| !lookup.replicas()[*index].is_empty();
@@ -116,7 +116,7 @@ impl JobExecutor {
         options: PutJobOptions,
         until: Instant,
     ) {
-        if !wait_for_gpus(gpus_of(&memory), until).await {
+        if !wait_for_gpus(gpus_of(&memory), job, memory.len(), until).await {
             return;
         }
         let block = |index, payload: Bytes, crc32| PutBlock {
@@ -293,13 +293,14 @@ fn record_decision<M>(decision: &PrefillDecision, blocks: usize, job: &JobHandle
 }
 
 /// Waits until the GPUs have finished the engine's earlier work on the memory. Returns false if that fails or
-/// takes too long.
-async fn wait_for_gpus(gpus: Vec<Gpu>, until: Instant) -> bool {
+/// takes too long. The `count` blocks of the job fail with the GPU.
+async fn wait_for_gpus<M>(gpus: Vec<Gpu>, job: &JobHandle<M>, count: usize, until: Instant) -> bool {
     for gpu in gpus {
         match tokio::time::timeout_at(until.into(), gpu.wait_for_engine()).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 tracing::warn!(%error, "cannot wait for the engine's work on a GPU");
+                (0..count).for_each(|index| job.set_outcome(index, Err(MissReason::Failed.as_str())));
                 return false;
             }
             Err(_late) => return false,

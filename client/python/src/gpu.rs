@@ -63,7 +63,10 @@ impl Gpu {
         let staged = staged.collect();
         // SAFETY: the caller guarantees a stream of this GPU.
         let snapshots = py.detach(|| unsafe { self.gpu.snapshot_in_stream(staged, stream) })?;
-        Ok(snapshots.into_iter().map(|snapshot| Snapshot(Mutex::new(Some(snapshot)))).collect())
+        Ok(snapshots
+            .into_iter()
+            .map(|snapshot| Snapshot { gpu: self.gpu.clone(), copy: Mutex::new(Some(snapshot)) })
+            .collect())
     }
 
     /// Makes later gets and puts of a `GpuBlock` wait for the work in `stream` so far.
@@ -80,9 +83,9 @@ impl Gpu {
 
     /// Waits for at most `timeout` seconds until the memory of the connected nodes on this host is pinned, and returns
     /// whether it is. Raises `DeviceError` if the driver has refused to pin memory.
-    fn wait_until_pinned(&self, py: Python<'_>, timeout: u64) -> Result<bool, ClientError> {
+    fn wait_until_pinned(&self, py: Python<'_>, timeout: f64) -> Result<bool, ClientError> {
         self.gpu.check_process()?;
-        let deadline = Instant::now() + Duration::from_secs(timeout.min(u32::MAX.into()));
+        let deadline = Instant::now() + Duration::from_secs_f64(timeout.max(0.0).min(u32::MAX.into()));
         Ok(py.detach(|| self.memory.wait_until_pinned(deadline))?)
     }
 
@@ -127,6 +130,11 @@ impl GpuCache {
         columns: usize,
         null_page: Option<u32>,
     ) -> Result<Self, ClientError> {
+        if let Some([.., stride, len]) = runs.iter().find(|[.., stride, len]| stride < len) {
+            return Err(ClientError::Memory(format!(
+                "pages of {len} bytes overlap at a distance of {stride}"
+            )));
+        }
         if runs.is_empty()
             || runs
                 .iter()
@@ -151,12 +159,12 @@ impl GpuCache {
     }
 
     /// Returns the buffers of `count` stored blocks, each of which consists of equally many of the engine's blocks. `pages`
-    /// has the page numbers of those, one block after the other.
+    /// has the page numbers of those, one block after the other. A get must not have a page twice, except the null page.
     fn blocks(&self, py: Python<'_>, pages: Vec<u32>, count: usize) -> Result<Vec<GpuBlock>, ClientError> {
         let numbers_per_row = count.saturating_mul(self.cache.column_count());
         if pages.is_empty() || !pages.len().is_multiple_of(numbers_per_row) {
             let text = format!(
-                "{} page numbers are no multiple of {numbers_per_row}, one for each column of each block",
+                "{count} blocks need a positive multiple of {numbers_per_row} page numbers, not {}",
                 pages.len()
             );
             return Err(ClientError::Request(text));
@@ -181,22 +189,28 @@ pub(crate) struct GpuBlock {
 /// The bytes of a block at one point of a stream, as a buffer for one put. They occupy staging memory until the put has
 /// ended, or until this is deleted.
 #[pyclass(frozen, module = "hearth")]
-pub(crate) struct Snapshot(Mutex<Option<hearth_client::Snapshot>>);
+pub(crate) struct Snapshot {
+    gpu: hearth_client::Gpu,
+    copy: Mutex<Option<hearth_client::Snapshot>>,
+}
 
 #[pymethods]
 impl Snapshot {
     /// Waits for the copy, and returns its bytes with the crc32 that the kernel has computed. No put can use it afterwards.
     fn read<'py>(&self, py: Python<'py>) -> Result<(Bound<'py, PyBytes>, u32), ClientError> {
-        let snapshot =
-            self.take().ok_or_else(|| ClientError::Memory("a snapshot is used only once".into()))?;
+        let snapshot = self.take()?;
         let (bytes, crc32) = py.detach(|| futures::executor::block_on(snapshot.into_payload()))?;
         Ok((PyBytes::new(py, &bytes), crc32))
     }
 }
 
 impl Snapshot {
-    pub(crate) fn take(&self) -> Option<hearth_client::Snapshot> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    pub(crate) fn take(&self) -> Result<hearth_client::Snapshot, ClientError> {
+        self.gpu.check_process()?;
+        let copy = self.copy.lock().unwrap_or_else(PoisonError::into_inner).take();
+        copy.ok_or_else(|| {
+            ClientError::Memory("a snapshot was used before, also by a call that was refused".into())
+        })
     }
 }
 

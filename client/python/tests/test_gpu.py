@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 from conftest import BLOCK_BYTES
 from cuda import Array, Driver, Memory, Pieces, Tensor
-from nodes import Node
+from nodes import Node, until
 
 import hearth
 
@@ -85,6 +85,22 @@ def test_pages_of_a_cache_come_back_without_a_copy_by_the_cpu(cluster: list[Node
     assert bytes(memory) == b"".join(pages[number] for number in (0, 3, 0, 3, 4, 7, 4, 7))
     with pytest.raises(hearth.BufferError, match="bytes were requested"):
         cache.blocks([4], 1)
+    with pytest.raises(hearth.BufferError, match="overlap"):
+        hearth.GpuCache(gpu, [(memory.address, memory.length, memory)], [(0, 0, 0, 100, 8_192)])
+
+
+def test_a_client_returns_to_shared_memory_when_the_socket_appears(node: Node, driver, monkeypatch, tmp_path: Path):
+    """A node that restarts opens its port before its socket."""
+    gpu, memory, keys, sockets = hearth.Gpu(0, ring_bytes=8 << 20), Memory(driver, bytes(4_096)), [KEY], tmp_path / "sockets"
+    assert bytes(memory) == bytes(4_096)
+    blocks = hearth.GpuCache(gpu, [(memory.address, 4_096, memory)], [(0, 0, 0, 4_096, 4_096)]).blocks([0], 1)
+    real_sockets = os.environ["HEARTH_SOCKET_DIR"]
+    monkeypatch.setenv("HEARTH_SOCKET_DIR", str(sockets))
+    with hearth.Client(node.addr, gpu=gpu, deadline_ms=10_000) as client:
+        assert client.put_from(keys, blocks).prefix == client.get_into(keys, blocks).prefix == 1
+        assert gpu.loaded_bytes["tcp"] and not gpu.loaded_bytes["shm"]
+        sockets.symlink_to(real_sockets)
+        until(lambda: client.get_into(keys, blocks).prefix and gpu.loaded_bytes["shm"])
 
 
 def strided(driver: Driver) -> Array:

@@ -20,6 +20,8 @@ use crate::health::{CallOutcome, LateBlock, LateBlocks, NodeBreaker, had_time_to
 
 /// Time limit of one connection attempt, within the caller's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
+/// Interval at which calls over the network look for the node's socket on this host.
+const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The gRPC services at one address.
 pub(crate) struct ControlPeer {
@@ -69,6 +71,7 @@ pub(crate) struct DataPeer {
     speed: Mutex<NodeSpeed>,
     rails: Mutex<Rails>,
     connections: Mutex<ConnectionPool>,
+    socket_checked_at: Mutex<Instant>,
     /// Held while the first connection is opened, so that concurrent calls open only one.
     connecting: tokio::sync::Mutex<()>,
 }
@@ -85,6 +88,7 @@ impl DataPeer {
             speed: Mutex::default(),
             rails,
             connections,
+            socket_checked_at: Mutex::new(Instant::now()),
             connecting: tokio::sync::Mutex::default(),
         }
     }
@@ -166,6 +170,7 @@ impl DataPeer {
             None => self.first_connection(config, spec, deadline).await?,
         };
         if *lease.endpoint() != TransportEndpoint::Shm {
+            self.connect_shm(config);
             self.connect_rdma(config);
         }
         if *lease.endpoint() == TransportEndpoint::Tcp && lease.is_busy {
@@ -254,6 +259,27 @@ impl DataPeer {
                 config.clone(),
             ));
         }
+    }
+
+    /// Replaces the connections over the network if the node has a socket on this host by now. A node that starts opens its
+    /// port first. No call waits for this.
+    fn connect_shm(self: &Arc<Self>, config: &ClientConfig) {
+        let (mut checked_at, now) = (lock(&self.socket_checked_at), Instant::now());
+        let Some(dir) = config.socket_dir.as_ref().filter(|_| now >= *checked_at + SOCKET_CHECK_INTERVAL)
+        else {
+            return;
+        };
+        *checked_at = now;
+        let (peer, socket, options) =
+            (Arc::clone(self), socket_path(dir, &self.address), connection_options(config));
+        tokio::spawn(async move {
+            if socket.exists()
+                && let Some(connection) =
+                    peer.check_node(Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await)
+            {
+                lock(&peer.connections).replace(connection, TransportEndpoint::Shm);
+            }
+        });
     }
 
     /// Connects over RDMA to every device of the node that has no connection and is not paused.

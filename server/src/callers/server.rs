@@ -264,6 +264,8 @@ impl HttpServer {
             .keep_alive_interval(KEEP_ALIVE_TIMEOUT)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
             .max_concurrent_streams(limits.streams)
+            // A client may cancel all its calls at once.
+            .max_pending_accept_reset_streams(limits.streams as usize)
             .max_header_list_size(HEADER_BYTES_MAX)
             .max_frame_size(limits.frame_bytes)
             .max_send_buf_size(SEND_BUFFER_BYTES)

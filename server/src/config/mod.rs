@@ -301,6 +301,10 @@ impl Config {
                 return Err(ConfigError::InvalidValue { setting, problem });
             }
         }
+        if !(1..=hearth_proto::limits::BLOCK_BYTES_MAX as u64).contains(&self.expected_block_bytes) {
+            let problem = format!("no block has {} bytes; use up to 64MiB", self.expected_block_bytes);
+            return Err(ConfigError::InvalidValue { setting: "--expected-block-size", problem });
+        }
         Ok(())
     }
 

@@ -9,6 +9,7 @@ use std::path::Path;
 
 use hearth_client::{Client, ClientConfig, TransportKind};
 use hearth_proto::v1;
+use rustix::fs::{Mode, OFlags};
 use serde::Deserialize;
 
 use super::finding::{Finding, list};
@@ -62,8 +63,12 @@ impl GpuWorker {
 
     pub(super) fn read_all(socket_dir: &Path) -> Vec<Self> {
         let read = |path: &Path| {
-            let file = File::open(path)
+            // Opening a named pipe would block.
+            let file =
+                rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty());
+            let file = file
                 .ok()
+                .map(File::from)
                 .filter(|file| matches!(file.try_lock_shared(), Err(TryLockError::WouldBlock)))?;
             serde_json::from_reader(file.take(Self::FILE_BYTES_MAX)).ok()
         };
@@ -78,9 +83,11 @@ impl GpuWorker {
         let paths =
             list(self.paths).unwrap_or_else(|| "paths that no node could confirm at its start".to_owned());
         let message = format!("the worker {} on {} loads through {paths}", self.pid, self.device);
+        // Every engine on the host can write such a file.
+        let printable = |text: String| text.replace(char::is_control, " ");
         match self.problem {
-            None => Finding::ok("gpu", message),
-            Some(problem) => Finding::warning("gpu", message, problem),
+            None => Finding::ok("gpu", printable(message)),
+            Some(problem) => Finding::warning("gpu", printable(message), printable(problem)),
         }
     }
 }
@@ -165,6 +172,7 @@ mod tests {
     fn only_running_workers_are_reported() {
         let folder = tempfile::tempdir().expect("a folder");
         let path = folder.path().join("7.gpu");
+        rustix::fs::mkfifoat(rustix::fs::CWD, folder.path().join("pipe.gpu"), Mode::RWXU).expect("created");
         let status =
             r#"{"device": "cuda:1", "pid": 7, "paths": ["shm", "rdma_host"], "problem": "no dma-buf"}"#;
         std::fs::write(&path, status).expect("written");

@@ -216,9 +216,10 @@ impl PythonMemory {
             return Ok(Self { len: list.len(), memory: BlockPieces::Gpu(gpu.clone(), list.clone()) });
         }
         if let Ok(snapshot) = object.cast::<gpu::Snapshot>() {
-            let taken = (requirements.access == AccessMode::Read).then(|| snapshot.get().take()).flatten();
-            let taken = taken
-                .ok_or_else(|| ClientError::Memory("a snapshot is the buffer of a single put".into()))?;
+            if requirements.access != AccessMode::Read {
+                return Err(ClientError::Memory("a snapshot is the buffer of a put".into()));
+            }
+            let taken = snapshot.get().take()?;
             return Ok(Self { len: taken.block_bytes(), memory: BlockPieces::Snapshot(taken) });
         }
         let parts: Vec<_> = if let Ok(list) = object.cast::<PyList>() {

@@ -143,7 +143,7 @@ def is_nvidia(device: torch.device) -> bool:
 def _write_locked(folder: Path, text: str) -> tuple[Path, TextIO]:
     """Writes a new report, and removes those of workers that were killed."""
     for other in folder.glob("*.gpu"):
-        with suppress(OSError), other.open() as file:
+        with suppress(OSError), open(os.open(other, os.O_RDONLY | os.O_NONBLOCK)) as file:
             fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             other.unlink()
     # Process ids are not unique among containers.
