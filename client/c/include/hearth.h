@@ -103,7 +103,7 @@ typedef struct hearth_layout {
  */
 typedef struct hearth_piece {
   /**
-   * Start address.
+   * Start address, on the host or in memory that was passed to `hearth_register_gpu_memory`.
    */
   void *start;
   /**
@@ -178,6 +178,30 @@ struct hearth_client *hearth_open(const char *addr, const char *tls_dir, const s
  * No thread uses the client after this call.
  */
 void hearth_close(struct hearth_client *client);
+
+/**
+ * Registers memory of the CUDA GPU with this ordinal, such as the KV cache of the engine. Blocks whose pieces lie in it are
+ * then loaded without a copy by the CPU. The first call for a GPU allocates 272 MiB on it, so make it before the engine
+ * takes the remaining memory; `len` may be 0 for that. Returns false, with `hearth_last_error`, if that is not possible.
+ *
+ * # Safety
+ * The client is open. The memory stays allocated until the client is closed and the deadlines of its jobs have passed.
+ */
+bool hearth_register_gpu_memory(const struct hearth_client *client,
+                                uint32_t ordinal,
+                                void *start,
+                                size_t len);
+
+/**
+ * Makes later gets and puts on a GPU wait for the work that was submitted to `stream` so far. The calling thread does not
+ * wait. When a get has ended, its blocks are visible to all streams. Returns false, with `hearth_last_error`, on failure.
+ *
+ * # Safety
+ * The client is open, and `stream` is a `cudaStream_t` of that GPU.
+ */
+bool hearth_wait_for_stream(const struct hearth_client *client,
+                            uint32_t ordinal,
+                            void *stream);
 
 /**
  * Returns whether the store is unavailable, so that every block is a miss. Useful for a log message.
