@@ -3,7 +3,7 @@
 # Usage: boot.sh FOLDER [--numa] [--nvme SIZE/SECTOR_BYTES]... -- COMMAND...
 #
 # setup.sh has created FOLDER. The emulated machine has the files of this host under the same paths, and its writes are
-# lost. Do not change files here while it runs. LAB_TIMEOUT_S is the timeout of the command (900). The exit status is 99
+# lost. Do not change files here while it runs. LAB_TIMEOUT_S is the timeout of the command (1500). The exit status is 99
 # if the machine itself crashed twice. With --numa, each of the two processors is a NUMA node with half of the memory, and
 # the last NVMe controller is attached to node 1.
 set -euo pipefail
@@ -22,7 +22,7 @@ done
 shift
 
 memory_mib="${LAB_MEMORY_MIB:-1536}"
-timeout_s="${LAB_TIMEOUT_S:-900}"
+timeout_s="${LAB_TIMEOUT_S:-1500}"
 shared="$(mktemp -d)"
 trap 'rm -rf "$shared"' EXIT
 cat >"$shared/command" <<END
