@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_fabric::{
-    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, GetCompletion, GetHit, GetItem,
-    GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest, RequestSummary, TierBits,
+    Arena, BlockBuf, BlockService, BlockStatus, ConnectionOptions, ConnectionTimeouts, GetCompletion, GetHit,
+    GetItem, GetRequest, PeerInfo, PutAck, PutCompletion, PutItem, PutRequest, RequestSummary, TierBits,
     TransferMemory, Transport,
 };
 use hearth_proto::{
@@ -358,9 +358,11 @@ pub fn payload(number: u32, len: usize) -> Bytes {
 }
 
 /// Returns the options of an RDMA connection. All share their memory, whose registration is slow on emulated processors.
+/// Those also transfer only 2 MB/s, so a frame may wait behind the device's writes for longer than the default stall timeout.
 pub fn rdma_options() -> ConnectionOptions {
     static MEMORY: LazyLock<TransferMemory> = LazyLock::new(TransferMemory::default);
-    ConnectionOptions { cluster: Some(CLUSTER), memory: MEMORY.clone(), ..ConnectionOptions::default() }
+    let timeouts = ConnectionTimeouts { stall: TEST_TIMEOUT, ..ConnectionTimeouts::default() };
+    ConnectionOptions { cluster: Some(CLUSTER), memory: MEMORY.clone(), timeouts }
 }
 
 pub fn test_deadline() -> Instant {

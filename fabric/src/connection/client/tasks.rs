@@ -367,6 +367,7 @@ async fn end_unless_confirmed(state: Arc<SharedState>, request_id: u64, timeout:
     if tokio::time::timeout(timeout, state.ended.cancelled()).await.is_err()
         && state.session().is_withheld(request_id)
     {
+        tracing::debug!(?timeout, "fabric connection ended: the node has not confirmed a cancellation");
         state.end(BlockStatus::Disconnected);
     }
 }
