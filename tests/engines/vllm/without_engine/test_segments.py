@@ -6,6 +6,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import MagicMock, Mock
@@ -170,6 +171,14 @@ def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
             connector.shutdown()
 
 
+@pytest.fixture
+def own_node(tmp_path: Path) -> Iterator[Node]:
+    """A cluster of one node. In the shared cluster, a worker also pins the arenas of the other nodes on this host."""
+    node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node", None, "1GiB", "1GiB")
+    yield node
+    node.kill()
+
+
 @pytest.mark.parametrize(("model", "loaded"), zip(MODELS, [1_280, 1_280, 1_280, 1_440, 1_488], strict=True))
 def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str, loaded: int):
     """A segment is no longer than a sliding window. A checkpoint has the blocks behind the last segment."""
@@ -282,14 +291,14 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
 
 
 @pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
-def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, model: str):
+def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, own_node, model: str):
     """An engine on the portable path loads what the transport has saved."""
     # The scheduler copies its notices in this process.
     monkeypatch.setattr(compatibility, "_check", lambda *_: None)
-    portable, fake_gpu, to_host = engine(model), FakeGpu(monkeypatch), DirectStream.to_host
+    portable, fake_gpu, to_host = engine(model, addr=own_node.addr), FakeGpu(monkeypatch), DirectStream.to_host
     monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
     monkeypatch.setattr(DirectStream, "to_host", lambda *given: to_host(*given) or fake_gpu.finish_step())
-    ours = engine(model, pages=200, staging_bytes=8 << 20, ring_bytes=8 << 20)
+    ours = engine(model, addr=own_node.addr, pages=200, staging_bytes=8 << 20, ring_bytes=8 << 20)
     counters = hearth.process_counters()
     known = serve_concurrently_with_aborts(ours, random.Random(model))
     assert hearth.process_counters() == counters, "no CPU has copied a byte, and nothing was registered"
