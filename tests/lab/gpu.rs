@@ -112,19 +112,19 @@ impl GpuClient {
     }
 
     /// Loads a chain into empty caches, and verifies the pages of the hits. Returns the tier of each hit.
-    async fn load(&self, chain: &Chain) -> Vec<Tier> {
+    async fn load(&self, chain: &Chain, timeout: Duration) -> Vec<Tier> {
         for cache in &self.caches {
             cache.memory.write(&vec![0; cache.memory.len()]).expect("the GPU copies");
         }
         let pages: Vec<_> = (0..chain.len()).map(|index| self.pages_of(index)).collect();
         let (lookup, mut hits) = (self.client.lookup(chain, None).await, Vec::new());
-        let record = |index, result| {
-            if let GetResult::Hit(hit) = result {
-                hits.push((index, hit.tier));
-            }
+        let record = |index, result| match result {
+            GetResult::Hit(hit) => hits.push((index, hit.tier)),
+            GetResult::Miss { reason, .. } => eprintln!("segment {index} is a miss: {reason:?}"),
         };
         let buffers = pages.iter().map(BlockBuf::of_engine).enumerate().collect();
-        self.client.get(&lookup, buffers, GetOptions::default(), record).await.expect("a valid request");
+        let options = GetOptions::with_timeout(timeout);
+        self.client.get(&lookup, buffers, options, record).await.expect("a valid request");
         drop(pages);
         let found: Vec<_> = self.caches.iter().flat_map(LayoutCache::read_segments).collect();
         let stored = blocks(chain, BLOCK);
@@ -142,11 +142,13 @@ impl GpuClient {
         EngineBuf::on_gpu(&self.gpu, self.segments[segment].clone()).expect("a segment fits the ring")
     }
 
-    /// Loads a chain until both devices of the node write it into the ring.
+    /// Loads a chain until both devices of the node write it into the ring. The driver stops interpreting the kernel, which
+    /// takes emulated processors half a second for each segment.
     async fn wait_for_both_rails(&self, chain: &Chain) {
+        self.driver.use_native_kernel();
         let uses_both = async || {
             let before = NODE_PORTS.map(sent_bytes);
-            self.load(chain).await;
+            self.load(chain, CALL_TIMEOUT).await;
             has_half_passed(NODE_PORTS, before, chain.len())
         };
         TestCluster::wait_until("both rails are used", STARTUP_TIMEOUT, uses_both).await.expect("RDMA works");
@@ -171,11 +173,13 @@ lab! {
         let ours = GpuClient::connect(&cluster).await;
         ours.wait_for_both_rails(&chains[0]).await;
 
+        // From here on, the driver interprets the kernel that ships.
+        FakeCuda::install();
         let direct_bytes = || ours.gpu.paths().loaded_bytes(GpuPath::GpuDirect);
         let node_registrations = async || metric(&cluster, 0, "hearth_rdma_registrations_total").await;
         let (counters, loaded, registered) = (ProcessCounters::read(), direct_bytes(), node_registrations().await);
         let sent = NODE_PORTS.map(sent_bytes);
-        assert_eq!(ours.load(&chains[1]).await, [Tier::Nvme; ALL_SEGMENTS]);
+        assert_eq!(ours.load(&chains[1], STARTUP_TIMEOUT).await, [Tier::Nvme; ALL_SEGMENTS]);
         assert_balanced(NODE_PORTS, sent);
         assert_eq!(direct_bytes() - loaded, (ALL_SEGMENTS * BLOCK) as u64);
 
@@ -202,7 +206,7 @@ lab! {
         for fault in [["corrupt", "2%"], ["loss", "100%"]] {
             ours.wait_for_both_rails(&chain).await;
             let _cable = Cable::with_fault(&fault);
-            ours.load(&chain).await;
+            ours.load(&chain, CALL_TIMEOUT).await;
         }
         ours.wait_for_both_rails(&chain).await;
         let (before, node) = (sent_bytes("vb"), &mut cluster.nodes[0]);
@@ -212,7 +216,7 @@ lab! {
             }
             node.kill().expect("the node was running");
         };
-        let load_until_a_miss = async { while ours.load(&chain).await.len() == ALL_SEGMENTS {} };
+        let load_until_a_miss = async { while ours.load(&chain, CALL_TIMEOUT).await.len() == ALL_SEGMENTS {} };
         tokio::join!(load_until_a_miss, kill_during_a_write);
         restart(&mut cluster).await;
         ours.wait_for_both_rails(&chain).await;
