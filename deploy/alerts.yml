@@ -31,6 +31,12 @@ groups:
         annotations:
           summary: "No node of the cluster is ready, usually for lack of a leader. Metadata cannot change."
           runbook_url: docs/operations/runbook.md#hearthnonodeready
+      - alert: HearthDirectoryFull
+        expr: changes(hearth_last_fault_timestamp_seconds{kind="directory_full"}[5m]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "The directory on {{ $labels.instance }} has reached its memory limit. New blocks may not be listed."
+          runbook_url: docs/operations/runbook.md#hearthdirectoryfull
       - alert: HearthBlocksUnderReplicated
         expr: sum by (job) (hearth_under_replicated_blocks) > 0
         for: 30m

@@ -15,7 +15,8 @@
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
-//! | `metadata/` | `metadata`, `directory` | throughput, latency and memory of the metadata plane |
+//! | `metadata/` | `metadata`, `directory`, `processes` | throughput, latency and memory of the metadata plane |
+//! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
 //! | `failover/` | `failover` | loss of a Raft leader |
 //! | `failures/` | `failures` | consequences of failures for clients |
 //! | `serve/` | `serve`, `agents` | real engines with the requests of agents |
@@ -34,6 +35,8 @@ mod router;
 mod serve;
 mod store;
 
+use std::ffi::OsString;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -82,6 +85,8 @@ enum Command {
     Policy(policy::PolicyArgs),
     /// Hit rate and read rate of several nodes, compared with one node of their capacity and with separate caches.
     Pool(pool::PoolArgs),
+    /// Start, idle cost and recovery of a hundred hearthd processes, compared with ten.
+    Processes(metadata::processes::ProcessesArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
     Recovery(recovery::RecoveryArgs),
     /// The Redis protocol of a node, compared with redis-server.
@@ -89,6 +94,13 @@ enum Command {
     /// The router with a simulated fleet, compared with round robin, sticky sessions, prefix
     /// overlap, and the rules of SMG and Dynamo.
     RouterSimulation(simulation::SimulationArgs),
+    /// A thousand nodes on a simulated network and clock, under load and failures.
+    #[command(disable_help_flag = true)]
+    Scale {
+        /// Options of `hearth-bench-scale`; `--help` lists them.
+        #[arg(allow_hyphen_values = true)]
+        options: Vec<OsString>,
+    },
     /// Conversations of agents through Hearth's gateway with real vLLM engines, compared with round robin, sticky sessions,
     /// SMG and Dynamo.
     Agents(Box<serve::gateways::GatewaysArgs>),
@@ -192,8 +204,14 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::MetadataNode(args) => metadata::run_node(args).await,
         Command::Policy(args) => policy::run(args).await,
         Command::Pool(args) => pool::run(args).await,
+        Command::Processes(args) => metadata::processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Agents(args) => serve::gateways::run(*args).await,
+        Command::Scale { options } => {
+            let program = hearth_tests::sibling_binary("hearth-bench-scale")?;
+            Err(std::process::Command::new(program).args(options).exec())
+                .context("cannot start hearth-bench-scale")
+        }
         Command::Serve(args) => serve::run(*args).await,
         Command::Resp(args) => fabric::run_resp(args).await,
         Command::RouterSimulation(args) => simulation::run(args).await,

@@ -89,6 +89,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         Command::Namespace { command } => commands::namespace(&client, output, command).await,
         Command::Policy { command } => commands::policy(&client, output, command).await,
         Command::Node(command) => commands::node(&client, output, command).await,
+        Command::Directory(command) => commands::directory(&client, output, command).await,
         Command::Fabric(FabricCommand::Probe(probe)) => commands::probe(&client, output, probe).await,
         Command::EngineConfig(command) => {
             commands::engine_config(&client, output, command, connection.tls_dir.as_deref()).await

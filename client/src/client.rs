@@ -476,6 +476,23 @@ impl Client {
         self.state.remove_node(node_id, force).await
     }
 
+    /// Changes the number of directory nodes, or begins to change the number of directory groups. Returns whether anything
+    /// changed.
+    ///
+    /// # Errors
+    /// [`CallError`]; a refusal names the fix.
+    pub async fn resize_directory(&self, request: v1::ResizeDirectoryRequest) -> Result<bool, CallError> {
+        self.state.resize_directory(request).await
+    }
+
+    /// Returns the directory nodes and the number of directory groups.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn directory(&self) -> Result<v1::ReadDirectoryResponse, CallError> {
+        self.state.directory().await
+    }
+
     /// Allows commands up to `version` in the Raft logs; zero is the newest version that the answering node
     /// knows.
     ///

@@ -9,7 +9,7 @@ use hearth_proto::{
 use v1::RefusalReason;
 use v1::outcome::Kind;
 
-use crate::config::{CLAIM_WAITERS_MAX, IdentityError};
+use crate::config::IdentityError;
 use crate::raft::{GroupError, OpenError, StoredGroupsError};
 
 /// Why a node could not start from its metadata folder.
@@ -57,14 +57,6 @@ pub enum StartError {
         /// The cluster that was to start.
         expected: ClusterId,
     },
-    /// The folder belongs to a cluster with another number of directory groups: start with that number.
-    #[error("the cluster has {found} directory groups, not {expected}")]
-    OtherDirectoryGroups {
-        /// The number that the folder names.
-        found: u32,
-        /// The number in the node's configuration.
-        expected: u32,
-    },
     /// The folder is encrypted with the key of another data folder, or not encrypted at all: restore both from one backup.
     #[error(
         "the metadata folder does not belong to the data key of this node; restore identity.json and the metadata folder \
@@ -99,10 +91,6 @@ impl From<OpenError> for StartError {
             OpenError::OtherCluster { found, expected } => {
                 Self::OtherCluster { found: found.cluster, expected: expected.cluster }
             }
-            OpenError::OtherDirectoryGroups { found, expected } => Self::OtherDirectoryGroups {
-                found: found.directory_groups,
-                expected: expected.directory_groups,
-            },
             OpenError::OtherDataKey => Self::OtherDataKey,
             OpenError::Io(error) => Self::Io(error),
         }
@@ -232,12 +220,18 @@ pub enum ReadError {
         /// The stopped group.
         group: GroupId,
     },
+    /// This storage node got no answer from a directory node in time. Retry later.
+    #[error("no directory node answered this storage node in time: {detail}")]
+    NoDirectory {
+        /// Why the last attempt failed.
+        detail: String,
+    },
 }
 
 impl Classified for ReadError {
     fn kind(&self) -> ErrorKind {
         match self {
-            Self::NotConfirmed { .. } => ErrorKind::Retry,
+            Self::NotConfirmed { .. } | Self::NoDirectory { .. } => ErrorKind::Retry,
             Self::Behind { .. } | Self::Stopped { .. } => ErrorKind::Reroute,
             Self::UnknownGroup { .. } => ErrorKind::FixRequest,
         }
@@ -258,11 +252,14 @@ pub enum CommandError {
     /// The command was not committed, or may not have been committed.
     #[error(transparent)]
     Uncommitted(#[from] ProposeError),
+    /// The directory could not be read. A claim may have been granted nevertheless; the call may be repeated.
+    #[error(transparent)]
+    Read(#[from] ReadError),
     /// The size of a pin is unknown, because none of its blocks is stored.
     #[error("none of these blocks is stored, so the size of the pin is unknown; put the blocks first")]
     NothingHeld,
     /// Too many calls wait on this node: call another node, or retry later.
-    #[error("{CLAIM_WAITERS_MAX} calls wait for claims on this node already; call another node")]
+    #[error("too many calls wait for claims on this node already; call another node")]
     TooManyWaiters,
     /// The blocks of the chain kept changing: claim again.
     #[error("blocks of the chain were stored and evicted during the claim; claim again")]
@@ -295,6 +292,7 @@ impl Classified for CommandError {
             Self::Refused { reason: RefusalReason::Limit, .. } => ErrorKind::Retry,
             Self::Refused { .. } => ErrorKind::FixRequest,
             Self::Uncommitted(error) => error.kind(),
+            Self::Read(error) => error.kind(),
             Self::NothingHeld | Self::Unsettled => ErrorKind::Retry,
             Self::TooManyWaiters => ErrorKind::Reroute,
         }

@@ -1,8 +1,8 @@
 //! Cluster metadata of Hearth: which nodes exist, and which node has a replica of which block.
 //!
-//! Every node keeps a copy of the metadata in memory, and Raft keeps the copies equal. A lookup therefore needs no call
-//! to another node. Group 0, the control group, stores nodes, registered engines, namespaces and pins. Groups 1
-//! and up, the directory groups, share the map from blocks to replicas.
+//! Group 0, the control group, stores nodes, registered engines, namespaces and pins. The other groups, the directory
+//! groups, share the map from blocks to replicas. A few directory nodes keep a copy of all groups in memory, and Raft keeps
+//! the copies equal. All other nodes are storage nodes: they follow the control state, and ask a directory node for blocks.
 //!
 //! # Modules
 //!
@@ -14,7 +14,7 @@
 //! - `raft`: log, snapshots and transport of the groups; the only module that uses openraft and RocksDB
 //! - `error`: one enum per operation
 //! - `discovery`: how nodes find each other through seeds, form a cluster, or join one
-//! - `node`: this node as a member: registration, proposals, consistent reads
+//! - `node`: this node as a member: its groups, registration, proposals, consistent reads, the relay
 //! - `blocks`: lookups, replica assignment, prefill claims, pins, retention and block reports
 //! - `leader`: what a Raft leader does: failure detection, choice of voters, expiry
 //! - `cluster`: [`Cluster`], the public handle
@@ -65,7 +65,8 @@ mod tests;
 
 pub use blocks::{
     BlockSource, ChainReplicas, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, LookupResult,
-    OfflineReplica, PinResult, ReplicaLocation, ReplicationPolicy, RetentionTarget, WatchResult, assignment,
+    OfflineReplica, PinResult, ReplicaLocation, ReplicaTotals, ReplicationPolicy, RetentionTarget,
+    WatchResult, assignment,
 };
 pub use cluster::Cluster;
 #[cfg(feature = "sim")]

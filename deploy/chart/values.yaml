@@ -1,4 +1,4 @@
-# Hearth runs three voters, which keep the metadata consistent, and one storage node on each GPU host.
+# Hearth runs three voters, which are its directory nodes, and one storage node on each GPU host.
 # The guide is docs/operations/kubernetes.md. Keys that this file does not mention are refused.
 #
 # Check these first: image.repository, storage.nodeSelector, storage.hostPath, storage.hostCapacity, storage.nvmeCapacity, tls.source.
@@ -12,7 +12,7 @@ image:
   # Names of secrets.
   pullSecrets: []
 
-# A DaemonSet on the hosts of the engines.
+# A DaemonSet on the hosts of the engines. These nodes have `storage_only`, so they never hold the directory.
 storage:
   # Memory for blocks on each host. Engines cannot use this memory. Sizes are whole numbers with a unit of Kubernetes: 64Gi, not 64GiB.
   hostCapacity: 32Gi
@@ -113,7 +113,7 @@ gateway:
   tolerations: []
   priorityClassName: ""
 
-# Memory of every node for the directory of blocks: about 100 bytes for each block of the whole cluster.
+# Memory of each voter for the directory of blocks (`directory_memory`); `hearth size` calculates it. Beyond it, new blocks are not listed.
 directoryMemory: 2Gi
 # Memory of every node for the router's index of the blocks that engines hold.
 routerMemory: 256Mi
@@ -158,8 +158,9 @@ serviceMonitor:
   gatewayTlsConfig: {}
 
 # Settings of hearthd for all nodes (docs/reference/configuration.md). Changes of log_level and http_hosts need no restart.
-# Keys: compression, directory_groups, disk_driver, expected_block_size, http_hosts, insecure, kv_events_listen, log_format,
-# log_level, nvme_reuse_failed_extents, rdma_listen, rdma_trusted, remove_down_after_s, resp_listen.
+# Keys: compression, directory_groups, disk_driver, election_timeout_ms, expected_block_size, http_hosts, insecure,
+# kv_events_listen, log_format, log_level, nvme_reuse_failed_extents, prefault_arena, rdma_listen, rdma_trusted, remove_down_after_s,
+# resp_listen. directory_groups applies only to a new cluster; later, use `hearth directory resize`.
 settings: {}
 
 # More variables of hearthd, such as [{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "http://collector:4318"}].

@@ -281,7 +281,7 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # The name and the address of the pod change with every restart. The name of its host identifies the node.
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: HEARTH_OBSERVER, value: "true"}
+            - {name: HEARTH_STORAGE_ONLY, value: "true"}
             - {name: HEARTH_SOCKET_DIR, value: /run/hearth}
             - {name: HEARTH_SHUTDOWN_TIMEOUT_S, value: "20"}
             - {name: VOLUME, value: /var/lib/hearth}
@@ -327,10 +327,10 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             limits:
-              memory: 36392Mi
+              memory: 34856Mi
             requests:
               cpu: "2"
-              memory: 36392Mi
+              memory: 34856Mi
           volumeMounts:
             - {name: data, mountPath: /var/lib/hearth, subPath: hearth-hearth}
             - {name: socket, mountPath: /run/hearth}
@@ -401,6 +401,7 @@ spec:
             # With the same name and address, a voter that has lost its volume replaces its old record at once.
             - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.hearth.svc.cluster.local"}
             - {name: HEARTH_EXPECT, value: "3"}
+            - {name: HEARTH_DIRECTORY_MEMORY, value: "2Gi"}
             - {name: HEARTH_SOCKET_DIR, value: "off"}
             - {name: HEARTH_JOIN, value: "hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400"}
             - {name: HEARTH_CONFIG, value: /etc/hearth/config/hearthd.toml}
@@ -438,10 +439,10 @@ spec:
             capabilities: {drop: [ALL]}
           resources:
             limits:
-              memory: 2752Mi
+              memory: 3264Mi
             requests:
               cpu: "1"
-              memory: 2752Mi
+              memory: 3264Mi
           volumeMounts:
             - {name: data, mountPath: /var/lib/hearth}
             - {name: config, mountPath: /etc/hearth/config, readOnly: true}

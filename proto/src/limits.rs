@@ -79,7 +79,11 @@ pub const PURGE_RANGES: usize = 16;
 pub const GRPC_MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// Maximum number of nodes in one cluster.
-pub const NODES_MAX: usize = 1_024;
+pub const NODES_MAX: usize = 10_000;
+/// Number of directory nodes, unless an operator changes it: three voters, and two copies that can replace them.
+pub const DIRECTORY_NODES_DEFAULT: u32 = 5;
+/// Numbers of directory nodes that an operator can choose. Each one receives every change of the directory.
+pub const DIRECTORY_NODES: std::ops::RangeInclusive<u32> = 3..=9;
 
 /// Deadline of a client call for which the caller states none.
 pub const CALL_DEADLINE_MS_DEFAULT: u64 = 2_000;
@@ -99,7 +103,7 @@ pub const CLIENT_RAMP_STEP_MS: u64 = 250;
 pub const NODE_DOWN_AFTER_MS: u64 = 3_000;
 /// Time for which a Raft voter must be down before another node replaces it as a voter.
 pub const VOTER_LOST_AFTER_MS: u64 = 60_000;
-/// Longest Raft election timeout. A new leader is elected after at most twice this time and one round of votes,
+/// Default of the longest Raft election timeout. A new leader is elected after at most twice this time and one round of votes,
 /// unless the first round fails. `hearth-bench failover` measures less than a second.
 pub const RAFT_ELECTION_MS_MAX: u64 = 400;
 /// Longest name or address of a node.

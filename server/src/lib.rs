@@ -8,7 +8,7 @@
 //! | `grpc` | metadata services: lookups, claims, pins, administration |
 //! | `http` | health, the export of metrics, and the web console |
 //! | `telemetry` | metrics, logs and traces |
-//! | `peers` | connections to other nodes, announcements of new blocks |
+//! | `peers` | connections to the block services of other nodes |
 //! | `replication` | replicas of new blocks, repairs, drains |
 //! | `kv_events` | publisher of KV events for the blocks of this node |
 //! | `redis` | service for Redis clients |

@@ -159,6 +159,14 @@ def test_huge_pages_replace_the_memory_of_the_arena() -> None:
     assert storage_resources(resources={"requests": {"memory": "1Ti"}})["limits"]["memory"] == "1048576Mi"
 
 
+def test_only_voters_get_memory_for_the_directory() -> None:
+    (voter, storage), (larger_voter, same_storage) = (pod_templates(render({"directoryMemory": size})) for size in ("1Gi", "3Gi"))
+    small, large = (template["spec"]["containers"][0] for template in (voter, larger_voter))
+    assert int(large["resources"]["limits"]["memory"][:-2]) - int(small["resources"]["limits"]["memory"][:-2]) == 2_048
+    assert {"name": "HEARTH_DIRECTORY_MEMORY", "value": "3Gi"} in large["env"]
+    assert storage == same_storage
+
+
 def test_the_gateway_knows_the_settings_that_the_chart_writes(binaries: Path) -> None:
     usage = subprocess.check_output([binaries / "hearth-gateway", "--help"], text=True).split()
     assert [key for key in gateway_settings(render(ALL_OPTIONS)) if f"--{key.replace('_', '-')}" not in usage] == []

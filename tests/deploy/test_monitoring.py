@@ -367,6 +367,21 @@ def test_old_certificate_conflicts_and_memory_full_of_pins(deployment: Deploymen
     deployment.hearth("--tls-dir", deployment.folder / "operator", "unpin", pin_id.hex(), addr=deployment.tls_addr)
 
 
+@provokes("HearthDirectoryFull")
+def test_the_directory_reaches_its_memory_limit(deployment: Deployment, alerts: ExpectedAlerts) -> None:
+    def restart(*flags: str) -> None:
+        deployment.disk_node.terminate()
+        deployment.disk_node.wait()
+        deployment.start_disk_node(*flags)
+        deployment.wait('hearth_ready{job="hearth-disk"} == 1')
+
+    restart("--directory-memory", "1KiB")
+    with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
+        with repeating(lambda: client.put_from(new_keys(64), [bytes(4096)] * 64)):
+            alerts.wait_firing()
+    restart()
+
+
 @provokes("HearthGetsSlow")
 def test_a_node_stalls_during_gets(deployment: Deployment, alerts: ExpectedAlerts) -> None:
     keys, buffers = new_keys(2), [bytearray(16 * MIB) for _ in range(2)]

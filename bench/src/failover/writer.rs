@@ -124,6 +124,7 @@ impl WriterTask {
                 version: 1,
                 stamp_ms: 0,
                 body: Some(Body::BlockReport(v1::BlockReport {
+                    skips_added: false,
                     node_id: REPORTER_NODE_ID,
                     incarnation: 1,
                     sequence,

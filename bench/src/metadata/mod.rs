@@ -11,6 +11,7 @@ mod block_source;
 mod directory;
 mod etcd;
 mod node;
+pub(crate) mod processes;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

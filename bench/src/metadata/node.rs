@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use hearth_cluster::{Cluster, ClusterConfig, Freshness, JoinRequest, NodeAddresses, request_join};
-use hearth_proto::limits::VOTER_LOST_AFTER_MS;
+use hearth_proto::limits::{RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, NamespaceId, NodeId};
 use rand::{Rng, SeedableRng};
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,6 @@ pub(crate) struct MetadataNodeArgs {
 struct MemberIdentity {
     cluster_id: ClusterId,
     node_id: NodeId,
-    directory_groups: DirectoryGroups,
 }
 
 /// Options for the start of a node.
@@ -189,18 +188,20 @@ async fn start(
     } else {
         serde_json::from_slice(&std::fs::read(&identity_file)?)?
     };
-    let MemberIdentity { cluster_id, node_id, directory_groups } = member;
+    let MemberIdentity { cluster_id, node_id } = member;
     let cluster = Cluster::start(ClusterConfig {
         dir: args.dir.as_path().into(),
         node_id,
         cluster_id,
         epoch: ClusterEpoch(cluster_id.0),
-        seeds: Vec::new(),
+        seeds: args.join.iter().cloned().collect(),
         expected_nodes: 1,
-        directory_groups,
+        directory_groups: DirectoryGroups::new(args.directory_groups)?,
         name: address.to_string(),
         zone: String::new(),
-        never_votes: false,
+        storage_only: false,
+        election_timeout_ms: RAFT_ELECTION_MS_MAX,
+        directory_memory_bytes: u64::MAX,
         voter_lost_after_ms: VOTER_LOST_AFTER_MS,
         remove_down_after_ms: u64::MAX,
         boot_id: rand::rng().random(),
@@ -238,11 +239,7 @@ async fn become_member(
     node_uuid: [u8; 16],
 ) -> anyhow::Result<MemberIdentity> {
     let Some(seed) = &args.join else {
-        return Ok(MemberIdentity {
-            cluster_id: ClusterId(rand::rng().random()),
-            node_id: NodeId(1),
-            directory_groups: DirectoryGroups::new(args.directory_groups)?,
-        });
+        return Ok(MemberIdentity { cluster_id: ClusterId(rand::rng().random()), node_id: NodeId(1) });
     };
     let request = JoinRequest {
         node_uuid,
@@ -250,14 +247,10 @@ async fn become_member(
         zone: String::new(),
         addresses: addresses.clone(),
         expected_cluster: None,
-        expected_directory_groups: None,
+        storage_only: false,
     };
     let grant = request_join(seed, request, None, Instant::now() + TIMEOUT).await?;
-    Ok(MemberIdentity {
-        cluster_id: grant.cluster_id,
-        node_id: grant.node_id,
-        directory_groups: grant.directory_groups,
-    })
+    Ok(MemberIdentity { cluster_id: grant.cluster_id, node_id: grant.node_id })
 }
 
 async fn execute_command(

@@ -51,10 +51,14 @@ impl Outcome {
 /// Runs the history of a seed.
 pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let nodes = rng.between(3, 5) as usize;
+    let directory_nodes = rng.between(3, 5) as usize;
+    // Every fifth seed has one or two storage nodes.
+    let nodes = directory_nodes + if seed % 5 == 4 { 1 + (seed / 5 % 2) as usize } else { 0 };
     // The system draws a random folder name, so create the folder before the simulation replaces random numbers.
     let folder = tempfile::tempdir().expect("the system can create a temporary folder");
-    let machines = (0..nodes).map(|index| Arc::new(Machine::new(index, folder.path()))).collect();
+    let machines = (0..nodes)
+        .map(|index| Arc::new(Machine::new(index, index >= directory_nodes, folder.path())))
+        .collect();
     mad_turmoil::rand::set_rng(rand_010::rngs::StdRng::seed_from_u64(seed));
     let _clocks = SimClocksGuard::init();
     let mut sim = turmoil::Builder::new()

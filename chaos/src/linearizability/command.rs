@@ -35,7 +35,14 @@ pub(super) fn build_command(
         Operation::Read => None,
         Operation::Report { incarnation, sequence, reset } => {
             let (node_id, runs) = (reporter.node_id, pack_runs(deltas(key, sequence).into_iter()));
-            directory(Body::BlockReport(v1::BlockReport { node_id, incarnation, sequence, reset, runs }))
+            directory(Body::BlockReport(v1::BlockReport {
+                node_id,
+                incarnation,
+                sequence,
+                reset,
+                runs,
+                skips_added: false,
+            }))
         }
         Operation::Claim { claimant, ttl_ms } => directory(Body::ClaimPrefill(v1::ClaimPrefill {
             namespace_id: 0,

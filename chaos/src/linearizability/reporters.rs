@@ -46,7 +46,7 @@ pub(super) async fn register(nodes: &NodeChannels, count: u64) -> anyhow::Result
             name,
             // A reporter applies no commands, so it fits every version of the cluster.
             command_version: u32::MAX,
-            never_votes: true,
+            storage_only: true,
             ..Default::default()
         };
         let Kind::Registered(registered) = commit(nodes, Body::RegisterNode(register)).await? else {
@@ -71,6 +71,7 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
             loop {
                 for reporter in reporters.iter() {
                     let mut beat = Request::new(v1::SendHeartbeatRequest {
+                        reported_group: 0,
                         epoch: cluster_id.clone(),
                         node_id: reporter.node_id,
                         incarnation: reporter.incarnation,

@@ -1,5 +1,6 @@
 //! The command line.
 
+mod directory;
 mod doctor;
 mod engine;
 mod router;
@@ -13,6 +14,7 @@ use clap_complete::Shell;
 use hearth_client::TLS_DIR_VARIABLE;
 use hearth_proto::{AckLevel, BlockKey, ClusterId, Layout, LayoutId, PrefixHash};
 
+pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
 pub(crate) use engine::{
     EngineCommand, EngineRole, KvEventsArgs, LmcacheAdapter, LmcacheArgs, SglangArgs, VllmArgs,
@@ -74,7 +76,7 @@ pub(crate) enum Command {
     /// Shows the capacity, hit rate and eviction age of the cache, then every node and the Raft groups.
     #[command(after_help = "Example:\n  hearth --addr 10.0.0.1:7400 status")]
     Status,
-    /// Lists the nodes, their state, incarnation and addresses.
+    /// Lists the nodes, their state, role, incarnation and addresses.
     #[command(
         after_help = "Example:\n  hearth nodes -o json | jq -r '.nodes[] | select(.state != \"up\") | .name'"
     )]
@@ -133,14 +135,17 @@ pub(crate) enum Command {
     /// Drains and removes nodes.
     #[command(subcommand)]
     Node(NodeCommand),
+    /// Shows or changes the directory nodes and the number of directory groups.
+    #[command(subcommand, after_help = "Example:\n  hearth directory resize --groups 8")]
+    Directory(DirectoryCommand),
     /// Measures the transports of blocks.
     #[command(subcommand)]
     Fabric(FabricCommand),
     /// Prints the configuration with which an engine uses this cluster.
     #[command(subcommand, after_help = "Example:\n  hearth engine-config vllm --kv-events-port 5557")]
     EngineConfig(EngineCommand),
-    /// Continues a cluster with one node after the majority of its voters was lost for good. Run it on that node while
-    /// its hearthd is stopped.
+    /// Continues a cluster with one directory node after the majority of its voters was lost for good. Run it on that
+    /// node while its hearthd is stopped.
     Recover(RecoverArgs),
     /// Completes the upgrade of a cluster.
     #[command(subcommand)]
@@ -155,8 +160,8 @@ pub(crate) enum Command {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum NodeCommand {
-    /// Starts to drain a node: its blocks are copied to other nodes, and its Raft votes move to other nodes
-    /// where possible.
+    /// Starts to drain a node: its blocks are copied to other nodes, and another node replaces it as a
+    /// directory node where possible.
     #[command(after_help = "Example:\n  hearth node drain node-7400 --wait")]
     Drain {
         /// Id or name of the node.

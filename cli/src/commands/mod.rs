@@ -13,7 +13,7 @@ mod size;
 mod tenancy;
 
 pub(crate) use blocks::{get, locate, put};
-pub(crate) use cluster::{nodes, status};
+pub(crate) use cluster::{directory, nodes, status};
 pub(crate) use doctor::doctor;
 pub(crate) use engine::engine_config;
 pub(crate) use fabric::probe;

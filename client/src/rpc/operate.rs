@@ -62,6 +62,19 @@ impl ClientState {
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 
+    pub(crate) async fn resize_directory(
+        self: &Arc<Self>,
+        request: v1::ResizeDirectoryRequest,
+    ) -> Result<bool, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).resize_directory(request).await;
+        Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
+    }
+
+    pub(crate) async fn directory(self: &Arc<Self>) -> Result<v1::ReadDirectoryResponse, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).read_directory(request).await;
+        self.call_any(v1::ReadDirectoryRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
+    }
+
     pub(crate) async fn finalize_version(
         self: &Arc<Self>,
         version: u32,

@@ -5,11 +5,12 @@ use std::time::Instant;
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, v1};
+use hearth_proto::v1::query_directory_request::Query;
+use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, LogIndex, NamespaceId, v1};
 
-use crate::error::{CommandError, ProposeError, UnreachableVoters};
-use crate::node::LocalNode;
-use crate::raft::{ApplyWaitResult, Group};
+use crate::error::{CommandError, ProposeError};
+use crate::node::{GroupSet, LocalNode, pause_before_retry};
+use crate::raft::Group;
 use crate::state::{Replica, State, command};
 
 /// A claim on the right to compute a block.
@@ -75,40 +76,92 @@ impl LocalNode {
         deadline: Instant,
     ) -> Result<ClaimResult, CommandError> {
         self.check_namespace(namespace)?;
-        let group = self.directory_group(&key)?;
-        let id = BlockId { namespace, key };
-        let mut dead_nodes = self.find_dead_nodes(group, &id);
+        let claim = v1::ClaimPrefill {
+            namespace_id: namespace.0,
+            key: key.0.to_vec().into(),
+            claimant,
+            ttl_ms,
+            dead_nodes: Vec::new(),
+        };
+        let ((group, log_index), kind) = match self.local_directory() {
+            Some(_) => self.claim_here(key, claim, deadline).await?,
+            None => {
+                let answer = self.query_directory(namespace, Query::Claim(claim), deadline).await?;
+                let at = answer.applied.first().copied().unwrap_or_default();
+                ((GroupId(at.group_id), LogIndex(at.index)), kind_of(answer))
+            }
+        };
+        let state = match kind {
+            Kind::ClaimGranted(granted) => ClaimState::Granted(claim_grant(&granted)),
+            Kind::ClaimHeld(held) => {
+                ClaimState::Held { claimant: held.claimant, expires_at_ms: held.expires_at_ms }
+            }
+            Kind::BlockPresent(_) => ClaimState::Present,
+            other => return Err(CommandError::unexpected(&other)),
+        };
+        Ok(ClaimResult { state, group, log_index })
+    }
+
+    /// Commits a claim with the help of this node's copy of the directory. Returns the outcome with its position.
+    pub(super) async fn claim_here(
+        &self,
+        key: BlockKey,
+        mut claim: v1::ClaimPrefill,
+        deadline: Instant,
+    ) -> Result<((GroupId, LogIndex), Kind), ProposeError> {
+        let id = BlockId { namespace: NamespaceId(claim.namespace_id), key };
+        claim.dead_nodes = self.find_dead_nodes(&id);
         loop {
-            let claim = v1::ClaimPrefill {
-                namespace_id: namespace.0,
-                key: key.0.to_vec().into(),
-                claimant: claimant.clone(),
-                ttl_ms,
-                dead_nodes: dead_nodes.clone(),
-            };
-            let command = command::new(Body::ClaimPrefill(claim));
-            let (log_index, kind) = self.commit(group.id(), command, deadline).await?;
-            let state = match kind {
-                Kind::ClaimGranted(granted) => ClaimState::Granted(claim_grant(&granted)),
-                Kind::ClaimHeld(held) => {
-                    ClaimState::Held { claimant: held.claimant, expires_at_ms: held.expires_at_ms }
-                }
-                Kind::BlockPresent(_) => ClaimState::Present,
-                other => return Err(CommandError::unexpected(&other)),
-            };
+            let (group, log_index, kind) =
+                self.commit_for_block(&key, Body::ClaimPrefill(claim.clone()), deadline).await?;
             // The answer waits until this node has applied its log entry, so that a later wait or lookup on this node
             // sees the claim.
-            let is_seen = matches!(state, ClaimState::Granted(_))
-                || group.wait_applied(log_index, deadline).await == ApplyWaitResult::Reached;
+            let is_seen = matches!(kind, Kind::ClaimGranted(_) | Kind::Refused(_))
+                || self.wait_applied(group, log_index, deadline).await.is_ok();
             // The block was stored, but possibly only on a node that is dead by now. The claim is then repeated with
             // the new list of dead nodes.
-            let dead_nodes_now = self.find_dead_nodes(group, &id);
-            if state == ClaimState::Present && is_seen && dead_nodes_now != dead_nodes {
-                dead_nodes = dead_nodes_now;
-                continue;
+            let dead_nodes = self.find_dead_nodes(&id);
+            if !matches!(kind, Kind::BlockPresent(_)) || !is_seen || dead_nodes == claim.dead_nodes {
+                return Ok(((group, log_index), kind));
             }
-            return Ok(ClaimResult { state, group: group.id(), log_index });
+            claim.dead_nodes = dead_nodes;
         }
+    }
+
+    /// Commits a command to the group of a block. If that group is being replaced, the command goes to its successor.
+    async fn commit_for_block(
+        &self,
+        key: &BlockKey,
+        body: Body,
+        deadline: Instant,
+    ) -> Result<(GroupId, LogIndex, Kind), ProposeError> {
+        let commit = async |set: &GroupSet| {
+            let group = set.groups[set.range.groups.position_of(key)].id();
+            let (index, kind) = self.commit(group, command::new(body.clone()), deadline).await?;
+            Ok((!is_sealed(&kind)).then_some((group, index, kind)))
+        };
+        loop {
+            if let Some(set) = self.current_set()
+                && let Some(Some(result)) =
+                    set.retired.run_until_cancelled(commit(&set)).await.map(Result::transpose)
+            {
+                return result;
+            }
+            self.wait_for_new_groups(deadline).await?;
+        }
+    }
+
+    /// Pauses before a command is repeated that a sealed group has refused.
+    ///
+    /// # Errors
+    /// `Unknown` at the deadline, because an attempt before the seal may have been committed.
+    pub(super) async fn wait_for_new_groups(&self, deadline: Instant) -> Result<(), ProposeError> {
+        tokio::time::timeout_at(deadline.into(), pause_before_retry()).await.map_err(|_| {
+            ProposeError::Unknown {
+                group: GroupId::CONTROL,
+                unreachable: self.unreachable_voters(&self.control),
+            }
+        })
     }
 
     pub(crate) async fn renew_claim(
@@ -119,10 +172,8 @@ impl LocalNode {
         ttl_ms: u64,
         deadline: Instant,
     ) -> Result<Option<ClaimGrant>, CommandError> {
-        let group = self.directory_group(&key)?;
-        let key = key.0.to_vec().into();
-        let renew = v1::RenewClaim { namespace_id: namespace.0, key, token, ttl_ms };
-        match self.commit(group.id(), command::new(Body::RenewClaim(renew)), deadline).await?.1 {
+        let renew = v1::RenewClaim { namespace_id: namespace.0, key: key.0.to_vec().into(), token, ttl_ms };
+        match self.commit_for_block(&key, Body::RenewClaim(renew), deadline).await?.2 {
             Kind::ClaimGranted(granted) => Ok(Some(claim_grant(&granted))),
             Kind::ClaimEnded(_) => Ok(None),
             other => Err(CommandError::unexpected(&other)),
@@ -136,10 +187,8 @@ impl LocalNode {
         token: u64,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        let group = self.directory_group(&key)?;
-        let key = key.0.to_vec().into();
-        let release = v1::ReleaseClaim { namespace_id: namespace.0, key, token };
-        match self.commit(group.id(), command::new(Body::ReleaseClaim(release)), deadline).await?.1 {
+        let release = v1::ReleaseClaim { namespace_id: namespace.0, key: key.0.to_vec().into(), token };
+        match self.commit_for_block(&key, Body::ReleaseClaim(release), deadline).await?.2 {
             Kind::Done(done) => Ok(done.changed),
             other => Err(CommandError::unexpected(&other)),
         }
@@ -152,43 +201,71 @@ impl LocalNode {
         deadline: Instant,
         is_stored_here: impl Fn() -> bool,
     ) -> Result<WatchResult, CommandError> {
-        let group = self.directory_group(&key)?;
-        let id = BlockId { namespace, key };
-        let waiter = group.apply_events().claim_waiters.register(id).ok_or(CommandError::TooManyWaiters)?;
-        loop {
-            let woken = waiter.woken();
-            if is_stored_here()
-                || self.lookup(namespace, &[key]).replicas.iter().any(|found| !found.is_empty())
-            {
-                return Ok(WatchResult::Present);
+        let kind = match self.local_directory() {
+            _ if is_stored_here() => return Ok(WatchResult::Present),
+            Some(_) => self.watch_here(namespace, key, deadline, &is_stored_here).await?,
+            None => {
+                let _permit =
+                    self.relay.claim_watches.try_acquire().map_err(|_| CommandError::TooManyWaiters)?;
+                kind_of(
+                    self.query_directory(namespace, Query::WatchClaim(key.0.to_vec().into()), deadline)
+                        .await?,
+                )
             }
-            let Some((claimant, expires_at_ms)) = find_claim(group, &id) else {
-                return Ok(WatchResult::Free);
-            };
-            if let Some(detail) = group.failure() {
-                return Err(ProposeError::Stopped { group: group.id(), detail }.into());
+        };
+        match kind {
+            Kind::BlockPresent(_) => Ok(WatchResult::Present),
+            Kind::ClaimEnded(_) | Kind::ClaimHeld(_) if is_stored_here() => Ok(WatchResult::Present),
+            Kind::ClaimEnded(_) => Ok(WatchResult::Free),
+            Kind::ClaimHeld(held) => {
+                Ok(WatchResult::Held { claimant: held.claimant, expires_at_ms: held.expires_at_ms })
             }
-            if tokio::time::timeout_at(deadline.into(), woken).await.is_err() {
-                return Ok(WatchResult::Held { claimant, expires_at_ms });
-            }
+            other => Err(CommandError::unexpected(&other)),
         }
     }
 
-    /// The group that a block belongs to.
-    pub(super) fn directory_group(&self, key: &BlockKey) -> Result<&Group, CommandError> {
-        let id = self.directory_groups().group_of(key);
-        let group = self
-            .group(id)
-            .ok_or(ProposeError::NoLeader { group: id, unreachable: UnreachableVoters::default() })?;
-        Ok(group)
+    /// Waits in this node's copy of the directory. Returns `BlockPresent`, `ClaimEnded`, or at the deadline `ClaimHeld`.
+    pub(super) async fn watch_here(
+        &self,
+        namespace: NamespaceId,
+        key: BlockKey,
+        deadline: Instant,
+        is_stored_here: impl Fn() -> bool,
+    ) -> Result<Kind, CommandError> {
+        let id = BlockId { namespace, key };
+        while let Some(set) = self.current_set() {
+            let group = set.group_of(&Fingerprint::of(&id));
+            let waiter =
+                group.apply_events().claim_waiters.register(id).ok_or(CommandError::TooManyWaiters)?;
+            while !set.retired.is_cancelled() {
+                let woken = waiter.woken();
+                if is_stored_here() || !self.lookup(namespace, &[key]).replicas[0].is_empty() {
+                    return Ok(Kind::BlockPresent(v1::BlockPresent {}));
+                }
+                let Some((claimant, expires_at_ms)) = find_claim(group, &id) else {
+                    return Ok(Kind::ClaimEnded(v1::ClaimEnded {}));
+                };
+                if let Some(detail) = group.failure() {
+                    return Err(ProposeError::Stopped { group: group.id(), detail }.into());
+                }
+                if tokio::time::timeout_at(deadline.into(), set.retired.run_until_cancelled(woken))
+                    .await
+                    .is_err()
+                {
+                    return Ok(Kind::ClaimHeld(v1::ClaimHeld { claimant, expires_at_ms }));
+                }
+            }
+        }
+        Ok(Kind::ClaimEnded(v1::ClaimEnded {}))
     }
 
     /// The nodes in the directory with a replica of the block that will never serve it again, each with the incarnation
     /// that reported the replica. An incarnation that has ended does not return. Incarnations that this node does not
     /// know yet are left out.
-    fn find_dead_nodes(&self, group: &Group, id: &BlockId) -> Vec<v1::NodeIncarnation> {
-        let control = self.control.replicated();
-        let directory = group.replicated();
+    fn find_dead_nodes(&self, id: &BlockId) -> Vec<v1::NodeIncarnation> {
+        let Some(set) = self.current_set() else { return Vec::new() };
+        let control = self.control_state();
+        let directory = set.group_of(&Fingerprint::of(id)).replicated();
         let (State::Control(control), State::Directory(directory)) = (&control.state, &directory.state)
         else {
             return Vec::new();
@@ -205,6 +282,16 @@ impl LocalNode {
         })
         .collect()
     }
+}
+
+/// Whether a group has refused a command because it is being replaced.
+pub(super) fn is_sealed(kind: &Kind) -> bool {
+    matches!(kind, Kind::Refused(refused) if refused.reason() == v1::RefusalReason::Sealed)
+}
+
+/// The outcome in the answer of a directory node. A missing one becomes an outcome that no caller expects.
+fn kind_of(answer: v1::QueryDirectoryResponse) -> Kind {
+    answer.outcome.and_then(|outcome| outcome.kind).unwrap_or(Kind::Done(v1::Done::default()))
 }
 
 fn find_claim(group: &Group, id: &BlockId) -> Option<(Bytes, u64)> {

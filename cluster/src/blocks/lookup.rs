@@ -1,24 +1,27 @@
-//! Lookups in this node's copy of the directory. They neither call another node nor wait.
+//! Lookups. A directory node answers from its copy; a storage node asks a directory node (`remote.rs`).
 
+use std::collections::BTreeSet;
 use std::ops::Index;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use hearth_proto::{
-    BlockId, BlockKey, DirectoryGroups, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId,
-    Tier, v1,
+    BlockId, BlockKey, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId, Tier, v1,
 };
 use smallvec::SmallVec;
 use v1::NodeState;
 
 use crate::error::ReadError;
-use crate::node::{Freshness, LocalNode};
+use crate::node::{Freshness, GroupSet, LocalNode, pause_before_retry};
 use crate::planted_bugs::PlantedBug;
 use crate::raft::Group;
 use crate::state::{Control, Directory, Replica, State};
 
 /// How long the replicas of a node that is down stay in the directory, in case the node returns.
 const OFFLINE_REPLICAS_MS: u64 = 3_600_000;
+/// Longest time that a lookup of any age waits for a directory node.
+const REMOTE_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 /// Number of nodes whose incarnations one lookup caches, instead of reading the control state for each block.
 const INCARNATION_CACHE_SIZE: usize = 8;
 
@@ -44,7 +47,7 @@ pub struct ChainReplicas {
 }
 
 impl ChainReplicas {
-    fn with_capacity(blocks: usize) -> Self {
+    pub(super) fn with_capacity(blocks: usize) -> Self {
         Self { locations: Vec::with_capacity(blocks), ends: Vec::with_capacity(blocks) }
     }
 
@@ -67,6 +70,12 @@ impl ChainReplicas {
     pub fn iter(&self) -> impl Iterator<Item = &[ReplicaLocation]> {
         let starts = std::iter::once(&0).chain(&self.ends);
         starts.zip(&self.ends).map(|(start, end)| &self.locations[*start as usize..*end as usize])
+    }
+
+    /// Appends a block with these replicas.
+    pub(super) fn push(&mut self, replicas: impl Iterator<Item = ReplicaLocation>) {
+        self.locations.extend(replicas);
+        self.ends.push(self.locations.len() as u32);
     }
 
     /// Completes blocks until the chain has `blocks` of them. Blocks without new replicas have none.
@@ -99,84 +108,156 @@ pub struct LookupResult {
     pub staleness: Option<Duration>,
 }
 
-/// The directory, which several groups share.
+impl LookupResult {
+    /// The result without a directory: no replicas, and an unknown age.
+    fn unknown(blocks: usize) -> Self {
+        Self { replicas: ChainReplicas::none(blocks), applied: Vec::new(), staleness: None }
+    }
+}
+
+/// What a lookup asks for.
 #[derive(Clone, Copy, Debug)]
-struct DirectoryView<'a> {
-    groups: DirectoryGroups,
-    /// The directory groups, in the order of [`DirectoryGroups::ids`].
-    directories: &'a [Arc<Group>],
+pub(super) struct ReplicaQuery<'a> {
+    pub(super) fingerprints: &'a [Fingerprint],
+    pub(super) freshness: &'a Freshness,
+    /// If set, the result includes the blocks that other nodes than this one have announced.
+    pub(super) announced_except: Option<NodeId>,
+}
+
+pub(super) fn fingerprints_of(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<Fingerprint> {
+    keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect()
 }
 
 impl LocalNode {
     pub(crate) fn lookup(&self, namespace: NamespaceId, keys: &[BlockKey]) -> LookupResult {
-        let directory = DirectoryView { groups: self.directory_groups(), directories: &self.directories };
-        lookup(&self.control, directory, namespace, keys)
+        match self.current_set() {
+            Some(set) => self.lookup_in(&set, &fingerprints_of(namespace, keys), None),
+            None => LookupResult::unknown(keys.len()),
+        }
     }
 
+    /// Without `freshness` the lookup includes no announced blocks.
     pub(crate) async fn lookup_fresh(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
-        freshness: &Freshness,
+        freshness: Option<&Freshness>,
         deadline: Instant,
     ) -> Result<LookupResult, ReadError> {
-        if *freshness != Freshness::Any {
-            // The control group determines which replicas are valid, so its copy must be new enough as well.
-            let split = self.directory_groups();
-            let mut groups: Vec<GroupId> = keys.iter().map(|key| split.group_of(key)).collect();
-            groups.push(GroupId::CONTROL);
-            groups.sort_unstable();
-            groups.dedup();
-            self.wait_until_fresh(&groups, freshness, deadline).await?;
+        let query = ReplicaQuery {
+            fingerprints: &fingerprints_of(namespace, keys),
+            freshness: freshness.unwrap_or(&Freshness::Any),
+            announced_except: freshness.map(|_| self.node_id()),
+        };
+        if *query.freshness != Freshness::Any {
+            return self.find_replicas(query, deadline).await;
         }
-        Ok(self.lookup(namespace, keys))
+        // The caller needs the rest of its time to answer with the blocks of this node (INV-HARMLESS).
+        let now = Instant::now();
+        let deadline = now + (deadline.saturating_duration_since(now) / 2).min(REMOTE_LOOKUP_TIMEOUT);
+        Ok(self.find_replicas(query, deadline).await.unwrap_or_else(|_| LookupResult::unknown(keys.len())))
+    }
+
+    /// Answers from this node's copy of the directory, or asks a directory node. All blocks have one namespace.
+    pub(super) async fn find_replicas(
+        &self,
+        query: ReplicaQuery<'_>,
+        deadline: Instant,
+    ) -> Result<LookupResult, ReadError> {
+        let Some(mut set) = self.local_directory() else {
+            // The futures that wait are boxed, because they are large and most lookups need neither.
+            return self.ask_for_replicas(query, deadline).boxed().await;
+        };
+        if *query.freshness != Freshness::Any {
+            let groups_of =
+                |set: &GroupSet| query.fingerprints.iter().map(|name| set.group_of(name).id()).collect();
+            set = self.fresh_set(groups_of, query.freshness, deadline).boxed().await?;
+        }
+        Ok(self.lookup_in(&set, query.fingerprints, query.announced_except))
+    }
+
+    /// Returns the current directory groups, once the control state and some of them are as new as required. The control
+    /// state determines which groups are current and which replicas are valid.
+    pub(super) async fn fresh_set(
+        &self,
+        groups_of: impl Fn(&GroupSet) -> BTreeSet<GroupId>,
+        freshness: &Freshness,
+        deadline: Instant,
+    ) -> Result<Arc<GroupSet>, ReadError> {
+        loop {
+            let set = self.current_set();
+            let mut groups = vec![GroupId::CONTROL];
+            groups.extend(set.iter().flat_map(|set| groups_of(set)));
+            let waited = self.wait_until_fresh(&groups, freshness, deadline).await;
+            let current = self.read_local_control(Control::current_groups).flatten();
+            match set.filter(|set| current.is_none_or(|current| current == set.range)) {
+                Some(set) => return waited.map(|()| set),
+                None if Instant::now() >= deadline => {
+                    return Err(ReadError::NoDirectory { detail: "the groups are being replaced".into() });
+                }
+                None => pause_before_retry().await,
+            }
+        }
+    }
+
+    fn lookup_in(
+        &self,
+        set: &GroupSet,
+        fingerprints: &[Fingerprint],
+        announced_except: Option<NodeId>,
+    ) -> LookupResult {
+        let announced = announced_except.map(|_| self.announcements.find(fingerprints)).unwrap_or_default();
+        let mut result = LookupResult { staleness: Some(Duration::ZERO), ..LookupResult::unknown(0) };
+        let control = self.control_state();
+        let State::Control(control) = &control.state else {
+            return LookupResult::unknown(fingerprints.len());
+        };
+        result.replicas = match &set.groups[..] {
+            [group] => lookup_in_group(&mut result, control, group, fingerprints),
+            _ => lookup_in_groups(&mut result, control, set, fingerprints),
+        };
+        if announced.iter().any(Option::is_some) {
+            let mut merged = ChainReplicas::with_capacity(fingerprints.len());
+            for (listed, announced) in result.replicas.iter().zip(announced) {
+                // An announced block is in the arena of its node.
+                let announced = announced.filter(|replica| {
+                    Some(replica.node) != announced_except
+                        && control.serving_incarnation(replica.node) == Some(replica.incarnation)
+                        && listed.iter().all(|known| known.node != replica.node)
+                });
+                let announced = announced.map(|found| ReplicaLocation {
+                    node: found.node,
+                    incarnation: found.incarnation,
+                    tier: Tier::Host,
+                });
+                merged.push(announced.into_iter().chain(listed.iter().copied()));
+            }
+            result.replicas = merged;
+        }
+        result
     }
 }
 
-fn lookup(
-    control: &Group,
-    split: DirectoryView<'_>,
-    namespace: NamespaceId,
-    keys: &[BlockKey],
-) -> LookupResult {
-    // The control state is always locked before a directory, which prevents a deadlock.
-    let control = control.replicated();
-    let mut result = LookupResult {
-        replicas: ChainReplicas::none(keys.len()),
-        applied: Vec::new(),
-        staleness: Some(Duration::ZERO),
+fn lookup_in_groups(
+    result: &mut LookupResult,
+    control: &Control,
+    set: &GroupSet,
+    fingerprints: &[Fingerprint],
+) -> ChainReplicas {
+    let position_of = |fingerprint| set.range.groups.position_of_fingerprint(fingerprint);
+    let mut shares: Vec<Vec<Fingerprint>> = vec![Vec::new(); set.groups.len()];
+    fingerprints.iter().for_each(|fingerprint| shares[position_of(fingerprint)].push(*fingerprint));
+    let find = |(group, share): (&Arc<Group>, &Vec<Fingerprint>)| match share.as_slice() {
+        [] => ChainReplicas::default(),
+        share => lookup_in_group(result, control, group, share),
     };
-    let State::Control(control) = &control.state else { return result };
-    let fingerprints: Vec<Fingerprint> =
-        keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect();
-    if let [group] = split.directories {
-        result.replicas = lookup_in_group(&mut result, control, group, &fingerprints);
-        return result;
-    }
-    let mut shares: Vec<Vec<Fingerprint>> = vec![Vec::new(); split.directories.len()];
-    let mut positions = Vec::with_capacity(keys.len());
-    for fingerprint in fingerprints {
-        let position = split.groups.position_of_fingerprint(&fingerprint);
-        shares[position].push(fingerprint);
-        positions.push(position);
-    }
-    let found: Vec<ChainReplicas> = split
-        .directories
-        .iter()
-        .zip(&shares)
-        .map(|(group, share)| match share.as_slice() {
-            [] => ChainReplicas::default(),
-            share => lookup_in_group(&mut result, control, group, share),
-        })
-        .collect();
+    let found: Vec<ChainReplicas> = set.groups.iter().zip(&shares).map(find).collect();
     let mut found: Vec<_> = found.iter().map(ChainReplicas::iter).collect();
-    let mut replicas = ChainReplicas::with_capacity(keys.len());
-    for (number, position) in positions.into_iter().enumerate() {
-        replicas.locations.extend_from_slice(found[position].next().unwrap_or_default());
-        replicas.close_until(number + 1);
+    let mut replicas = ChainReplicas::with_capacity(fingerprints.len());
+    for fingerprint in fingerprints {
+        replicas.push(found[position_of(fingerprint)].next().unwrap_or_default().iter().copied());
     }
-    result.replicas = replicas;
-    result
+    replicas
 }
 
 /// Finds blocks in one group, in their order, and records in the result how new the group's state is.
@@ -294,7 +375,8 @@ mod tests {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: KEY };
         let held = BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: 1 };
         let runs = pack_runs([held].into_iter());
-        let report = v1::BlockReport { node_id: 1, incarnation, sequence: 1, reset: true, runs };
+        let report =
+            v1::BlockReport { node_id: 1, incarnation, sequence: 1, reset: true, runs, skips_added: false };
         apply(directory, Body::BlockReport(report));
     }
 
@@ -311,8 +393,8 @@ mod tests {
         let (State::Control(control), State::Directory(directory)) = (control, directory) else { panic!() };
         let fingerprint = Fingerprint::of(&BlockId { namespace: NamespaceId::DEFAULT, key: KEY });
         let offline = find_offline_replicas(control, directory, &fingerprint);
-        assert!(offline.iter().all(|replica| replica.tier == Tier::Nvme));
-        offline.iter().map(|replica| replica.node.0).collect()
+        assert!(offline.iter().all(|replica| replica.tier() == v1::Tier::Nvme));
+        offline.iter().map(|replica| replica.node_id).collect()
     }
 
     /// The incarnations whose replicas are to be purged, long after the last change of the control state or not.

@@ -6,12 +6,13 @@ mod claims;
 mod copies;
 mod lookup;
 mod offline;
+mod remote;
 mod reports;
 mod retention_sync;
 mod tenancy;
 
 pub use claims::{ClaimGrant, ClaimResult, ClaimState, WatchResult};
-pub use copies::ReplicationPolicy;
+pub use copies::{ReplicaTotals, ReplicationPolicy};
 pub use lookup::{ChainReplicas, LookupResult, ReplicaLocation};
 pub(crate) use lookup::{DeadNode, dead_nodes};
 pub use offline::OfflineReplica;

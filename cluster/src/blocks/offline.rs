@@ -1,11 +1,16 @@
 //! Replicas on nodes that are down, which explain why a block is missing.
-//!
-//! Like a lookup, this reads only this node's copies of the control state and the directory.
 
-use hearth_proto::{BlockId, BlockKey, Fingerprint, NamespaceId, NodeId, Tier, v1};
+use std::time::Instant;
+
+use hearth_proto::v1::query_directory_request::Query;
+use hearth_proto::{BlockKey, Fingerprint, NamespaceId, NodeId, Tier, v1};
 use v1::NodeState;
 
-use crate::node::LocalNode;
+use super::lookup::{ReplicaLocation, fingerprints_of};
+use super::remote::location_of;
+use crate::error::ReadError;
+use crate::node::{GroupSet, LocalNode};
+use crate::state::command::pack_keys;
 use crate::state::{Control, Directory, Replica, State};
 
 /// A replica on a node that is down, as the node last reported it.
@@ -20,18 +25,52 @@ pub struct OfflineReplica {
 }
 
 impl LocalNode {
-    pub(crate) fn offline_replicas(&self, namespace: NamespaceId, key: BlockKey) -> Vec<OfflineReplica> {
-        let fingerprint = Fingerprint::of(&BlockId { namespace, key });
-        let group = &self.directories[self.directory_groups().position_of_fingerprint(&fingerprint)];
-        // The control state is always locked before a directory, which prevents a deadlock.
-        let control = self.control.replicated();
-        let directory = group.replicated();
-        match (&control.state, &directory.state) {
-            (State::Control(control), State::Directory(directory)) => {
-                find_offline_replicas(control, directory, &fingerprint)
-            }
-            _ => Vec::new(),
+    pub(crate) async fn offline_replicas(
+        &self,
+        namespace: NamespaceId,
+        key: BlockKey,
+        deadline: Instant,
+    ) -> Vec<OfflineReplica> {
+        // Usually no node is down, and a storage node need not ask.
+        if self.read_local_control(Control::has_down_node) != Some(true)
+            || self.is_cut_off() && self.is_storage_node()
+        {
+            return Vec::new();
         }
+        let details = self.block_details(namespace, &[key], deadline).await.unwrap_or_default();
+        let replicas = details.iter().flat_map(|block| &block.offline).filter_map(location_of);
+        let offline = |ReplicaLocation { node, tier, .. }| {
+            let since_ms = self.read_local_control(|control| Some(control.node(node)?.changed_at_ms))??;
+            Some(OfflineReplica { node, tier, since_ms })
+        };
+        replicas.filter_map(offline).collect()
+    }
+
+    /// The payload length and the offline replicas of each block.
+    pub(super) async fn block_details(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        deadline: Instant,
+    ) -> Result<Vec<v1::BlockDetails>, ReadError> {
+        match self.local_directory() {
+            Some(set) => Ok(self.details_in(&set, &fingerprints_of(namespace, keys))),
+            None => {
+                Ok(self.query_directory(namespace, Query::Details(pack_keys(keys)), deadline).await?.details)
+            }
+        }
+    }
+
+    pub(super) fn details_in(&self, set: &GroupSet, fingerprints: &[Fingerprint]) -> Vec<v1::BlockDetails> {
+        let control = self.control_state();
+        let details = |name: &Fingerprint| match (&control.state, &set.group_of(name).replicated().state) {
+            (State::Control(control), State::Directory(directory)) => v1::BlockDetails {
+                payload_len: directory.payload_len(name),
+                offline: find_offline_replicas(control, directory, name),
+            },
+            _ => v1::BlockDetails::default(),
+        };
+        fingerprints.iter().map(details).collect()
     }
 }
 
@@ -40,13 +79,17 @@ pub(super) fn find_offline_replicas(
     control: &Control,
     directory: &Directory,
     fingerprint: &Fingerprint,
-) -> Vec<OfflineReplica> {
+) -> Vec<v1::Replica> {
     let mut offline = Vec::new();
     directory.visit_replicas(std::slice::from_ref(fingerprint), |_, Replica { node, incarnation, tiers }| {
         let Some(record) = control.node(node) else { return };
         if record.state() == NodeState::Down && record.incarnation == incarnation.0 && tiers != 0 {
             let tier = Tier::ALL[tiers.trailing_zeros() as usize];
-            offline.push(OfflineReplica { node, tier, since_ms: record.changed_at_ms });
+            offline.push(v1::Replica {
+                node_id: node.0,
+                incarnation: incarnation.0,
+                tier: i32::from(tier as u8),
+            });
         }
     });
     offline

@@ -1,15 +1,15 @@
 //! Sends pins and retentions to this node's store.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, RwLockReadGuard};
 use std::time::Duration;
 
-use hearth_proto::{BlockId, GroupId, Retention};
+use hearth_proto::{BlockId, GroupId, NamespaceId, Priority, Retention, v1};
 use tokio::sync::Notify;
 
 use crate::environment::spawn_blocking;
 use crate::node::LocalNode;
-use crate::raft::{Group, RetentionChanges};
+use crate::raft::{Group, ReplicatedState, RetentionChanges};
 use crate::state::State;
 
 /// Time in which a node that has started receives the pins that it has missed.
@@ -45,23 +45,102 @@ enum RetentionUpdate {
 impl LocalNode {
     pub(crate) async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
         let pins_known = Notify::new();
-        let groups = self.all_groups().map(|group| sync_group_retention(group, &target, &pins_known));
-        let capacity = apply_capacity(&target, &pins_known);
-        futures::future::join(futures::future::join_all(groups), capacity).await;
+        let directories = self.for_each_set(async |set| {
+            let groups =
+                set.groups.iter().map(|group| self.sync_group_retention(group, &target, &pins_known));
+            futures::future::join_all(groups).await;
+        });
+        let control = async {
+            // A new node has no pins yet, although its blocks may be pinned.
+            let mut changed = self.control.apply_events().changed.subscribe();
+            while self.read_local_control(|control| control.cluster_id()).flatten().is_none() {
+                changed.changed().await.ok();
+            }
+            self.sync_group_retention(&self.control, &target, &pins_known).await;
+        };
+        tokio::join!(
+            control,
+            directories,
+            self.sync_relayed_retention(&target),
+            apply_capacity(&target, &pins_known)
+        );
     }
 
+    /// A storage node receives the retentions of new blocks from its directory node, once it has reported them.
     pub(crate) fn blocks_stored(&self, blocks: &[BlockId]) {
-        let groups = self.directory_groups();
-        for group in self.all_groups() {
-            let is_of =
-                |id: &&BlockId| group.id() == GroupId::CONTROL || group.id() == groups.group_of(&id.key);
+        for group in
+            std::iter::once(&self.control).chain(self.local_directory().iter().flat_map(|set| &set.groups))
+        {
             let known: Vec<BlockId> = {
-                let replicated = group.replicated();
-                let known = blocks.iter().filter(is_of).filter(|id| has_retention(&replicated.state, id));
-                known.copied().collect()
+                let replicated = self.state_of(group);
+                blocks.iter().filter(|id| has_retention(&replicated.state, id)).copied().collect()
             };
             group.apply_events().retention_queue.push(known);
         }
+    }
+
+    fn state_of<'a>(&'a self, group: &'a Group) -> RwLockReadGuard<'a, ReplicatedState> {
+        if group.id() == GroupId::CONTROL { self.control_state() } else { group.replicated() }
+    }
+
+    async fn sync_relayed_retention(&self, target: &Arc<dyn RetentionTarget>) {
+        let mut relayed = self.relay.retentions.lock().await;
+        while let Some(retentions) = relayed.recv().await {
+            let update = |set: &v1::SetRetention| {
+                let id =
+                    BlockId { namespace: NamespaceId(set.namespace_id), key: set.keys[..].try_into().ok()? };
+                let priority = Priority::new(u8::try_from(set.priority).ok()?).ok()?;
+                let duration_ms = Some(set.duration_ms).filter(|duration_ms| *duration_ms > 0);
+                Some(RetentionUpdate::SetRetention(id, Retention { priority, duration_ms }))
+            };
+            apply_updates(retentions.iter().filter_map(update).collect(), target).await;
+        }
+    }
+
+    async fn sync_group_retention(
+        &self,
+        group: &Group,
+        target: &Arc<dyn RetentionTarget>,
+        pins_known: &Notify,
+    ) {
+        let is_control = group.id() == GroupId::CONTROL;
+        loop {
+            let blocks = match group.apply_events().retention_queue.take().await {
+                RetentionChanges::Blocks(blocks) => blocks,
+                RetentionChanges::All => {
+                    let current = blocks_with_retention(&self.state_of(group));
+                    // Blocks that are pinned in the store but no longer in the cluster are released first, which frees
+                    // quota.
+                    let mut blocks = if is_control { target.pinned_blocks() } else { Vec::new() };
+                    blocks.retain(|id| !current.contains(id));
+                    blocks.extend(current);
+                    blocks
+                }
+            };
+            // A former directory node still has a copy, whose retentions are outdated.
+            if !is_control && self.is_storage_node() {
+                continue;
+            }
+            for chunk in blocks.chunks(UPDATES_MAX) {
+                if !is_control {
+                    self.relay_retentions(group, chunk);
+                }
+                let updates = pending_updates(&self.state_of(group), chunk);
+                apply_updates(updates, target).await;
+            }
+            if is_control {
+                pins_known.notify_one();
+            }
+        }
+    }
+}
+
+async fn apply_updates(updates: Vec<RetentionUpdate>, target: &Arc<dyn RetentionTarget>) {
+    let target = Arc::clone(target);
+    // The store takes locks that puts hold, which must not block an async thread.
+    let applied = spawn_blocking(move || updates.iter().for_each(|update| update.apply(&*target)));
+    if let Err(error) = applied.await {
+        tracing::error!(%error, "the store did not receive pins and retentions");
     }
 }
 
@@ -77,35 +156,6 @@ async fn apply_capacity(target: &Arc<dyn RetentionTarget>, pins_known: &Notify) 
     }
 }
 
-async fn sync_group_retention(group: &Group, target: &Arc<dyn RetentionTarget>, pins_known: &Notify) {
-    loop {
-        let blocks = match group.apply_events().retention_queue.take().await {
-            RetentionChanges::Blocks(blocks) => blocks,
-            RetentionChanges::All => {
-                let current = blocks_with_retention(group);
-                // Blocks that are pinned in the store but no longer in the cluster are released first, which frees quota.
-                let mut blocks =
-                    if group.id() == GroupId::CONTROL { target.pinned_blocks() } else { Vec::new() };
-                blocks.retain(|id| !current.contains(id));
-                blocks.extend(current);
-                blocks
-            }
-        };
-        for chunk in blocks.chunks(UPDATES_MAX) {
-            let updates = pending_updates(group, chunk);
-            let target = Arc::clone(target);
-            // The store takes locks that puts hold, which must not block an async thread.
-            let applied = spawn_blocking(move || updates.iter().for_each(|update| update.apply(&*target)));
-            if let Err(error) = applied.await {
-                tracing::error!(%error, "the store did not receive pins and retentions");
-            }
-        }
-        if group.id() == GroupId::CONTROL {
-            pins_known.notify_one();
-        }
-    }
-}
-
 impl RetentionUpdate {
     fn apply(&self, target: &dyn RetentionTarget) {
         match self {
@@ -116,8 +166,7 @@ impl RetentionUpdate {
 }
 
 /// Every block with a pin or a retention in this group.
-fn blocks_with_retention(group: &Group) -> BTreeSet<BlockId> {
-    let replicated = group.replicated();
+fn blocks_with_retention(replicated: &ReplicatedState) -> BTreeSet<BlockId> {
     match &replicated.state {
         State::Control(control) => control.tenancy().pins().blocks().copied().collect(),
         State::Directory(directory) => directory.expiring().retentions().blocks().copied().collect(),
@@ -133,8 +182,7 @@ fn has_retention(state: &State, id: &BlockId) -> bool {
 
 /// The current pins or retentions of these blocks. They are read now, so the order in which changes were queued does
 /// not matter.
-fn pending_updates(group: &Group, blocks: &[BlockId]) -> Vec<RetentionUpdate> {
-    let replicated = group.replicated();
+fn pending_updates(replicated: &ReplicatedState, blocks: &[BlockId]) -> Vec<RetentionUpdate> {
     let now_ms = replicated.state.time_ms();
     let update = |id: &BlockId| match &replicated.state {
         State::Control(control) => {

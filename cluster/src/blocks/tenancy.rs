@@ -9,8 +9,9 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Priority, Retention, v1};
 
+use super::claims::is_sealed;
 use crate::error::{CommandError, ProposeError};
-use crate::node::{Freshness, LocalNode};
+use crate::node::{Freshness, GroupSet, LocalNode};
 use crate::state::{Control, State, command};
 
 /// The state of a pin that the cluster has granted, such as its expiry time.
@@ -139,8 +140,11 @@ impl LocalNode {
         local_len: impl Fn(&BlockId) -> Option<u32>,
         deadline: Instant,
     ) -> Result<PinResult, CommandError> {
-        let charge =
-            if keys.is_empty() { PinCharge::default() } else { self.pin_charge(namespace, keys, local_len)? };
+        let charge = if keys.is_empty() {
+            PinCharge::default()
+        } else {
+            self.pin_charge(namespace, keys, local_len, deadline).await?
+        };
         let pin = v1::PinBlocks {
             pin_id: pin_id.to_vec().into(),
             namespace_id: namespace.0,
@@ -151,7 +155,7 @@ impl LocalNode {
         let (log_index, kind) =
             self.commit(GroupId::CONTROL, command::new(Body::PinBlocks(pin)), deadline).await?;
         let Kind::Pinned(pinned) = kind else { return Err(CommandError::unexpected(&kind)) };
-        self.control.wait_applied(log_index, deadline).await;
+        self.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
         let quota = |control: &Control| {
             control.tenancy().namespaces().find(namespace).map_or(0, |spec| spec.pin_quota_bytes)
         };
@@ -200,11 +204,30 @@ impl LocalNode {
         deadline: Instant,
     ) -> Result<(), CommandError> {
         self.check_namespace(namespace)?;
-        let groups = self.directory_groups();
-        let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); groups.count() as usize];
-        keys.iter().for_each(|key| shares[groups.position_of(key)].push(key));
-        let shares_by_group = groups.ids().zip(shares).filter(|(_, share)| !share.is_empty());
-        try_join_all(shares_by_group.map(async |(group, share)| {
+        loop {
+            if let Some(set) = self.current_set() {
+                let attempt = self.set_retention_in(&set, namespace, keys, retention, deadline);
+                if set.retired.run_until_cancelled(attempt).await.transpose()? == Some(true) {
+                    return Ok(());
+                }
+            }
+            self.wait_for_new_groups(deadline).await?;
+        }
+    }
+
+    /// Returns false if a group is sealed.
+    async fn set_retention_in(
+        &self,
+        set: &GroupSet,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        retention: Retention,
+        deadline: Instant,
+    ) -> Result<bool, CommandError> {
+        let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); set.groups.len()];
+        keys.iter().for_each(|key| shares[set.range.groups.position_of(key)].push(key));
+        let shares_by_group = set.range.ids().zip(shares).filter(|(_, share)| !share.is_empty());
+        let accepted = try_join_all(shares_by_group.map(async |(group, share)| {
             let set = v1::SetRetention {
                 namespace_id: namespace.0,
                 keys: command::pack_keys(share),
@@ -212,12 +235,12 @@ impl LocalNode {
                 duration_ms: retention.duration_ms.unwrap_or(0),
             };
             match self.commit(group, command::new(Body::SetRetention(set)), deadline).await?.1 {
-                Kind::Done(_) => Ok(()),
+                Kind::Done(_) => Ok(true),
+                refused if is_sealed(&refused) => Ok(false),
                 other => Err(CommandError::unexpected(&other)),
             }
-        }))
-        .await
-        .map(drop)
+        }));
+        Ok(!accepted.await?.contains(&false))
     }
 
     pub(super) fn check_namespace(&self, namespace: NamespaceId) -> Result<(), CommandError> {
@@ -232,29 +255,32 @@ impl LocalNode {
     async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
         let (log_index, kind) = self.commit(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else { return Err(CommandError::unexpected(&kind)) };
-        self.control.wait_applied(log_index, deadline).await;
+        self.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
         Ok(done.changed)
     }
 
     /// Size of the blocks of a pin. Blocks of one pin have the same layout and therefore the same size, so a block that
     /// is not stored is charged like the largest stored one. Each store enforces the quota on the real sizes too, and
     /// counts at least a sector for a block.
-    fn pin_charge(
+    async fn pin_charge(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
         local_len: impl Fn(&BlockId) -> Option<u32>,
+        deadline: Instant,
     ) -> Result<PinCharge, CommandError> {
         let ids: BTreeSet<BlockId> = keys.iter().map(|key| BlockId { namespace, key: *key }).collect();
-        let in_directory = |id: &BlockId| {
-            let group = self.directory_group(&id.key).ok()?;
-            let replicated = group.replicated();
-            let State::Directory(directory) = &replicated.state else { return None };
-            directory.payload_len(id)
+        let elsewhere: Vec<BlockKey> =
+            ids.iter().filter(|id| local_len(id).is_none()).map(|id| id.key).collect();
+        let details = if elsewhere.is_empty() {
+            Vec::new()
+        } else {
+            self.block_details(namespace, &elsewhere, deadline).await?
         };
-        let charged = |len: u32| u64::from(len).max(SECTOR_BYTES as u64);
+        let lens =
+            ids.iter().filter_map(local_len).chain(details.iter().filter_map(|block| block.payload_len));
         let lens: Vec<u64> =
-            ids.iter().filter_map(|id| local_len(id).or_else(|| in_directory(id))).map(charged).collect();
+            lens.take(ids.len()).map(|len| u64::from(len).max(SECTOR_BYTES as u64)).collect();
         let largest = lens.iter().max().ok_or(CommandError::NothingHeld)?;
         let absent_blocks = ids.len() - lens.len();
         let size_bytes = lens.iter().sum::<u64>() + largest * absent_blocks as u64;
@@ -264,7 +290,7 @@ impl LocalNode {
     /// Reads this node's copy of the control state without waiting for a leader. No log entry is applied while `read`
     /// runs.
     pub(crate) fn read_local_control<T>(&self, read: impl FnOnce(&Control) -> T) -> Option<T> {
-        let replicated = self.control.replicated();
+        let replicated = self.control_state();
         match &replicated.state {
             State::Control(control) => Some(read(control)),
             State::Directory(_) => None,

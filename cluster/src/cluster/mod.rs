@@ -7,12 +7,11 @@ pub mod sim;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::{
-    BlockId, BlockKey, ClusterId, DirectoryGroups, Fingerprint, GroupId, Incarnation, NamespaceId, NodeId,
-    Retention, v1,
+    BlockId, BlockKey, ClusterId, DirectoryGroups, Incarnation, NamespaceId, NodeId, Retention, v1,
 };
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
@@ -20,8 +19,8 @@ use tonic::service::Routes;
 
 use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
 use crate::blocks::{
-    BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, ReplicationPolicy,
-    RetentionTarget, WatchResult,
+    BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, ReplicaTotals,
+    ReplicationPolicy, RetentionTarget, WatchResult,
 };
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
@@ -41,14 +40,14 @@ impl Cluster {
     /// # Errors
     /// [`StartError`]. None of them is transient.
     pub async fn start(config: ClusterConfig) -> Result<Self, StartError> {
-        let ClusterConfig { voter_lost_after_ms, remove_down_after_ms, .. } = config;
-        let tuning = Tuning { voter_lost_after_ms, remove_down_after_ms, ..Tuning::default() };
+        let tuning = Tuning::of(&config);
         Self::start_tuned(config, tuning).await
     }
 
     pub(crate) async fn start_tuned(config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
         let node = Arc::new(LocalNode::start(config, tuning).await?);
-        tokio::spawn(node.clone().find_members());
+        let connected = node.clone();
+        tokio::spawn(async move { connected.stay_connected().await });
         Ok(Self(node))
     }
 
@@ -179,9 +178,19 @@ impl Cluster {
         self.0.config.tls.as_ref()
     }
 
-    /// The Raft groups that share the directory.
+    /// The number of Raft groups that share the directory now.
     pub fn directory_groups(&self) -> DirectoryGroups {
-        self.0.directory_groups()
+        self.0.current_set().map(|set| set.range.groups).unwrap_or_default()
+    }
+
+    /// Whether this node is a directory node with a copy of every group.
+    pub fn holds_directory(&self) -> bool {
+        self.0.local_directory().is_some()
+    }
+
+    /// The leader of the control group, if this node knows one.
+    pub fn control_leader(&self) -> Option<NodeId> {
+        self.0.control.leader()
     }
 
     /// The incarnation under which this process is registered. `None` before the first registration, and from the
@@ -208,12 +217,14 @@ impl Cluster {
         self.0.failure()
     }
 
-    /// The status of every group on this node.
+    /// The status of the control group and the current directory groups. A storage node knows only their leaders and
+    /// members.
     pub fn groups(&self) -> Vec<v1::GroupStatus> {
-        self.0.all_groups().map(|group| group.status()).collect()
+        self.0.group_statuses()
     }
 
-    /// Finds the replicas of blocks in this node's copy of the directory.
+    /// Finds the replicas of blocks in this node's copy of the directory. A storage node has none, so callers that may run
+    /// on one use [`Self::lookup_fresh`].
     ///
     /// The result may be as old as its `staleness`. It contains only replicas of nodes that are up with the incarnation
     /// that reported the replica (INV-FENCE).
@@ -221,10 +232,12 @@ impl Cluster {
         self.0.lookup(namespace, keys)
     }
 
-    /// Like [`Self::lookup`], but waits first until this node's copies are as new as `freshness` requires.
+    /// Finds the replicas of blocks in a copy of the directory that is as new as `freshness` requires, and among the blocks
+    /// that other nodes have announced. A storage node asks a directory node.
     ///
     /// # Errors
-    /// [`ReadError`], at the latest at the deadline.
+    /// [`ReadError`], at the latest at the deadline. With [`Freshness::Any`] the call does not fail: if no directory node
+    /// answers within half of the time, the result has no replicas and an unknown staleness (INV-HARMLESS).
     ///
     /// # Cancel safety
     /// Dropping the future cancels the read and has no other effect.
@@ -235,22 +248,44 @@ impl Cluster {
         freshness: &Freshness,
         deadline: Instant,
     ) -> Result<LookupResult, ReadError> {
-        self.0.lookup_fresh(namespace, keys, freshness, deadline).await
+        self.0.lookup_fresh(namespace, keys, Some(freshness), deadline).await
     }
 
-    /// The replicas of a block on nodes that are down. Replicas in memory are lost if the node has restarted; those on
-    /// disk become available again with the node.
-    pub fn offline_replicas(&self, namespace: NamespaceId, key: BlockKey) -> Vec<OfflineReplica> {
-        self.0.offline_replicas(namespace, key)
+    /// Like [`Self::lookup_fresh`] with [`Freshness::Any`], without announced blocks. On a directory node the future is
+    /// ready at once.
+    pub async fn lookup_or_miss(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        deadline: Instant,
+    ) -> LookupResult {
+        self.0.lookup_fresh(namespace, keys, None, deadline).await.expect("a lookup of any age does not fail")
     }
 
-    /// Waits until this node's copies of all groups contain everything that was acknowledged before this call.
+    /// Announces a new block in this node's arena to the directory nodes. Returns when they have confirmed it, or after
+    /// the timeout. Lookups on every node then find the block, before its report is committed.
+    pub async fn announce(&self, block: BlockId, timeout: Duration) {
+        self.0.announce(block, timeout).await;
+    }
+
+    /// The replicas of a block on nodes that are down; none if no directory node answers in time. Replicas in memory are
+    /// lost if the node has restarted; those on disk become available again with the node.
+    pub async fn offline_replicas(
+        &self,
+        namespace: NamespaceId,
+        key: BlockKey,
+        deadline: Instant,
+    ) -> Vec<OfflineReplica> {
+        self.0.offline_replicas(namespace, key, deadline).await
+    }
+
+    /// Waits until this node's copies contain everything that was acknowledged before this call. A storage node has only
+    /// the control state.
     ///
     /// # Errors
     /// [`ReadError`], at the latest at the deadline. The copies may be stale then.
     pub async fn refresh(&self, deadline: Instant) -> Result<(), ReadError> {
-        let groups: Vec<GroupId> = self.0.all_groups().map(|group| group.id()).collect();
-        self.0.wait_until_fresh(&groups, &Freshness::Linearizable, deadline).await
+        self.0.refresh(deadline).await
     }
 
     /// Waits until this node's copy of the control state contains everything that was acknowledged before this call.
@@ -259,32 +294,31 @@ impl Cluster {
         self.0.refresh_control(deadline).await
     }
 
-    /// The valid replicas of one block, one entry per node.
-    pub fn copies_of(&self, id: &BlockId) -> Vec<NodeReplica> {
-        self.0.copies_of(id)
-    }
-
-    /// Calls `visit` for each block, with its position in `ids` and its valid replicas, one entry per node.
-    pub fn for_each_block_copies(&self, ids: &[BlockId], visit: impl FnMut(usize, &[NodeReplica])) {
-        self.0.for_each_block_copies(ids, visit);
-    }
-
-    /// Calls `visit` for every block in one of the 256 hash ranges of a directory group, with the payload's length in
-    /// bytes and the valid replicas. `position` is the group's position in [`DirectoryGroups::ids`].
+    /// The valid replicas of each block, one entry per node.
     ///
-    /// The directory is locked meanwhile: `visit` must return quickly and must not call this cluster.
-    pub fn for_each_in_range(
+    /// # Errors
+    /// [`ReadError::NoDirectory`] on a storage node, at the latest at the deadline.
+    pub async fn block_copies(
         &self,
-        position: usize,
-        range: u8,
-        visit: impl FnMut(&Fingerprint, u32, &[NodeReplica]),
-    ) {
-        self.0.for_each_in_range(position, range, visit);
+        ids: &[BlockId],
+        deadline: Instant,
+    ) -> Result<Vec<Vec<NodeReplica>>, ReadError> {
+        self.0.block_copies(ids, deadline).await
+    }
+
+    /// Scans the whole directory for missing replicas, and for blocks that only draining nodes have. A directory node
+    /// scans its copy as it is. For a storage node, a directory node refreshes its copy first.
+    ///
+    /// # Errors
+    /// [`ReadError`] on a storage node, at the latest at the deadline.
+    pub async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
+        self.0.replica_totals(deadline).await
     }
 
     /// Whether another node that is up and not draining has a replica of the block that is at least as durable as one of
-    /// this node: on its disk, or in its memory if this node has no disk.
-    pub fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
+    /// this node: on its disk, or in its memory if this node has no disk. The call never waits: a storage node returns
+    /// `None` until a directory node has answered, and then uses that answer for some seconds.
+    pub fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
         self.0.is_durable_elsewhere(id)
     }
 
@@ -501,9 +535,51 @@ impl Cluster {
         self.0.policy()
     }
 
-    /// Every node of the cluster, ordered by id, according to this node's copy of the control state.
+    /// Every node of the cluster, ordered by id, according to this node's copy of the control state. The cost grows
+    /// with the cluster, so periodic callers check [`Self::nodes_revision`] first.
     pub fn nodes(&self) -> Vec<v1::Node> {
-        self.0.nodes()
+        self.0.list_nodes(|control, _| control.nodes().collect())
+    }
+
+    /// A number that changes whenever the result of [`Self::nodes`] may have changed.
+    pub fn nodes_revision(&self) -> u64 {
+        self.0.control_state().applied_index()
+    }
+
+    /// The node with this id, according to this node's copy of the control state.
+    pub fn node(&self, id: NodeId) -> Option<v1::Node> {
+        self.0.list_nodes(|control, _| control.node(id).into_iter().collect()).pop()
+    }
+
+    /// The directory nodes, the voters first.
+    pub fn directory_nodes(&self) -> Vec<v1::Node> {
+        self.0.list_nodes(|control, members| members.all().filter_map(|id| control.node(id)).collect())
+    }
+
+    /// The directory nodes and the number of groups, according to this node's copy of the control state.
+    pub fn directory_status(&self) -> v1::ReadDirectoryResponse {
+        let nodes = self.directory_nodes();
+        let status = self.0.read_local_control(|control| v1::ReadDirectoryResponse {
+            groups: control.current_groups().map_or(0, |range| range.groups.count()),
+            next_groups: control.next_groups().map_or(0, |(range, _)| range.groups.count()),
+            wanted_nodes: control.wanted_directory_nodes(),
+            nodes,
+        });
+        status.unwrap_or_default()
+    }
+
+    /// Changes the number of directory nodes, or begins to change the number of groups. The leaders finish the change by
+    /// themselves. Returns whether anything changed.
+    ///
+    /// # Errors
+    /// [`OperateError`]. The call is refused if a number is out of range, too few nodes can hold the directory, their memory
+    /// does not suffice, or another change of the groups is in progress.
+    pub async fn resize_directory(
+        &self,
+        request: v1::ResizeDirectoryRequest,
+        deadline: Instant,
+    ) -> Result<bool, OperateError> {
+        self.0.resize_directory(request, deadline).await
     }
 
     /// Drains a node: other nodes copy the blocks that only this node has. With `undo`, ends that. A drained node loses

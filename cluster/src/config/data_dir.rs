@@ -10,7 +10,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use hearth_encryption::{DataKey, EncryptionKeys, UnwrapError, WrappedDataKey};
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId, hex};
+use hearth_proto::{ClusterEpoch, ClusterId, NodeId, hex};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -55,8 +55,6 @@ pub struct Member {
     pub node_id: NodeId,
     /// Whether the node founded the cluster. If so, it completes the bootstrap when it starts.
     pub founder: bool,
-    /// Number of Raft groups that share the directory.
-    pub directory_groups: DirectoryGroups,
 }
 
 /// Content of `identity.json` in an encrypted folder.
@@ -544,13 +542,7 @@ mod tests {
         let root = tempfile::tempdir().expect("a temporary folder");
         let mut dir = open(root.path(), None, None).expect("a new folder");
         let uuid = dir.identity().node_uuid.clone();
-        let member = Member {
-            cluster_id: CLUSTER,
-            epoch: EPOCH,
-            node_id: NodeId(3),
-            founder: false,
-            directory_groups: DirectoryGroups::ONE,
-        };
+        let member = Member { cluster_id: CLUSTER, epoch: EPOCH, node_id: NodeId(3), founder: false };
         dir.set_member(member).expect("the folder is writable");
         drop(dir);
         let dir = open(root.path(), Some("node-1"), Some(CLUSTER)).expect("the same folder");
@@ -588,15 +580,8 @@ mod tests {
     fn folder_of_another_owner_is_refused_unchanged() {
         let root = tempfile::tempdir().expect("a temporary folder");
         let mut dir = open(root.path(), Some("a"), None).expect("a new folder");
-        let directory_groups = DirectoryGroups::new(4).expect("few");
-        dir.set_member(Member {
-            cluster_id: CLUSTER,
-            epoch: EPOCH,
-            node_id: NodeId(1),
-            founder: true,
-            directory_groups,
-        })
-        .expect("written");
+        dir.set_member(Member { cluster_id: CLUSTER, epoch: EPOCH, node_id: NodeId(1), founder: true })
+            .expect("written");
         assert!(matches!(open(root.path(), None, None), Err(IdentityError::InUse { .. })));
         drop(dir);
         let file = root.path().join(IDENTITY_FILE);

@@ -22,7 +22,7 @@ pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Interval of a node's heartbeat to the control leader.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
-/// Interval of the Raft leader's heartbeat.
+/// Interval of the Raft leader's heartbeat, with the default election timeout.
 pub(crate) const RAFT_HEARTBEAT_MS: u64 = 60;
 /// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
 /// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
@@ -80,14 +80,18 @@ pub struct ClusterConfig {
     /// How many nodes form the cluster together. A new node is not ready until that many nodes vote, or three if the
     /// number is larger.
     pub expected_nodes: u32,
-    /// The groups that share the directory. Their number is fixed when the cluster is bootstrapped.
+    /// The groups that share the directory of a cluster that this node bootstraps. Other nodes ignore the value.
     pub directory_groups: DirectoryGroups,
     /// Name of the node in listings.
     pub name: String,
     /// Failure domain, such as a rack or a room. Nodes with an empty zone share one zone.
     pub zone: String,
-    /// True for an observer, which stores the log but never votes.
-    pub never_votes: bool,
+    /// True for a node that never becomes a directory node. A storage node finds the directory nodes through `seeds`.
+    pub storage_only: bool,
+    /// Longest election timeout, at least `RAFT_ELECTION_MS_MAX`. The other timeouts of failure detection grow with it.
+    pub election_timeout_ms: u64,
+    /// Memory for this node's copy of the directory. Beyond it, the groups that this node leads list no new blocks.
+    pub directory_memory_bytes: u64,
     /// How long a voter may be down before another node votes in its place.
     pub voter_lost_after_ms: u64,
     /// How long a node may be down before the cluster removes it.
@@ -113,6 +117,7 @@ pub(crate) struct Tuning {
     /// How long a voter waits, after the lease of a silent leader has ended, before it starts an election. The upper
     /// limit is also the length of that lease: a leader without answers from a quorum accepts no commands after it.
     pub(crate) election_ms: Range<u64>,
+    pub(crate) raft_heartbeat_ms: u64,
     pub(crate) snapshot_every_entries: u64,
     pub(crate) snapshot_keep_entries: u64,
     /// Interval at which a leader checks its members.
@@ -128,10 +133,26 @@ pub(crate) struct Tuning {
     pub(crate) command_version: u32,
 }
 
+impl Tuning {
+    /// The limits for a node in production.
+    pub(crate) fn of(config: &ClusterConfig) -> Self {
+        let scaled = |default_ms: u64| default_ms * config.election_timeout_ms / RAFT_ELECTION_MS_MAX;
+        Self {
+            election_ms: scaled(RAFT_ELECTION_MS_MIN)..config.election_timeout_ms,
+            raft_heartbeat_ms: scaled(RAFT_HEARTBEAT_MS),
+            node_down_after_ms: scaled(NODE_DOWN_AFTER_MS),
+            voter_lost_after_ms: config.voter_lost_after_ms,
+            remove_down_after_ms: config.remove_down_after_ms,
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for Tuning {
     fn default() -> Self {
         Self {
             election_ms: RAFT_ELECTION_MS_MIN..RAFT_ELECTION_MS_MAX,
+            raft_heartbeat_ms: RAFT_HEARTBEAT_MS,
             snapshot_every_entries: SNAPSHOT_EVERY_ENTRIES,
             snapshot_keep_entries: SNAPSHOT_KEEP_ENTRIES,
             leader_tick_ms: HEARTBEAT_MS,

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::cluster_client::ClusterClient;
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId, v1};
+use hearth_proto::{ClusterEpoch, ClusterId, NodeId, v1};
 use hearth_tls::Tls;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -31,8 +31,8 @@ pub struct JoinRequest {
     pub addresses: NodeAddresses,
     /// The cluster that the node belongs to, if it belongs to one already.
     pub expected_cluster: Option<ClusterId>,
-    /// The required number of directory groups, if the node requires one.
-    pub expected_directory_groups: Option<DirectoryGroups>,
+    /// True for a node that never becomes a directory node.
+    pub storage_only: bool,
 }
 
 /// The identity that a node received.
@@ -44,8 +44,6 @@ pub struct JoinGrant {
     pub epoch: ClusterEpoch,
     /// The node's id in that cluster.
     pub node_id: NodeId,
-    /// The groups that share the directory of that cluster.
-    pub directory_groups: DirectoryGroups,
 }
 
 /// Requests an identity from a member of a cluster, over TLS if certificates are given. Any member can answer, and the
@@ -69,16 +67,19 @@ pub async fn request_join(
         data_address: request.addresses.data,
         expected_cluster_id: expected.map(|id| id.0.to_vec()).unwrap_or_default().into(),
         command_version: command::VERSION,
-        expected_directory_groups: request.expected_directory_groups.map_or(0, DirectoryGroups::count),
+        storage_only: request.storage_only,
         zone: request.zone,
     };
     let mut last = JoinError::Unreachable { seed: seed.to_owned(), detail: "the deadline has passed".into() };
+    let mut backoff = Duration::from_millis(PROPOSE_RETRY_MS);
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
         if remaining.is_zero() {
             return Err(last);
         }
-        let mut pause = Duration::from_millis(PROPOSE_RETRY_MS);
+        // The pause grows, because hundreds of nodes may wait for their admission at the same time.
+        let mut pause = backoff;
+        backoff = (backoff * 2).min(REFUSED_PAUSE);
         match tokio::time::timeout(remaining, connect(&endpoint, tls)).await {
             Ok(Ok(channel)) => match send_join(seed, channel, message.clone(), deadline).await {
                 Ok(response) => match parse_response(seed, response, expected) {
@@ -135,12 +136,9 @@ fn parse_response(
     }
     match response.result {
         Some(JoinReply::NodeId(id)) if id != 0 => {
-            // A newer build may allow more groups than this one supports.
-            let groups = DirectoryGroups::new(response.directory_groups);
-            let directory_groups = groups.map_err(|error| refused(error.to_string()))?;
             let epoch =
                 ClusterEpoch::try_from(&response.epoch[..]).map_err(|error| refused(error.to_string()))?;
-            Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id), directory_groups })
+            Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id) })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {
             // These refusals are transient: another node is about to bootstrap the cluster, or the node with this name

@@ -7,7 +7,7 @@ mod sim_disk;
 #[cfg(feature = "sim")]
 pub(crate) mod sim_hooks;
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tokio::sync::mpsc::Sender;
 use tokio::task::JoinHandle;
@@ -23,9 +23,18 @@ pub use sim_hooks::{AppliedView, Hooks, install};
 pub(crate) fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
     #[cfg(feature = "sim")]
     if sim_hooks::is_installed() {
-        return tokio::spawn(async move { work() });
+        return tokio::spawn(sim_hooks::run_blocking(work));
     }
     tokio::task::spawn_blocking(work)
+}
+
+/// Pauses blocking work. A simulation does not pause, because its clock stands still during the work.
+pub(crate) fn blocking_sleep(duration: Duration) {
+    #[cfg(feature = "sim")]
+    if sim_hooks::is_installed() {
+        return;
+    }
+    std::thread::sleep(duration);
 }
 
 /// Sends from blocking work, and waits for free capacity. In a simulation the channel must have free capacity, because

@@ -24,6 +24,8 @@ pub struct Hooks {
     pub clock_ahead_ms: fn() -> u64,
     /// Receives each entry that the calling node applies.
     pub applied: fn(AppliedView),
+    /// Runs blocking work at once, and returns the simulated time until its result is available.
+    pub run_blocking: fn(&mut dyn FnMut()) -> Duration,
 }
 
 /// The effect of one entry on one member.
@@ -79,6 +81,17 @@ pub(crate) fn applied(
     if let Some(hooks) = HOOKS.get() {
         (hooks.applied)(AppliedView { group, index, command, time_ms, outcome: outcome.clone() });
     }
+}
+
+/// Runs blocking work as a task.
+pub(crate) async fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
+    let hooks = HOOKS.get().expect("only a simulation runs blocking work as a task");
+    let (mut work, mut result) = (Some(work), None);
+    let duration = (hooks.run_blocking)(&mut || result = work.take().map(|work| work()));
+    if !duration.is_zero() {
+        tokio::time::sleep(duration).await;
+    }
+    result.expect("the hook runs the work once")
 }
 
 /// True in a simulation.

@@ -25,7 +25,10 @@ const _: () = {
 impl LocalNode {
     /// Expires entries of the groups that this node leads. Never returns.
     pub(super) async fn expire_entries(&self) {
-        futures::future::join_all(self.all_groups().map(|group| expire_group_entries(group))).await;
+        let directories = self.for_each_set(async |set| {
+            futures::future::join_all(set.groups.iter().map(|group| expire_group_entries(group))).await;
+        });
+        tokio::join!(expire_group_entries(&self.control), directories);
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::limits::VOTER_LOST_AFTER_MS;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{NodeId, v1};
+use hearth_proto::{GroupId, NodeId, v1};
 
 use super::propose_to_group;
 use super::voters::{MembershipStep, MembershipView, VoterCandidate};
@@ -21,7 +21,10 @@ const MEMBER_CHANGE_LIMIT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
 impl LocalNode {
     /// Updates the set of nodes that are down. Called at each tick of the leader duties.
     pub(super) fn update_down_nodes(&self) {
-        let replicated = self.control.replicated();
+        if self.is_storage_node() {
+            return self.down_nodes.update(std::iter::empty(), Instant::now());
+        }
+        let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return };
         let down = control.nodes().filter(|node| node.state() == v1::NodeState::Down);
         self.down_nodes.update(down.map(|node| NodeId(node.node_id)), Instant::now());
@@ -32,7 +35,7 @@ impl LocalNode {
     pub(super) async fn remove_lost_nodes(&self) {
         let (now, limit) = (Instant::now(), Duration::from_millis(self.tuning.remove_down_after_ms));
         let lost = {
-            let replicated = self.control.replicated();
+            let replicated = self.control_state();
             let State::Control(control) = &replicated.state else { return };
             let is_crowded = control.pending_nodes() > PENDING_NODES_MAX / 2;
             let is_lost = |node: &&v1::NodeRecord| {
@@ -59,12 +62,13 @@ impl LocalNode {
 
     /// Takes the next step towards the intended members, if there is one.
     pub(super) async fn advance_membership(&self, group: &Group) {
-        let candidates = self.candidates();
+        let (candidates, wanted_members) = self.candidates(group.id());
         let members = group.membership();
         let step = MembershipView {
             leader: self.node_id(),
             candidates: &candidates,
             members: &members,
+            wanted_members,
             is_caught_up: |node| group.is_caught_up(node),
         }
         .next_step();
@@ -91,10 +95,13 @@ impl LocalNode {
         }
     }
 
-    fn candidates(&self) -> Vec<VoterCandidate> {
+    /// The nodes that may be or are members of a group, and the wanted number of members. The control leader chooses the
+    /// directory nodes, and the directory groups follow its choice.
+    fn candidates(&self, group: GroupId) -> (Vec<VoterCandidate>, usize) {
         let (now, limit) = (Instant::now(), Duration::from_millis(self.tuning.voter_lost_after_ms));
-        let replicated = self.control.replicated();
-        let State::Control(control) = &replicated.state else { return Vec::new() };
+        let replicated = self.control_state();
+        let State::Control(control) = &replicated.state else { return (Vec::new(), 0) };
+        let (directory_nodes, is_control) = (replicated.members(), group == GroupId::CONTROL);
         let candidate = |node: &v1::NodeRecord| {
             let id = NodeId(node.node_id);
             let serving = control.serving_incarnation(id).is_some();
@@ -105,10 +112,11 @@ impl LocalNode {
                 serving,
                 draining: node.draining,
                 removed: node.state() == v1::NodeState::Removed,
-                never_votes: node.never_votes,
+                storage_only: node.storage_only || !is_control && !directory_nodes.contains(id),
                 lost: !serving && self.down_nodes.down_for(id, now) > limit,
             }
         };
-        control.nodes().map(candidate).collect()
+        let wanted = if is_control { control.wanted_directory_nodes() as usize } else { usize::MAX };
+        (control.nodes().map(candidate).collect(), wanted)
     }
 }

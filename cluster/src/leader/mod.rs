@@ -1,10 +1,12 @@
 //! Duties of the Raft leaders: they declare silent nodes down, choose the members and voters of each group, purge the
-//! replicas of dead nodes, and expire entries.
+//! replicas of dead nodes, expire entries, and replace the directory groups.
 
 pub(crate) mod expiry;
 mod members;
+mod resize;
 mod voters;
 
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::command::Body;
@@ -26,6 +28,7 @@ impl LocalNode {
         tokio::select! {
             error = self.watch_nodes() => error,
             () = self.maintain_groups() => MemberError::Stopped { detail: "the leader duties ended".into() },
+            () = self.replace_directory_groups() => MemberError::Stopped { detail: "the leader duties ended".into() },
             () = self.expire_entries() => MemberError::Stopped { detail: "the leader duties ended".into() },
         }
     }
@@ -44,7 +47,9 @@ impl LocalNode {
                     return MemberError::Damaged { detail };
                 }
             }
-            futures::future::join_all(self.all_groups().map(|group| group.snapshot_if_due())).await;
+            futures::future::join_all(self.all_groups().map(async |group| group.snapshot_if_due().await))
+                .await;
+            self.check_directory_memory();
             let term = self.control.leading_term();
             self.failure_detector.tick(term, Instant::now());
             if term.is_some() {
@@ -64,6 +69,7 @@ impl LocalNode {
             // In parallel: a group that cannot change its members now does not delay the others.
             futures::future::join_all(self.all_groups().map(async |group| {
                 if group.leading_term().is_some() {
+                    let group = &*group;
                     self.advance_membership(group).await;
                     self.check_state(group).await;
                     if group.id() != GroupId::CONTROL {
@@ -85,7 +91,7 @@ impl LocalNode {
         let limit = Duration::from_millis(self.tuning.node_down_after_ms);
         let now = Instant::now();
         let expired: Vec<(NodeId, Incarnation)> = {
-            let replicated = self.control.replicated();
+            let replicated = self.control_state();
             let State::Control(control) = &replicated.state else { return };
             control
                 .nodes()
@@ -98,11 +104,28 @@ impl LocalNode {
                 })
                 .collect()
         };
-        for (node, incarnation) in expired {
+        // In parallel: the nodes of a rack fail together.
+        futures::future::join_all(expired.into_iter().map(async |(node, incarnation)| {
             let down = v1::NodeDown { node_id: node.0, incarnation: incarnation.0 };
             if propose_to_group(&self.control, Body::NodeDown(down)).await {
                 tracing::warn!(%node, %incarnation, "declared down: its heartbeats are missing");
             }
+        }))
+        .await;
+    }
+
+    fn check_directory_memory(&self) {
+        let (used_bytes, limit_bytes) = (
+            self.all_groups().map(|group| group.memory_bytes()).sum::<u64>(),
+            self.config.directory_memory_bytes,
+        );
+        let is_full = used_bytes > limit_bytes;
+        if !self.is_directory_full.swap(is_full, Ordering::Relaxed) && is_full {
+            tracing::warn!(
+                used_bytes,
+                limit_bytes,
+                "the directory is full: groups that this node leads list no new blocks; raise --directory-memory"
+            );
         }
     }
 
@@ -116,7 +139,7 @@ impl LocalNode {
     async fn purge_dead_replicas(&self, group: &Group) {
         let now_ms = self.control.known_time_ms();
         let dead = {
-            let control = self.control.replicated();
+            let control = self.control_state();
             let directory = group.replicated();
             let (State::Control(control), State::Directory(directory)) = (&control.state, &directory.state)
             else {

@@ -1,7 +1,8 @@
-//! Choice of voters: a pure function that returns the next step towards the voters that a group should have.
+//! Choice of members and voters: a pure function that returns the next step towards those that a group should have.
 //!
-//! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. Observers never
-//! vote. A node that is draining, or down for long, votes only until another node can replace it. No step is taken
+//! Every new member is a learner first. A group has up to `VOTERS_TARGET` voters, spread over zones. A node that is
+//! draining, or down for long, remains a member only until another node can replace it.
+//! No step is taken
 //! after which a majority of the voters would not be up. Equal inputs give equal steps.
 
 use std::collections::BTreeMap;
@@ -22,7 +23,7 @@ pub(super) struct VoterCandidate {
     pub(super) serving: bool,
     pub(super) draining: bool,
     pub(super) removed: bool,
-    pub(super) never_votes: bool,
+    pub(super) storage_only: bool,
     /// Whether the node has been down for so long that another node should vote in its place.
     pub(super) lost: bool,
 }
@@ -30,7 +31,7 @@ pub(super) struct VoterCandidate {
 impl VoterCandidate {
     /// Whether the node may vote and is up.
     fn is_fit(&self) -> bool {
-        self.serving && !self.draining && !self.removed && !self.never_votes
+        self.serving && !self.draining && !self.removed && !self.storage_only
     }
 
     /// Why another node should vote instead of this one; `None` if this node may continue.
@@ -38,7 +39,7 @@ impl VoterCandidate {
         match self {
             Self { removed: true, .. } if PlantedBug::RemovedVoterKept.is_on() => None,
             Self { removed: true, .. } => Some(Disqualification::Removed),
-            Self { never_votes: true, .. } => Some(Disqualification::NeverVotes),
+            Self { storage_only: true, .. } => Some(Disqualification::StorageOnly),
             Self { lost: true, .. } => Some(Disqualification::Lost),
             Self { draining: true, .. } => Some(Disqualification::Draining),
             _ => None,
@@ -50,7 +51,7 @@ impl VoterCandidate {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Disqualification {
     Removed,
-    NeverVotes,
+    StorageOnly,
     Lost,
     Draining,
 }
@@ -58,7 +59,7 @@ enum Disqualification {
 impl Disqualification {
     /// Whether the node loses its vote even without a replacement.
     fn is_final(self) -> bool {
-        matches!(self, Self::Removed | Self::NeverVotes)
+        matches!(self, Self::Removed | Self::StorageOnly)
     }
 }
 
@@ -84,6 +85,8 @@ pub(super) struct MembershipView<'a, F> {
     pub(super) leader: NodeId,
     pub(super) candidates: &'a [VoterCandidate],
     pub(super) members: &'a Members,
+    /// Number of voters and learners that the group should have.
+    pub(super) wanted_members: usize,
     /// Whether a member's log is close to the leader's.
     pub(super) is_caught_up: F,
 }
@@ -100,6 +103,7 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             .or_else(|| self.replace_disqualified())
             .or_else(|| self.add_voter())
             .or_else(|| self.spread_over_zones())
+            .or_else(|| self.remove_surplus_learner())
     }
 
     /// A leader that should not vote transfers leadership before it is removed, which keeps the interruption short.
@@ -116,19 +120,51 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
             self.candidates.iter().filter(|candidate| self.members.learners.contains(&candidate.node));
         learners
             .into_iter()
-            .find(|candidate| candidate.removed)
+            .find(|candidate| {
+                candidate.disqualification().is_some_and(Disqualification::is_final) || candidate.removed
+            })
             .map(|candidate| MembershipStep::RemoveLearner(candidate.node))
     }
 
+    /// Adds a node if the group has too few members, too few that may remain, or no member in the node's zone.
     fn add_missing_learner(&self) -> Option<MembershipStep> {
-        let Members { voters, learners, .. } = self.members;
-        let missing = self.candidates.iter().find(|candidate| {
+        let remaining: Vec<_> =
+            self.member_nodes().filter(|member| member.disqualification().is_none()).collect();
+        let in_zone = |zone: &str| remaining.iter().filter(|member| member.zone == zone).count();
+        let (count, lacks_zone) = (self.members.all().count(), self.zone_counts(None).len() < VOTERS_TARGET);
+        let is_needed = |candidate: &VoterCandidate| {
+            let adds_zone = lacks_zone && count == self.wanted_members && in_zone(&candidate.zone) == 0;
+            count < self.wanted_members
+                || candidate.is_fit() && (remaining.len() < self.wanted_members || adds_zone)
+        };
+        let outside = self.candidates.iter().filter(|candidate| {
             !candidate.removed
+                && !candidate.storage_only
                 && !candidate.address.is_empty()
-                && !voters.contains(&candidate.node)
-                && !learners.contains(&candidate.node)
+                && !self.members.contains(candidate.node)
+        });
+        let best = outside
+            .filter(|candidate| is_needed(candidate))
+            .min_by_key(|candidate| (!candidate.is_fit(), in_zone(&candidate.zone), candidate.node))?;
+        Some(MembershipStep::AddLearner(best.node, best.address.clone()))
+    }
+
+    /// Removes the least useful learner of a group with too many members, once the others have caught up.
+    fn remove_surplus_learner(&self) -> Option<MembershipStep> {
+        let learners = || self.member_nodes().filter(|member| self.members.learners.contains(&member.node));
+        let is_settled = learners().all(|learner| !learner.is_fit() || (self.is_caught_up)(learner.node));
+        if self.members.all().count() <= self.wanted_members || !is_settled {
+            return None;
+        }
+        let in_zone = |zone: &str| self.member_nodes().filter(|member| member.zone == zone).count();
+        let surplus = learners().max_by_key(|learner| {
+            (learner.disqualification().is_some(), !learner.serving, in_zone(&learner.zone), learner.node)
         })?;
-        Some(MembershipStep::AddLearner(missing.node, missing.address.clone()))
+        Some(MembershipStep::RemoveLearner(surplus.node))
+    }
+
+    fn member_nodes(&self) -> impl Iterator<Item = &VoterCandidate> {
+        self.candidates.iter().filter(|candidate| self.members.contains(candidate.node))
     }
 
     fn replace_disqualified(&self) -> Option<MembershipStep> {
@@ -227,8 +263,14 @@ mod tests {
 
     fn step(candidates: &[VoterCandidate], voters: &[u64], learners: &[u64]) -> Option<MembershipStep> {
         let members = Members { voters: ids(voters), learners: ids(learners), joint: false };
-        MembershipView { leader: NodeId(1), candidates, members: &members, is_caught_up: |_| true }
-            .next_step()
+        MembershipView {
+            leader: NodeId(1),
+            candidates,
+            members: &members,
+            wanted_members: 5,
+            is_caught_up: |_| true,
+        }
+        .next_step()
     }
 
     fn change(add: Option<u64>, remove: Option<u64>) -> Option<MembershipStep> {
@@ -245,19 +287,38 @@ mod tests {
     }
 
     #[test]
-    fn down_lagging_and_observer_nodes_do_not_become_voters() {
+    fn down_lagging_and_storage_only_nodes_do_not_become_voters() {
         let down = VoterCandidate { serving: false, ..up(2, "") };
-        let observer = VoterCandidate { never_votes: true, ..up(3, "") };
-        let nodes = [up(1, ""), down, observer, up(4, "")];
-        assert_eq!(step(&nodes, &[1], &[2, 3, 4]), change(Some(4), None));
-        let members = Members { voters: ids(&[1]), learners: ids(&[2, 3, 4]), joint: false };
+        let storage = VoterCandidate { storage_only: true, ..up(3, "") };
+        let nodes = [up(1, ""), down, storage, up(4, "")];
+        assert_eq!(step(&nodes, &[1], &[2, 3, 4]), Some(MembershipStep::RemoveLearner(NodeId(3))));
+        assert_eq!(step(&nodes, &[1], &[2, 4]), change(Some(4), None));
+        let members = Members { voters: ids(&[1]), learners: ids(&[2, 4]), joint: false };
         let behind = MembershipView {
             leader: NodeId(1),
             candidates: &nodes,
             members: &members,
+            wanted_members: 5,
             is_caught_up: |_| false,
         };
         assert_eq!(behind.next_step(), None);
+    }
+
+    #[test]
+    fn further_nodes_become_members_only_to_replace_one() {
+        let add = |node: u64| Some(MembershipStep::AddLearner(NodeId(node), format!("h:{node}")));
+        let mut nodes: Vec<_> = (1..=8).map(|node| up(node, "")).collect();
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), None);
+        (nodes[3].serving, nodes[5].storage_only) = (false, true);
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), None, "it may return");
+        nodes[3].lost = true;
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5]), add(7));
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5, 7]), Some(MembershipStep::RemoveLearner(NodeId(4))));
+        nodes[7].zone = "b".into();
+        assert_eq!(step(&nodes, &[1, 2, 3], &[5, 7]), add(8), "the voters lack a zone");
+        assert_eq!(step(&nodes, &[1, 2, 3], &[5, 7, 8]), change(Some(8), Some(3)));
+        assert_eq!(step(&nodes, &[1, 2, 8], &[3, 5, 7]), Some(MembershipStep::RemoveLearner(NodeId(7))));
+        assert_eq!(step(&nodes, &[1, 2, 8], &[3, 5]), None);
     }
 
     #[test]
@@ -268,6 +329,7 @@ mod tests {
             leader: NodeId(1),
             candidates: &nodes,
             members: &members,
+            wanted_members: 5,
             is_caught_up: |_| true,
         };
         assert_eq!(view.next_step(), Some(MembershipStep::FinishChange));

@@ -30,6 +30,19 @@ pub enum Freshness {
 }
 
 impl Freshness {
+    pub(crate) fn to_wire(&self) -> Option<v1::Freshness> {
+        let index =
+            |(group, index): &(GroupId, LogIndex)| v1::GroupIndex { group_id: group.0, index: index.0 };
+        let kind = match self {
+            Self::Any => return None,
+            Self::AtLeast(indexes) => {
+                Kind::AtLeast(v1::AtLeast { indexes: indexes.iter().map(index).collect() })
+            }
+            Self::Linearizable => Kind::Linearizable(v1::Linearizable {}),
+        };
+        Some(v1::Freshness { kind: Some(kind) })
+    }
+
     /// The freshness that a request asks for: `any` if it names none, and `None` if only a newer build knows it.
     pub fn from_wire(message: Option<v1::Freshness>) -> Option<Self> {
         let Some(message) = message else { return Some(Self::Any) };
@@ -63,7 +76,7 @@ impl LocalNode {
         read: impl FnOnce(&Control) -> T,
     ) -> Result<T, ReadError> {
         self.wait_until_fresh(&[GroupId::CONTROL], freshness, deadline).await?;
-        match &self.control.replicated().state {
+        match &self.control_state().state {
             State::Control(control) => Ok(read(control)),
             State::Directory(_) => Err(ReadError::UnknownGroup { group: GroupId::CONTROL }),
         }
@@ -95,14 +108,28 @@ impl LocalNode {
         }
     }
 
-    async fn wait_applied(
+    /// Waits until this node has applied the log of a group up to an index.
+    pub(crate) async fn wait_applied(
         &self,
         group_id: GroupId,
         wanted: LogIndex,
         deadline: Instant,
     ) -> Result<(), ReadError> {
-        let group = self.group(group_id).ok_or(ReadError::UnknownGroup { group: group_id })?;
-        match group.wait_applied(wanted, deadline).await {
+        let Some(group) = self.group(group_id) else {
+            // The nodes have reported the blocks of a replaced group to the current ones.
+            let is_retired = self.current_set().is_some_and(|set| group_id < set.range.first);
+            return if is_retired { Ok(()) } else { Err(ReadError::UnknownGroup { group: group_id }) };
+        };
+        let relayed = async {
+            let mut changed = group.apply_events().changed.subscribe();
+            while self.control_copies.relayed_index() < wanted.0 && changed.changed().await.is_ok() {}
+        };
+        let result = tokio::select! {
+            biased;
+            () = relayed, if group_id == GroupId::CONTROL => ApplyWaitResult::Reached,
+            result = group.wait_applied(wanted, deadline) => result,
+        };
+        match result {
             ApplyWaitResult::Reached => Ok(()),
             ApplyWaitResult::Behind(applied) => Err(ReadError::Behind { group: group_id, applied, wanted }),
             ApplyWaitResult::Stopped => Err(ReadError::Stopped { group: group_id }),
@@ -111,7 +138,7 @@ impl LocalNode {
 
     /// Asks one leader after the other until one of them confirms the end of its log with a quorum.
     async fn read_index(&self, group_id: GroupId, deadline: Instant) -> Result<LogIndex, ReadError> {
-        let group = self.group(group_id).ok_or(ReadError::UnknownGroup { group: group_id })?;
+        let group = &self.group(group_id).ok_or(ReadError::UnknownGroup { group: group_id })?;
         let mut hint: Option<(NodeId, String)> = None;
         let (started, mut member_position) = (Instant::now(), 0);
         loop {
@@ -204,7 +231,10 @@ impl LocalNode {
 
     /// The voters of a group whose last call from this node failed recently.
     pub(crate) fn unreachable_voters(&self, group: &Group) -> UnreachableVoters {
-        let (voters, _) = group.members();
+        let (mut voters, _) = group.members();
+        if voters.is_empty() {
+            voters = self.control_state().members().voters;
+        }
         let unreachable = voters.into_iter().filter(|voter| self.peers.is_unreachable(*voter));
         let address_of =
             |voter| self.peers.known_address(voter).unwrap_or_else(|| "an unknown address".into());

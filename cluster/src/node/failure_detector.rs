@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use hearth_proto::{Incarnation, NodeId};
+use hearth_proto::{GroupId, Incarnation, NodeId};
 use rustc_hash::FxHashMap;
 
 use crate::config::HEARTBEAT_MS;
@@ -20,6 +20,8 @@ struct HeartbeatTable {
     since: Option<Instant>,
     last_tick: Option<Instant>,
     nodes: FxHashMap<NodeId, LastHeartbeat>,
+    /// For each node, the first of the newest directory groups that have all its blocks.
+    reported_groups: FxHashMap<NodeId, GroupId>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -34,6 +36,15 @@ impl FailureDetector {
         let mut table = self.lock();
         table.start_term(term, now);
         table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
+    }
+
+    /// Records the directory groups to which a node has reported all its blocks, by the first of their ids.
+    pub(crate) fn record_reported_group(&self, node: NodeId, first: GroupId) {
+        self.lock().reported_groups.insert(node, first);
+    }
+
+    pub(crate) fn has_reported_to(&self, node: NodeId, first: GroupId) -> bool {
+        self.lock().reported_groups.get(&node) == Some(&first)
     }
 
     /// Advances the detector at each tick of the leader duties. `term` is `None` if this node does not lead.

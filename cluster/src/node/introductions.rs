@@ -1,7 +1,6 @@
 //! Introductions between members, through which they find each other after their addresses have changed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -22,32 +21,31 @@ const REPORTED_ROUNDS: u32 = 3;
 const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two rounds of introductions while the node verifies its folder.
 const VERIFICATION_PAUSE: Duration = Duration::from_millis(50);
+/// Nodes that are known only from introductions, and that a storage node tries as directory nodes.
+const INTRODUCED_NODES_MAX: usize = 16;
 
 impl LocalNode {
-    /// Verifies the data folder, and then introduces this node to its seeds and to all members that it knows whenever it
-    /// has no leader. Ends when the groups are shut down.
-    pub(crate) async fn find_members(self: Arc<Self>) {
-        let find = async {
-            self.verify_folder().await;
-            let mut leaderless_rounds = 0;
-            loop {
-                tokio::time::sleep(INTRODUCTION_PAUSE).await;
-                let Some(group) = self.all_groups().find(|group| !group.has_leader()) else {
-                    if leaderless_rounds >= REPORTED_ROUNDS {
-                        tracing::info!("every group has a leader again");
-                    }
-                    leaderless_rounds = 0;
-                    continue;
-                };
-                leaderless_rounds += 1;
-                if leaderless_rounds == REPORTED_ROUNDS {
-                    let unreachable = self.unreachable_voters(group);
-                    tracing::warn!(group = %group.id(), "waiting for a majority of the voters{unreachable}");
+    /// Verifies the data folder, and then introduces this node to its seeds and to the directory nodes whenever it
+    /// has no leader. Never returns.
+    pub(super) async fn find_members(&self) {
+        self.verify_folder().await;
+        let mut leaderless_rounds = 0;
+        loop {
+            tokio::time::sleep(INTRODUCTION_PAUSE).await;
+            let Some(group) = self.serving_groups().find(|group| !group.has_leader()) else {
+                if leaderless_rounds >= REPORTED_ROUNDS {
+                    tracing::info!("every group has a leader again");
                 }
-                self.introduce_to_all().await;
+                leaderless_rounds = 0;
+                continue;
+            };
+            leaderless_rounds += 1;
+            if leaderless_rounds == REPORTED_ROUNDS {
+                let unreachable = self.unreachable_voters(&group);
+                tracing::warn!(group = %group.id(), "waiting for a majority of the voters{unreachable}");
             }
-        };
-        self.stopping.run_until_cancelled(find).await;
+            self.introduce_to_all().await;
+        }
     }
 
     /// Returns once this node may vote: its data folder contains all votes and entries that it has acknowledged. If the
@@ -58,7 +56,7 @@ impl LocalNode {
     async fn verify_folder(&self) {
         let is_restarted = self.config.start_count > 1;
         let deadline = Instant::now() + VERIFICATION_TIMEOUT;
-        while is_restarted && self.all_groups().any(|group| !group.has_leader()) {
+        while is_restarted && self.serving_groups().any(|group| !group.has_leader()) {
             let voters = self.all_groups().flat_map(|group| group.membership().voters);
             let mut silent: BTreeSet<NodeId> = voters.filter(|voter| *voter != self.node_id()).collect();
             // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
@@ -77,11 +75,11 @@ impl LocalNode {
         self.all_groups().for_each(|group| group.allow_votes(true));
     }
 
-    /// Introduces this node to its seeds and to all members that it knows. Returns the members that answered.
-    async fn introduce_to_all(&self) -> Vec<NodeId> {
+    /// Introduces this node to its seeds and to the directory nodes. Returns the members that answered.
+    pub(super) async fn introduce_to_all(&self) -> Vec<NodeId> {
         let (mut answered, mut was_left_behind, mut has_leader) = (Vec::new(), false, false);
         let mut seeds = self.config.seeds.clone();
-        let members = self.peers.addresses(self.others(), true);
+        let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
         seeds.extend(members.into_iter().map(|member| member.control_address));
         let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
         for (_, answer) in introduce_to(&seeds, &request, self.config.tls.as_ref()).await {
@@ -127,28 +125,28 @@ impl LocalNode {
     /// Whether the current control state lists a node as up. Its registered address is right then: a node that has moved
     /// registers again, or is soon declared down.
     fn is_known_to_serve(&self, node: NodeId) -> bool {
-        let applied = self.control.replicated().applied_index();
-        self.control.staleness(applied).is_some_and(|age| age < INTRODUCTION_PAUSE)
+        self.control.own_staleness().is_some_and(|age| age < INTRODUCTION_PAUSE)
             && self.read_local_control(|control| control.serving_incarnation(node)).flatten().is_some()
     }
 
-    /// Returns the other members of the cluster that were not removed.
-    fn others(&self) -> impl Iterator<Item = NodeId> + use<> {
-        let replicated = self.control.replicated();
-        let others: Vec<NodeId> = match &replicated.state {
-            State::Control(control) => control
-                .nodes()
-                .filter(|node| node.node_id != self.node_id().0 && node.state() != v1::NodeState::Removed)
-                .map(|node| NodeId(node.node_id))
-                .collect(),
-            State::Directory(_) => Vec::new(),
-        };
-        others.into_iter()
+    /// Returns the other directory nodes. A new node knows them only from introductions.
+    pub(super) fn other_directory_nodes(&self) -> BTreeSet<NodeId> {
+        let mut nodes: BTreeSet<NodeId> = self.control_state().members().all().collect();
+        if nodes.is_empty() || nodes.contains(&self.node_id()) {
+            // The log may contain members that were not applied yet.
+            nodes.extend(self.control.membership().all());
+        }
+        // All directory nodes may have been replaced while this node was offline.
+        if !self.control.has_leader() && !nodes.contains(&self.node_id()) {
+            nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
+        }
+        nodes.remove(&self.node_id());
+        nodes
     }
 
-    /// Returns the next of the members that this node knows, to ask it for the current leader.
+    /// Returns the next of the other directory nodes, to ask it for the current leader.
     pub(crate) fn next_member(&self, member_position: &mut usize) -> Option<(NodeId, String)> {
-        let members = self.peers.addresses(self.others(), true);
+        let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
         let member = members.get(*member_position % members.len().max(1))?;
         *member_position += 1;
         Some((NodeId(member.node_id), member.control_address.clone()))
@@ -156,7 +154,7 @@ impl LocalNode {
 
     /// Returns the message with which this node introduces itself to other nodes.
     pub(crate) fn introduction(&self) -> v1::Introduction {
-        let replicated = self.control.replicated();
+        let replicated = self.control_state();
         let own = match &replicated.state {
             State::Control(control) => control.node(self.node_id()),
             State::Directory(_) => None,
@@ -191,11 +189,11 @@ impl Discovery for ClusterService {
         let is_member = caller.epoch == node.epoch().0[..];
         // Only members of this cluster receive the addresses of the other members.
         if is_member {
-            response.members = node.peers.addresses(node.others(), false);
-            response.has_leader = node.all_groups().all(|group| group.has_leader());
+            response.members = node.peers.addresses(node.other_directory_nodes().into_iter(), false);
+            response.has_leader = node.serving_groups().all(|group| group.has_leader());
             (response.last_log_term, response.last_log_index) = node.control.last_entry().await;
         }
-        let replicated = node.control.replicated();
+        let replicated = node.control_state();
         if let State::Control(control) = &replicated.state {
             let id = NodeId(caller.node_id);
             response.has_old_folder =

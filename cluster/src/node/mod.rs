@@ -4,51 +4,45 @@
 
 mod consistency;
 mod failure_detector;
+mod groups;
 mod introductions;
-mod proposal_stream;
+mod operations;
 mod proposals;
 mod readiness;
 mod recovery;
 mod registration;
-mod removal;
+mod relay;
 mod service;
-mod versions;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::command::Body;
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, GroupId, Incarnation, NodeId, v1};
+use hearth_proto::{ClusterEpoch, ClusterId, GroupId, Incarnation, NodeId, v1};
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::consistency::Freshness;
 use self::failure_detector::{DownNodes, FailureDetector};
-pub(crate) use self::proposal_stream::ProposalStream;
+pub(crate) use self::groups::{GroupSet, GroupSets};
+use self::groups::{MetadataStorage, run_blocking};
+pub(crate) use self::proposals::ProposalStream;
 pub use self::recovery::{FormerMember, Survivor};
 pub(crate) use self::registration::pause_before_retry;
+use self::relay::{Announcements, DirectoryHints, Relay};
 pub use self::service::grpc_server;
 use crate::config::{ClusterConfig, Tuning};
-use crate::environment::spawn_blocking;
-use crate::error::{BootstrapError, MemberError, ProposeError, StartError};
-use crate::raft::{Database, Group, Identity, Peers};
-use crate::state::{State, command};
+use crate::error::{BootstrapError, ProposeError, StartError};
+use crate::raft::{ControlCopies, Group, Identity, Members, Peers};
+use crate::state::{Control, State, command};
 
 /// Timeout of bootstrapping, which needs an election with one voter and one commit.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Pauses before the attempts to restart the groups. Each pause is twice as long as the previous one.
-const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
-const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
-
 /// Returns the identity that the metadata folder of this node must have.
 fn identity_of(config: &ClusterConfig) -> Identity {
-    Identity {
-        node: config.node_id,
-        cluster: config.cluster_id,
-        directory_groups: config.directory_groups.count(),
-    }
+    Identity { node: config.node_id, cluster: config.cluster_id }
 }
 
 /// This node, as a running member of the cluster.
@@ -57,15 +51,23 @@ pub(crate) struct LocalNode {
     pub(crate) config: ClusterConfig,
     pub(crate) tuning: Tuning,
     pub(crate) control: Arc<Group>,
-    /// The directory groups, in the order of [`DirectoryGroups::ids`].
-    pub(crate) directories: Vec<Arc<Group>>,
+    control_copies: Arc<ControlCopies>,
+    pub(crate) group_sets: watch::Sender<GroupSets>,
+    /// The control group, then the groups of `group_sets`.
+    running_groups: watch::Sender<Vec<Arc<Group>>>,
+    /// `None` while the groups are stopped. Locked while groups are started.
+    storage: tokio::sync::Mutex<Option<MetadataStorage>>,
     pub(crate) peers: Peers,
+    pub(crate) relay: Relay,
+    pub(crate) announcements: Announcements,
+    pub(crate) hints: DirectoryHints,
+    pub(crate) is_directory_full: AtomicBool,
     pub(crate) failure_detector: FailureDetector,
     pub(crate) down_nodes: DownNodes,
     /// The incarnation under which this process is registered.
     pub(crate) registered: watch::Sender<Option<Incarnation>>,
-    /// Sequence number of the last block report to each directory group. It only grows, whatever the incarnation.
-    pub(crate) report_sequences: Vec<AtomicU64>,
+    /// The first id of the newest directory groups to which this incarnation has reported all its blocks.
+    pub(crate) reported_group: AtomicU32,
     /// The start counter of the data folder, which also advances while the node runs.
     pub(crate) start_count: AtomicU64,
     /// Held while this leader admits a node, so that concurrent admissions do not exceed their limit.
@@ -83,53 +85,74 @@ pub(crate) struct LocalNode {
 impl LocalNode {
     /// Opens the metadata folder and starts the groups.
     pub(crate) async fn start(mut config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
-        let identity = identity_of(&config);
-        let (dir, groups) = (config.dir.clone(), config.directory_groups);
-        // Recovery reads the whole state from disk, which must not block an async thread.
-        let load = move || -> Result<_, StartError> {
-            let database = Arc::new(Database::open(&dir, identity)?);
-            let epoch = database.epoch()?;
-            let sync = Group::start_wal_sync(&database).map_err(StartError::Io)?;
+        let storage = MetadataStorage::open(&config).await?;
+        let MetadataStorage { database, sync } = storage.clone();
+        let (control, control_copies, epoch) = run_blocking(move || {
             let control = Group::prepare(GroupId::CONTROL, &database, &sync)?;
-            let directories = groups.ids().map(|id| Group::prepare(id, &database, &sync));
-            let directories = directories.collect::<Result<Vec<_>, _>>()?;
-            Ok((control, directories, epoch))
-        };
-        let (control, prepared, epoch) =
-            spawn_blocking(load).await.map_err(|error| StartError::Io(std::io::Error::other(error)))??;
+            let copies = Arc::new(ControlCopies::new(control.replicated()));
+            // A directory node sends the state again if it is lost.
+            let relayed = database
+                .relayed_control()
+                .and_then(|state| state.map(|state| copies.install(&state)).transpose());
+            if let Err(error) = relayed {
+                tracing::warn!(%error, "the saved control state is unreadable");
+            }
+            Ok((control, copies, database.epoch()?))
+        })
+        .await?;
         config.epoch = epoch.unwrap_or(config.epoch);
         let folder =
             v1::DataFolder { boot_id: config.boot_id.to_vec().into(), start_count: config.start_count };
-        let peers = Peers::new(config.epoch, folder, control.replicated(), config.tls.clone());
-        let control = Group::run(control, config.node_id, peers.clone(), &tuning).await?;
-        let mut directories = Vec::with_capacity(prepared.len());
-        for directory in prepared {
-            directories.push(Arc::new(Group::run(directory, config.node_id, peers.clone(), &tuning).await?));
-        }
+        let election_timeout = Duration::from_millis(config.election_timeout_ms);
+        let peers =
+            Peers::new(config.epoch, folder, control_copies.clone(), config.tls.clone(), election_timeout);
+        let control = Arc::new(Group::run(control, config.node_id, peers.clone(), &tuning).await?);
         // A restarted node votes once `find_members` has verified its folder.
-        let may_vote = config.start_count <= 1;
-        directories
-            .iter()
-            .map(|group| &**group)
-            .chain([&control])
-            .for_each(|group| group.allow_votes(may_vote));
-        Ok(Self {
+        control.allow_votes(config.start_count <= 1);
+        let node = Self {
             start_count: AtomicU64::new(config.start_count),
             admission: Semaphore::new(1),
             was_complete: AtomicBool::new(false),
+            is_directory_full: AtomicBool::new(false),
+            reported_group: AtomicU32::new(0),
             config,
             tuning,
-            control: Arc::new(control),
-            report_sequences: directories.iter().map(|_| AtomicU64::new(0)).collect(),
-            directories,
+            running_groups: watch::Sender::new(vec![control.clone()]),
+            control,
+            control_copies,
+            group_sets: watch::Sender::default(),
+            storage: tokio::sync::Mutex::new(Some(storage)),
             peers,
+            relay: Relay::default(),
+            announcements: Announcements::default(),
+            hints: DirectoryHints::default(),
             failure_detector: FailureDetector::default(),
             down_nodes: DownNodes::default(),
             registered: watch::Sender::new(None),
             old_folder: CancellationToken::new(),
             left_behind: CancellationToken::new(),
             stopping: CancellationToken::new(),
-        })
+        };
+        if let Err(error) = node.update_groups().await {
+            node.shutdown().await;
+            return Err(error);
+        }
+        Ok(node)
+    }
+
+    /// Does the work that needs no registration, until the node is shut down.
+    pub(crate) async fn stay_connected(&self) {
+        let work = async {
+            tokio::join!(
+                self.find_members(),
+                self.follow_group_changes(),
+                self.follow_control(),
+                self.watch_leaders(),
+                self.send_announcements(),
+                self.fetch_hints()
+            )
+        };
+        self.stopping.run_until_cancelled(work).await;
     }
 
     pub(crate) async fn bootstrap(&self, node_uuid: [u8; 16]) -> Result<(), BootstrapError> {
@@ -143,7 +166,7 @@ impl LocalNode {
             return Ok(());
         }
         for group in self.all_groups() {
-            let initialized = group.initialize(config.node_id, &config.addresses.control).await;
+            let initialized = group.initialize(&[(config.node_id, &config.addresses.control)]).await;
             initialized.map_err(|error| BootstrapError::Raft(error.to_string()))?;
         }
         let first_node = v1::AdmitNode {
@@ -171,7 +194,7 @@ impl LocalNode {
     }
 
     fn has_registered(&self) -> bool {
-        let replicated = self.control.replicated();
+        let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return false };
         control.node(self.node_id()).is_some_and(|node| node.incarnation > 0)
     }
@@ -192,19 +215,6 @@ impl LocalNode {
         *self.registered.borrow()
     }
 
-    pub(crate) fn directory_groups(&self) -> DirectoryGroups {
-        self.config.directory_groups
-    }
-
-    pub(crate) fn group(&self, id: GroupId) -> Option<&Arc<Group>> {
-        self.all_groups().find(|group| group.id() == id)
-    }
-
-    /// The control group, then the directory groups.
-    pub(crate) fn all_groups(&self) -> impl Iterator<Item = &Arc<Group>> {
-        std::iter::once(&self.control).chain(&self.directories)
-    }
-
     pub(crate) fn failure(&self) -> Option<String> {
         let stopped = self.all_groups().filter_map(|group| Some((group.id(), group.stopped()?)));
         // After the failure of one group, the others are shut down. The reason to report is that failure, which sorts
@@ -213,10 +223,14 @@ impl LocalNode {
         Some(format!("group {group} {reason}"))
     }
 
-    pub(crate) fn nodes(&self) -> Vec<v1::Node> {
-        let (voters, _) = self.control.members();
-        let replicated = self.control.replicated();
+    /// The nodes that `select` chooses from the control state and the directory nodes.
+    pub(crate) fn list_nodes(
+        &self,
+        select: impl for<'a> FnOnce(&'a Control, &Members) -> Vec<&'a v1::NodeRecord>,
+    ) -> Vec<v1::Node> {
+        let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return Vec::new() };
+        let members = replicated.members();
         let view = |node: &v1::NodeRecord| v1::Node {
             node_id: node.node_id,
             name: node.name.clone(),
@@ -224,73 +238,50 @@ impl LocalNode {
             state: node.state,
             control_address: node.control_address.clone(),
             data_address: node.data_address.clone(),
-            voter: voters.contains(&NodeId(node.node_id)),
+            voter: members.voters.contains(&NodeId(node.node_id)),
+            directory: members.contains(NodeId(node.node_id)),
+            storage_only: node.storage_only,
             host_capacity_bytes: node.host_capacity_bytes,
             nvme_capacity_bytes: node.nvme_capacity_bytes,
             zone: node.zone.clone(),
             command_version: node.command_version,
             rdma_address: node.rdma_address.clone(),
         };
-        control.nodes().map(view).collect()
+        select(control, &members).into_iter().map(view).collect()
+    }
+
+    /// The status of the groups that serve. A storage node knows only their leaders and the directory nodes.
+    pub(crate) fn group_statuses(&self) -> Vec<v1::GroupStatus> {
+        let (members, applied_index) = {
+            let control = self.control_state();
+            (control.members(), control.applied_index())
+        };
+        let is_storage_node = self.is_storage_node();
+        let status = |group: Arc<Group>| {
+            let (own, is_control) = (group.status(), group.id() == GroupId::CONTROL);
+            if !is_storage_node {
+                return v1::GroupStatus { is_full: !is_control && self.is_directory_full(), ..own };
+            }
+            v1::GroupStatus {
+                group_id: own.group_id,
+                leader: own.leader,
+                applied_index: if is_control { applied_index } else { 0 },
+                voters: members.voters.iter().map(|node| node.0).collect(),
+                learners: members.learners.iter().map(|node| node.0).collect(),
+                stopped: own.stopped,
+                ..Default::default()
+            }
+        };
+        self.serving_groups().map(status).collect()
+    }
+
+    /// Whether this node's copy of the directory has reached its memory limit.
+    pub(crate) fn is_directory_full(&self) -> bool {
+        self.is_directory_full.load(Ordering::Relaxed)
     }
 
     pub(crate) async fn shutdown(&self) {
         self.stopping.cancel();
         self.stop_groups().await;
-    }
-
-    async fn stop_groups(&self) {
-        futures::future::join_all(self.all_groups().map(|group| group.shutdown())).await;
-    }
-
-    /// Restarts the groups after one of them has stopped, once their files can be opened and written again.
-    ///
-    /// # Errors
-    /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
-    /// [`MemberError::Damaged`].
-    ///
-    /// The groups share a disk, so if one has failed, none of them leads on this node until all run again.
-    pub(crate) async fn restart_groups(&self, stopped: MemberError) -> Result<(), MemberError> {
-        self.registered.send_replace(None);
-        let is_permanent =
-            self.all_groups().filter_map(|group| group.stopped()).any(|reason| !reason.is_transient());
-        self.stop_groups().await;
-        if is_permanent {
-            return Err(stopped);
-        }
-        let (mut pause, mut last) = (RESTART_PAUSE_MIN, String::new());
-        while !self.stopping.is_cancelled() {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RESTART_PAUSE_MAX);
-            match self.try_restart_groups().await {
-                Ok(()) => {
-                    tracing::info!("the metadata plane works again");
-                    return Ok(());
-                }
-                Err(StartError::Damaged { detail }) => return Err(MemberError::Damaged { detail }),
-                Err(error) if error.to_string() == last => self.stop_groups().await,
-                Err(error) => {
-                    self.stop_groups().await;
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "the metadata plane cannot restart yet"
-                    );
-                    last = error.to_string();
-                }
-            }
-        }
-        Err(stopped)
-    }
-
-    async fn try_restart_groups(&self) -> Result<(), StartError> {
-        let (dir, identity) = (self.config.dir.clone(), identity_of(&self.config));
-        let open = move || Database::open(&dir, identity).map(Arc::new);
-        let database =
-            spawn_blocking(open).await.map_err(|error| StartError::Io(std::io::Error::other(error)))??;
-        let sync = Group::start_wal_sync(&database).map_err(StartError::Io)?;
-        for group in self.all_groups() {
-            group.restart(&database, &sync, self.node_id(), self.peers.clone(), &self.tuning).await?;
-        }
-        Ok(())
     }
 }

@@ -14,10 +14,14 @@ use crate::state::{State, is_serving};
 impl LocalNode {
     /// Why this node is not ready, for the operator; `None` if it is ready.
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
-        let leaderless = self.all_groups().find(|group| !group.has_leader());
+        let leaderless = self.serving_groups().find(|group| !group.has_leader());
         match leaderless {
+            Some(group) if self.is_cut_off() && self.is_storage_node() => Some(format!(
+                "this storage node reaches no directory node, and serves only the blocks that it holds{}",
+                self.unreachable_voters(&group)
+            )),
             Some(group) => {
-                let (id, unreachable) = (group.id(), self.unreachable_voters(group));
+                let (id, unreachable) = (group.id(), self.unreachable_voters(&group));
                 Some(format!("group {id} has no leader{unreachable}"))
             }
             None if self.incarnation().is_none() => {
@@ -27,16 +31,25 @@ impl LocalNode {
         }
     }
 
+    /// Whether the control state lists other nodes as the directory nodes.
+    pub(crate) fn is_storage_node(&self) -> bool {
+        let control = self.control_state();
+        control.applied_index() > 0 && !control.has_member(self.node_id())
+    }
+
     /// Why the groups have not had all their voters since this process started.
     fn missing_voters(&self) -> Option<String> {
         if self.was_complete.load(Ordering::Relaxed) || PlantedBug::MissingVotersIgnored.is_on() {
             return None;
         }
-        // The memberships are read before the control state is locked, because reading that of the control group takes
-        // the same lock.
-        let memberships: Vec<(GroupId, Members)> =
-            self.all_groups().map(|group| (group.id(), group.committed_membership())).collect();
-        let replicated = self.control.replicated();
+        // The memberships are read before the control state is locked, because a lock must not be taken twice.
+        let mut memberships = vec![(GroupId::CONTROL, self.control_state().members())];
+        let (is_directory_node, directory_nodes) =
+            (memberships[0].1.contains(self.node_id()), memberships[0].1.all().count());
+        let directory = self.local_directory();
+        let groups = directory.iter().flat_map(|set| &set.groups);
+        memberships.extend(groups.map(|group| (group.id(), group.replicated().members())));
+        let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return None };
         let Some(own) = control.node(self.node_id()) else {
             return Some("the metadata of the cluster has not arrived yet".into());
@@ -46,6 +59,10 @@ impl LocalNode {
             let problem = find_missing_voters(&nodes, own, members, self.config.expected_nodes as usize)?;
             Some(format!("group {group} {problem}"))
         });
+        let is_wanted = !own.storage_only && directory_nodes < control.wanted_directory_nodes() as usize;
+        let lacks_directory =
+            (is_directory_node || is_wanted) && directory.is_none() || self.current_set().is_none();
+        let missing = missing.or_else(|| lacks_directory.then(|| "the directory has not arrived yet".into()));
         self.was_complete.fetch_or(missing.is_none(), Ordering::Relaxed);
         missing
     }
@@ -77,7 +94,7 @@ fn find_missing_voters(
     let is_voter = |node: &v1::NodeRecord| voters.contains(&NodeId(node.node_id));
     let candidates = nodes.iter().filter(|node| match node.state() {
         v1::NodeState::Removed => false,
-        v1::NodeState::Up => !node.never_votes,
+        v1::NodeState::Up => !node.storage_only,
         _ => is_voter(node),
     });
     let present = nodes.iter().filter(|node| is_voter(node)).filter(|node| {

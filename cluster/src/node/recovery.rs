@@ -57,13 +57,9 @@ impl Survivor {
         let Some(member) = data_dir.identity().member else {
             return Err(RecoverError::NoCluster { path: data_dir.path("") });
         };
-        let identity = Identity {
-            node: member.node_id,
-            cluster: member.cluster_id,
-            directory_groups: member.directory_groups.count(),
-        };
+        let identity = Identity { node: member.node_id, cluster: member.cluster_id };
         let dir = data_dir.path("meta");
-        let opening = spawn_blocking(move || StoredGroups::open(&dir, identity, member.directory_groups));
+        let opening = spawn_blocking(move || StoredGroups::open(&dir, identity));
         let opened = opening.await.map_err(|error| StartError::Io(std::io::Error::other(error)))?;
         let groups = opened.map_err(StartError::from)?;
         let (own, others) = groups.with_control(|control| {

@@ -75,7 +75,7 @@ impl LocalNode {
             nvme_capacity_bytes: config.nvme_capacity_bytes,
             zone: config.zone.clone(),
             command_version: self.tuning.command_version,
-            never_votes: config.never_votes,
+            storage_only: config.storage_only,
             rdma_address: config.addresses.rdma.clone().unwrap_or_default(),
             start_count: self.start_count.load(Ordering::Relaxed),
         };
@@ -111,11 +111,10 @@ impl LocalNode {
     /// Sends heartbeats until the cluster no longer considers this incarnation up, or the registration is outdated.
     async fn send_heartbeats(&self, incarnation: Incarnation) -> HeartbeatEnd {
         let mut interval = heartbeat_interval();
-        let heartbeat = self.heartbeat_request(incarnation);
         let mut member_position = 0;
         loop {
             interval.tick().await;
-            match self.send_heartbeat(&heartbeat, &mut member_position).await {
+            match self.send_heartbeat(&self.heartbeat_request(incarnation), &mut member_position).await {
                 Some(HeartbeatReply::Superseded(by)) => {
                     return HeartbeatEnd::Superseded(Incarnation(by.incarnation));
                 }
@@ -132,7 +131,7 @@ impl LocalNode {
     /// Whether the record of this node differs from its properties: its start counter has advanced, or another node
     /// has registered wrong properties in its name.
     fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
-        let (config, replicated) = (&self.config, self.control.replicated());
+        let (config, replicated) = (&self.config, self.control_state());
         let State::Control(control) = &replicated.state else { return false };
         let Some(known) = control.node(self.node_id()) else { return false };
         let rdma = config.addresses.rdma.as_deref().unwrap_or_default();
@@ -140,7 +139,7 @@ impl LocalNode {
             != (&config.name, &config.addresses.control, &config.addresses.data)
             || (known.host_capacity_bytes, known.nvme_capacity_bytes)
                 != (config.host_capacity_bytes, config.nvme_capacity_bytes)
-            || (&known.zone, known.never_votes) != (&config.zone, config.never_votes)
+            || (&known.zone, known.storage_only) != (&config.zone, config.storage_only)
             || known.rdma_address != rdma
             || known.command_version != self.tuning.command_version
             || known.start_count < self.start_count.load(Ordering::Relaxed);
@@ -171,6 +170,7 @@ impl LocalNode {
             node_id: self.node_id().0,
             incarnation: incarnation.0,
             boot_id: self.config.boot_id.to_vec().into(),
+            reported_group: self.reported_group.load(Ordering::Relaxed),
         }
     }
 

@@ -1,16 +1,17 @@
-//! gRPC services for other nodes: joining, proposals, read indexes and heartbeats.
+//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, and the calls of storage nodes.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::v1::announce_server::AnnounceServer;
 use hearth_proto::v1::cluster_server::{Cluster as ClusterRpc, ClusterServer};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::discovery_server::DiscoveryServer;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::v1::raft_server::RaftServer;
-use hearth_proto::{DirectoryGroups, GroupId, Incarnation, NodeId, v1};
+use hearth_proto::{GroupId, Incarnation, NodeId, v1};
 use prost::Message;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status, Streaming};
@@ -19,11 +20,11 @@ use v1::read_index_response::Result as ReadIndexReply;
 use v1::send_heartbeat_response::Result as HeartbeatReply;
 
 use super::LocalNode;
+use super::operations::versions::outdated_build;
 use super::proposals::not_leader;
-use super::versions::outdated_build;
 use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES, PROPOSE_ATTEMPT_MS};
 use crate::error::ProposeError;
-use crate::raft::{Group, RaftService, ReadIndexResult, check_epoch};
+use crate::raft::{RaftService, ReadIndexResult, check_epoch};
 use crate::state::command::COMMAND_BYTES_MAX;
 use crate::state::{State, command};
 
@@ -40,17 +41,6 @@ pub(super) struct ClusterService {
     pub(super) node: Arc<LocalNode>,
 }
 
-/// Returns why a node cannot join a cluster with this number of directory groups, if it cannot.
-fn join_refusal(request: &v1::JoinClusterRequest, groups: DirectoryGroups) -> Option<String> {
-    let (own, expected) = (groups.count(), request.expected_directory_groups);
-    (expected != 0 && expected != own).then(|| {
-        format!(
-            "the cluster has {own} directory groups, not {expected}: the number is fixed when a cluster is \
-             bootstrapped; omit --directory-groups"
-        )
-    })
-}
-
 #[tonic::async_trait]
 impl ClusterRpc for ClusterService {
     async fn join_cluster(
@@ -61,9 +51,8 @@ impl ClusterRpc for ClusterService {
         let own = self.node.cluster_id();
         let respond = |result| {
             let cluster_id = own.0.to_vec().into();
-            let directory_groups = self.node.directory_groups().count();
             let epoch = self.node.epoch().0.to_vec().into();
-            Ok(Response::new(v1::JoinClusterResponse { cluster_id, result, directory_groups, epoch }))
+            Ok(Response::new(v1::JoinClusterResponse { cluster_id, result, epoch }))
         };
         if !request.expected_cluster_id.is_empty() && request.expected_cluster_id[..] != own.0 {
             // The response contains only the cluster id. The joining node compares it with its own and reports both.
@@ -72,9 +61,7 @@ impl ClusterRpc for ClusterService {
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
         let finalized = self.node.newest_finalized_version(deadline).await;
         let finalized = finalized.map_err(|error| Status::unavailable(error.to_string()))?;
-        let refusal = join_refusal(&request, self.node.directory_groups())
-            .or_else(|| outdated_build(request.command_version, finalized));
-        if let Some(detail) = refusal {
+        if let Some(detail) = outdated_build(request.command_version, finalized) {
             return respond(Some(JoinReply::Refused(v1::CommandRefused { reason: 0, detail })));
         }
         let admit = command::new(Body::AdmitNode(v1::AdmitNode {
@@ -83,6 +70,7 @@ impl ClusterRpc for ClusterService {
             control_address: request.control_address,
             data_address: request.data_address,
             zone: request.zone,
+            storage_only: request.storage_only,
         }));
         match self.node.propose(GroupId::CONTROL, admit, deadline).await {
             Ok((_, Kind::Admitted(admitted))) => respond(Some(JoinReply::NodeId(admitted.node_id))),
@@ -104,7 +92,7 @@ impl ClusterRpc for ClusterService {
         let request = request.into_inner();
         check_epoch(self.node.epoch(), &request.epoch)?;
         let group = self.node.group(GroupId(request.group_id));
-        let group = group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
         let command =
             request.command.ok_or_else(|| Status::invalid_argument("the request has no command"))?;
         let size = command.encoded_len();
@@ -132,7 +120,7 @@ impl ClusterRpc for ClusterService {
         let request = request.into_inner();
         check_epoch(self.node.epoch(), &request.epoch)?;
         let group = self.node.group(GroupId(request.group_id));
-        let group = group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
         let result = match group.read_index(Duration::from_millis(PROPOSE_ATTEMPT_MS)).await {
             ReadIndexResult::Index(index) => ReadIndexReply::LogIndex(index.0),
             ReadIndexResult::NotLeader(leader) => ReadIndexReply::NotLeader(not_leader(leader)),
@@ -149,6 +137,26 @@ impl ClusterRpc for ClusterService {
         Ok(Response::new(v1::ReadIndexResponse { result: Some(result) }))
     }
 
+    type FollowControlStream = BoxStream<'static, Result<v1::ControlUpdate, Status>>;
+
+    async fn follow_control(
+        &self,
+        request: Request<v1::FollowControlRequest>,
+    ) -> Result<Response<Self::FollowControlStream>, Status> {
+        self.node.relay_control(request.get_ref()).map(Response::new)
+    }
+
+    async fn query_directory(
+        &self,
+        request: Request<v1::QueryDirectoryRequest>,
+    ) -> Result<Response<v1::QueryDirectoryResponse>, Status> {
+        check_epoch(self.node.epoch(), &request.get_ref().epoch)?;
+        // Boxed, because the future is large and most queries do not wait.
+        let answer =
+            self.node.stopping.run_until_cancelled(Box::pin(self.node.answer_query(request.into_inner())));
+        answer.await.unwrap_or_else(|| Err(Status::unavailable("the node is stopping"))).map(Response::new)
+    }
+
     async fn send_heartbeat(
         &self,
         request: Request<v1::SendHeartbeatRequest>,
@@ -161,14 +169,18 @@ impl ClusterRpc for ClusterService {
 
 impl LocalNode {
     pub(crate) fn services(self: &Arc<Self>) -> Routes {
-        let groups: Arc<[Arc<Group>]> = self.all_groups().cloned().collect();
+        let groups = self.running_groups.subscribe();
         let raft = RaftService::new(self.peers.clone(), self.node_id(), groups, self.stopping.clone());
         let raft = RaftServer::new(raft)
             .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
         let service = ClusterService { node: self.clone() };
         let cluster = ClusterServer::new(service.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-        Routes::new(raft).add_service(cluster).add_service(DiscoveryServer::new(service))
+        let announce = AnnounceServer::new(service.clone());
+        Routes::new(raft)
+            .add_service(cluster)
+            .add_service(announce)
+            .add_service(DiscoveryServer::new(service))
     }
 
     /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.
@@ -178,7 +190,7 @@ impl LocalNode {
             return HeartbeatReply::NotLeader(not_leader(self.known_leader(control)));
         };
         let (id, incarnation) = (NodeId(heartbeat.node_id), Incarnation(heartbeat.incarnation));
-        let replicated = control.replicated();
+        let replicated = self.control_state();
         let State::Control(state) = &replicated.state else {
             return HeartbeatReply::RegisterAgain(v1::RegisterAgain {});
         };
@@ -200,6 +212,7 @@ impl LocalNode {
         if is_ahead || state.serving_incarnation(id) == Some(incarnation) {
             let now = Instant::now();
             self.failure_detector.record_heartbeat(term, id, incarnation, now);
+            self.failure_detector.record_reported_group(id, GroupId(heartbeat.reported_group));
             return HeartbeatReply::Ack(v1::HeartbeatAck {});
         }
         HeartbeatReply::RegisterAgain(v1::RegisterAgain {})

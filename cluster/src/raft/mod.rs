@@ -15,17 +15,19 @@ mod tests;
 mod types;
 
 pub(crate) use group::{
-    ApplyWaitResult, Group, GroupError, Members, PendingProposal, ProposalResult, ReadIndexResult, StopReason,
+    ApplyWaitResult, Group, GroupError, PendingProposal, ProposalResult, ReadIndexResult, RelayedLeader,
+    StopReason,
 };
-pub(crate) use log::{Database, Identity, OpenError};
+pub(crate) use log::{Database, Identity, OpenError, WalSync};
 #[cfg(feature = "sim")]
 pub(crate) use log::{log_entries, stored_vote};
 pub(crate) use network::{Peers, connect, endpoint};
+pub(crate) use replicated_state::{Members, ReplicatedState};
 #[cfg(test)]
 pub(crate) use service::forgeries;
 pub(crate) use service::{RaftService, check_epoch};
 pub use snapshot::RateLimiter;
-pub(crate) use state_machine::RetentionChanges;
+pub(crate) use state_machine::{ControlCopies, RetentionChanges, RetentionQueue};
 pub(crate) use stored_groups::{StoredGroups, StoredGroupsError};
 #[cfg(feature = "sim")]
 pub(crate) use types::{Entry, LogId};

@@ -2,8 +2,32 @@
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
+use hearth_proto::{GroupId, NodeId};
+
 use super::types::{LogId, StoredMembership};
 use crate::state::State;
+
+/// The members of a group as a node knows them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Members {
+    /// Nodes that vote. During a change, those before and those after it.
+    pub(crate) voters: Vec<NodeId>,
+    /// Nodes that receive the log but do not vote.
+    pub(crate) learners: Vec<NodeId>,
+    /// Whether a change of voters has begun and not ended.
+    pub(crate) joint: bool,
+}
+
+impl Members {
+    /// The voters, then the learners.
+    pub(crate) fn all(&self) -> impl Iterator<Item = NodeId> {
+        self.voters.iter().chain(&self.learners).copied()
+    }
+
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.all().any(|member| member == node)
+    }
+}
 
 /// The state of a group, and the last log entry that it reflects. Both change together.
 #[derive(Debug)]
@@ -16,6 +40,30 @@ pub(crate) struct ReplicatedState {
 }
 
 impl ReplicatedState {
+    pub(super) fn new(group: GroupId) -> Self {
+        Self {
+            state: State::new(group),
+            applied: None,
+            membership: StoredMembership::default(),
+            required_version: 0,
+        }
+    }
+
+    /// The members according to the applied entries, which no leader can revoke.
+    pub(crate) fn members(&self) -> Members {
+        let membership = self.membership.membership();
+        Members {
+            voters: membership.voter_ids().map(NodeId).collect(),
+            learners: membership.learner_ids().map(NodeId).collect(),
+            joint: membership.get_joint_config().len() > 1,
+        }
+    }
+
+    /// Whether a node is a voter or a learner according to the applied entries.
+    pub(crate) fn has_member(&self, node: NodeId) -> bool {
+        self.membership.membership().get_node(&node.0).is_some()
+    }
+
     /// The last applied entry.
     #[cfg(feature = "sim")]
     pub(crate) fn applied_id(&self) -> Option<LogId> {

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::{Arc, RwLock};
 
-use hearth_proto::{ClusterEpoch, DirectoryGroups, GroupId, NodeId, v1};
+use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
 use openraft::entry::RaftEntry;
 use openraft::impls::BasicNode;
 use openraft::{EntryPayload, Membership};
@@ -15,7 +15,7 @@ use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
 use super::replicated_state::{ReplicatedState, read_state};
 use super::snapshot::SnapshotFolder;
-use super::state_machine::StateMachine;
+use super::state_machine::{ControlCopies, StateMachine};
 use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
 use crate::config::FolderPath;
 use crate::state::{Control, State};
@@ -52,24 +52,32 @@ impl StoredGroups {
     ///
     /// # Errors
     /// [`StoredGroupsError`], also while a process has the folder open.
-    pub(crate) fn open(
-        dir: &FolderPath,
-        identity: Identity,
-        directory_groups: DirectoryGroups,
-    ) -> Result<Self, StoredGroupsError> {
+    pub(crate) fn open(dir: &FolderPath, identity: Identity) -> Result<Self, StoredGroupsError> {
         let database = Arc::new(Database::open(dir, identity)?);
         let sync = WalSync::start(database.clone()).map_err(OpenError::Io)?;
         let open = |id| {
             let log = LogStore::new(id, database.clone(), sync.clone());
             StoredGroup::open(id, &database, log).map_err(|source| GroupError::Store { group: id, source })
         };
-        let groups = std::iter::once(GroupId::CONTROL)
-            .chain(directory_groups.ids())
-            .map(open)
-            .collect::<Result<Vec<_>, _>>()?;
+        let mut groups = vec![open(GroupId::CONTROL)?];
         let control = StateMachine::open(GroupId::CONTROL, &database)
             .and_then(|machine| machine.apply_log(&groups[0].log).map(|()| machine.replicated()))
             .map_err(|source| GroupError::Store { group: GroupId::CONTROL, source })?;
+        if let State::Control(state) = &read_state(&control).state {
+            for id in state.current_groups().into_iter().flat_map(|range| range.ids()) {
+                groups.push(open(id)?);
+            }
+        }
+        // A former directory node has an outdated log, and a later copy of the control state that was relayed to it.
+        let copies = ControlCopies::new(control.clone());
+        if let Some(relayed) = database.relayed_control().map_err(OpenError::Io)? {
+            copies.install(&relayed).map_err(OpenError::Io)?;
+        }
+        if !copies.read().has_member(identity.node) {
+            return Err(
+                GroupError::Store { group: GroupId::CONTROL, source: no_copy(GroupId::CONTROL) }.into()
+            );
+        }
         Ok(Self { database, groups, control })
     }
 
@@ -156,7 +164,12 @@ impl StoredGroup {
             }
             Ok(())
         })?;
-        let missing = || io::Error::other(format!("this node has not received group {id} yet"));
-        Ok(Self { id, log, last: last.ok_or_else(missing)?, membership })
+        Ok(Self { id, log, last: last.ok_or_else(|| no_copy(id))?, membership })
     }
+}
+
+fn no_copy(group: GroupId) -> io::Error {
+    io::Error::other(format!(
+        "this node has no current copy of group {group}; run the command on a directory node"
+    ))
 }

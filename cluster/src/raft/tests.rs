@@ -25,7 +25,7 @@ use crate::config::FolderPath;
 use crate::state::deltas::pack_runs;
 use crate::state::{State, command};
 
-const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]), directory_groups: 1 };
+const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]) };
 const DATA_KEY: DataKey = DataKey::from_bytes([5; 32]);
 
 struct Builder(GroupId);
@@ -74,6 +74,7 @@ fn report(index: u64, sequence: u64, blocks: std::ops::Range<u32>) -> Entry {
         })
         .collect();
     let command = command::new(Body::BlockReport(v1::BlockReport {
+        skips_added: false,
         node_id: 1,
         incarnation: 1,
         sequence,

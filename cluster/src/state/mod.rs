@@ -23,7 +23,7 @@ use siphasher::sip::SipHasher13;
 use crate::planted_bugs::PlantedBug;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
-pub(crate) use control::{Control, is_serving};
+pub(crate) use control::{Control, GroupRange, is_serving};
 pub(crate) use directory::{
     Directory, InventoryDigests, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };
@@ -47,6 +47,7 @@ pub(crate) struct ApplyEffects {
 
 /// The state of one group. The control group and the directory groups have different states.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "each group has one state, which is never moved")]
 pub(crate) enum State {
     Control(Control),
     Directory(Directory),
@@ -196,15 +197,23 @@ impl State {
         }
     }
 
+    /// Returns the keys and values of all records except those of blocks, in the order in which they are restored.
+    pub(crate) fn records(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
+        let mut keys = match self {
+            Self::Control(control) => control.record_keys(),
+            Self::Directory(directory) => directory.record_keys(),
+        };
+        keys.sort_unstable();
+        keys.into_iter().map(|key| (key.encode(), self.record(&key))).collect()
+    }
+
     /// Returns every record: the canonical bytes of this state.
     #[cfg(any(test, feature = "sim"))]
     pub(crate) fn encode(&self) -> Vec<(Vec<u8>, Vec<u8>)> {
-        let (mut keys, blocks) = match self {
-            Self::Control(control) => (control.record_keys(), Vec::new()),
-            Self::Directory(directory) => (directory.record_keys(), directory.blocks()),
-        };
-        keys.sort_unstable();
-        let records = keys.into_iter().map(|key| (key.encode(), self.record(&key)));
-        records.chain(blocks.into_iter().map(|block| (RecordKey::Blocks.encode(), block))).collect()
+        let mut records = self.records();
+        if let Self::Directory(directory) = self {
+            records.extend(directory.blocks().into_iter().map(|block| (RecordKey::Blocks.encode(), block)));
+        }
+        records
     }
 }

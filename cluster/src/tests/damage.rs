@@ -51,8 +51,8 @@ fn a_node_with_a_damaged_log_must_join_again() {
     assert!(removed.unwrap());
     let replacement = join(&members[0], 33, |_| ());
     eventually("the new node votes instead", || {
-        let voters = replacement.cluster().0.group(GroupId::DIRECTORY).unwrap().membership().voters;
-        voters == [NodeId(1), NodeId(2), NodeId(4)]
+        let group = replacement.cluster().0.group(GroupId::DIRECTORY);
+        group.is_some_and(|group| group.membership().voters == [NodeId(1), NodeId(2), NodeId(4)])
     });
     eventually("the new node has the same blocks", || sees(&replacement, 19, &[(1, Tier::Nvme)]));
 }

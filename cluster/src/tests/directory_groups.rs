@@ -1,14 +1,14 @@
-//! A directory that is shared by several groups.
+//! A directory that is shared by several groups, changes of its size, and storage nodes.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
 
 use super::harness::{
-    Member, block, declare_down, electing, eventually, key, sees, start_split_cluster, steady,
+    LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
+    start_split_cluster, steady,
 };
-use crate::error::StartError;
-use crate::state::command;
+use crate::{ClaimState, Cluster};
 
 const BLOCKS: u8 = 120;
 
@@ -87,34 +87,113 @@ fn a_group_without_a_majority_does_not_block_others() {
     assert!(blocked.iter().all(|number| sees(&members[2], *number, &[])), "INV-ACK: no majority accepted it");
 }
 
-#[test]
-fn the_number_of_directory_groups_cannot_change() {
-    let mut members = start_split_cluster(steady(), groups());
-    members[1].kill();
-    let change = DirectoryGroups::new(4).unwrap();
-    let refused = members[1].try_start(|config| config.directory_groups = change).unwrap_err();
-    assert!(matches!(refused, StartError::OtherDirectoryGroups { found: 3, expected: 4 }), "{refused}");
-    members[1].try_start(|_| ()).unwrap();
+fn resize(member: &Member, groups: u32, nodes: u32) {
+    let request = v1::ResizeDirectoryRequest { groups, nodes, force: false };
+    member.block_on(async |cluster| cluster.resize_directory(request, Instant::now() + LIMIT).await).unwrap();
+}
+
+/// The nodes with a replica of a block, according to the directory node that `member` asks.
+fn replica_nodes(member: &Member, number: u8) -> Vec<u64> {
+    let (keys, deadline) = ([key(number)], Instant::now() + LIMIT);
+    let found =
+        member.block_on(async |cluster| cluster.lookup_or_miss(NamespaceId::DEFAULT, &keys, deadline).await);
+    found.replicas[0].iter().map(|replica| replica.node.0).collect()
+}
+
+fn claim(member: &Member, claimant: &'static str) -> ClaimState {
+    let deadline = Instant::now() + LIMIT;
+    let claim = async |cluster: &Cluster| {
+        cluster.claim(NamespaceId::DEFAULT, key(255), claimant.into(), 600_000, deadline).await
+    };
+    member.block_on(claim).unwrap().state
 }
 
 #[test]
-fn nodes_with_another_number_of_groups_are_refused() {
-    let members = start_split_cluster(steady(), groups());
-    let address = format!("http://{}", members[0].addresses.control);
-    let request = v1::JoinClusterRequest {
-        node_uuid: vec![9; 16].into(),
-        control_address: "127.0.0.1:1".into(),
-        command_version: command::VERSION,
-        expected_directory_groups: 4,
-        ..Default::default()
-    };
-    let response = members[0].block_on(async |_| {
-        let mut client = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
-        client.join_cluster(request).await.unwrap().into_inner()
+fn blocks_and_claims_survive_a_change_of_groups_whose_leader_dies() {
+    let mut members = start_filled_cluster();
+    let mut storage = join(&members[0], 4, |member| member.storage_only = true);
+    storage.source.add(block(200), Tier::Nvme);
+    eventually("the block of the storage node", || {
+        storage.cluster().is_ready() && replica_nodes(&storage, 200) == [4]
     });
-    let Some(v1::join_cluster_response::Result::Refused(refused)) = response.result else {
-        panic!("{response:?}")
-    };
-    assert!(refused.detail.contains("3 directory groups, not 4"), "{}", refused.detail);
-    assert_eq!(members[0].cluster().nodes().len(), 3, "the node was not admitted");
+    let ClaimState::Granted(grant) = claim(&storage, "first") else { panic!("the block is free") };
+    // A node that does not report keeps the change from ending.
+    storage.pause();
+    let leader = leader_of(&members, GroupId::CONTROL);
+    resize(&members[leader], 2, 0);
+    members[leader].crash();
+    members[leader].start(2, true);
+    assert_eq!(members[(leader + 1) % 3].cluster().directory_status().groups, 3);
+    storage.resume();
+    for member in members.iter().chain([&storage]) {
+        eventually("the new groups", || {
+            member.cluster().groups().iter().map(|group| group.group_id).eq([0, 4, 5])
+        });
+    }
+    eventually("every block", || sees_all(&members[0], &[1, 2, 3]) && replica_nodes(&storage, 200) == [4]);
+    assert!(
+        matches!(claim(&members[1], "second"), ClaimState::Held { claimant, .. } if claimant == "first"),
+        "INV-LINEAR"
+    );
+    assert!(matches!(claim(&storage, "first"), ClaimState::Granted(again) if again.token == grant.token));
+    members.iter_mut().for_each(Member::crash);
+    members.iter_mut().for_each(|member| member.start(3, true));
+    eventually("every block after a restart", || sees_all(&members[2], &[1, 2, 3]));
+}
+
+#[test]
+fn a_storage_node_keeps_no_directory_and_restarts_without_seeds() {
+    let members = start_filled_cluster();
+    let mut storage = join(&members[0], 4, |member| member.storage_only = true);
+    eventually("a block of another node", || {
+        storage.cluster().is_ready() && replica_nodes(&storage, 1) == [2]
+    });
+    assert!(storage.cluster().0.all_groups().all(|group| group.status().last_log_index == 0));
+    eventually("an answer for eviction", || storage.cluster().is_durable_elsewhere(&block(1)) == Some(true));
+    storage.kill();
+    storage.seeds.clear();
+    storage.start(2, true);
+    eventually("a block after the restart", || {
+        storage.cluster().is_ready() && replica_nodes(&storage, 2) == [3]
+    });
+    drop(members);
+    let reason = || storage.cluster().not_ready_reason().unwrap_or_default();
+    eventually("the reason", || reason().contains("reaches no directory node"));
+    assert_eq!(replica_nodes(&storage, 2), [0; 0], "INV-HARMLESS");
+}
+
+#[test]
+fn directory_nodes_become_storage_nodes_and_return() {
+    let mut members = start_filled_cluster();
+    members.push(join(&members[0], 4, |_| ()));
+    eventually("a fourth directory node", || members[3].cluster().holds_directory());
+    resize(&members[0], 0, 3);
+    let holders = || members.iter().filter(|member| member.cluster().holds_directory()).count();
+    eventually("three directory nodes", || holders() == 3);
+    members[0].source.add(block(201), Tier::Host);
+    members.iter().for_each(|member| eventually("a new block", || replica_nodes(member, 201) == [1]));
+    resize(&members[3], 0, 4);
+    eventually("four directory nodes", || holders() == 4 && sees(&members[3], 201, &[(1, Tier::Host)]));
+}
+
+#[test]
+fn a_full_directory_keeps_its_blocks_and_lists_new_ones_later() {
+    let mut member = start_alone(steady(), DirectoryGroups::ONE);
+    member.source.add(block(1), Tier::Nvme);
+    member.source.add(block(2), Tier::Nvme);
+    eventually("the first blocks", || sees(&member, 2, &[(1, Tier::Nvme)]));
+    member.kill();
+    member.directory_memory_bytes = 1;
+    member.start(2, true);
+    eventually("a full directory", || {
+        member.cluster().groups()[1].is_full && sees(&member, 2, &[(1, Tier::Nvme)])
+    });
+    member.source.add(block(3), Tier::Nvme);
+    member.source.remove(block(1), Tier::Nvme);
+    eventually("the removal", || sees(&member, 1, &[]));
+    assert!(sees(&member, 3, &[]));
+    member.kill();
+    member.directory_memory_bytes = u64::MAX;
+    member.start(3, true);
+    eventually("all blocks", || [2, 3].iter().all(|number| sees(&member, *number, &[(1, Tier::Nvme)])));
 }

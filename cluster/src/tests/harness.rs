@@ -212,7 +212,9 @@ pub(super) struct Member {
     dir: TempDir,
     pub(super) tuning: Tuning,
     pub(super) zone: String,
-    pub(super) never_votes: bool,
+    pub(super) storage_only: bool,
+    pub(super) seeds: Vec<String>,
+    pub(super) directory_memory_bytes: u64,
     directory_groups: DirectoryGroups,
     process: Option<Process>,
 }
@@ -228,8 +230,20 @@ impl Member {
     fn new(id: NodeId, tuning: Tuning, directory_groups: DirectoryGroups) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let (addresses, source) = (free_addresses(), Arc::default());
-        let (zone, never_votes) = (String::new(), false);
-        Self { id, addresses, source, dir, tuning, zone, never_votes, directory_groups, process: None }
+        let (zone, storage_only) = (String::new(), false);
+        Self {
+            id,
+            addresses,
+            source,
+            dir,
+            tuning,
+            zone,
+            storage_only,
+            seeds: Vec::new(),
+            directory_memory_bytes: u64::MAX,
+            directory_groups,
+            process: None,
+        }
     }
 
     pub(super) fn cluster(&self) -> &Cluster {
@@ -254,12 +268,14 @@ impl Member {
             node_id: self.id,
             cluster_id: CLUSTER,
             epoch: ClusterEpoch(CLUSTER.0),
-            seeds: Vec::new(),
+            seeds: self.seeds.clone(),
             expected_nodes: 1,
             directory_groups: self.directory_groups,
             name: format!("n{}", self.id),
             zone: self.zone.clone(),
-            never_votes: self.never_votes,
+            storage_only: self.storage_only,
+            election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
+            directory_memory_bytes: self.directory_memory_bytes,
             voter_lost_after_ms: self.tuning.voter_lost_after_ms,
             remove_down_after_ms: u64::MAX,
             boot_id: [boot; 16],
@@ -323,7 +339,7 @@ impl Member {
 
     /// Changes the database of the stopped member.
     pub(super) fn damage(&self, change: impl Fn(&Database)) {
-        let identity = Identity { node: self.id, cluster: CLUSTER, directory_groups: 1 };
+        let identity = Identity { node: self.id, cluster: CLUSTER };
         change(&Database::open(self.folder(), identity).unwrap());
     }
 
@@ -425,18 +441,21 @@ pub(super) fn try_join(
 ) -> Result<Member, JoinError> {
     let mut member = Member::new(NodeId(0), seed.tuning.clone(), seed.directory_groups);
     prepare(&mut member);
+    if member.storage_only {
+        member.seeds.push(seed.addresses.control.clone());
+    }
     let request = JoinRequest {
         node_uuid: [uuid; 16],
         name: format!("n{uuid}"),
         zone: member.zone.clone(),
         addresses: member.addresses.clone(),
         expected_cluster: None,
-        expected_directory_groups: None,
+        storage_only: member.storage_only,
     };
     let address = seed.addresses.control.clone();
     let grant =
         seed.block_on(async |_| request_join(&address, request, None, Instant::now() + LIMIT).await)?;
-    assert_eq!((grant.cluster_id, grant.directory_groups), (CLUSTER, seed.directory_groups));
+    assert_eq!(grant.cluster_id, CLUSTER);
     member.id = grant.node_id;
     Ok(member)
 }

@@ -27,7 +27,7 @@ fn channel(member: &Member) -> Channel {
     member.block_on(async |_| crate::raft::connect(&endpoint, None).await.unwrap())
 }
 
-fn forger(member: &Member, group: GroupId) -> Forger<'_> {
+fn forger(member: &Member, group: GroupId) -> Forger {
     let (group, sender) = (member.cluster().0.group(group).unwrap(), NodeId(member.id.0 % 3 + 1));
     Forger { epoch: ClusterEpoch(CLUSTER.0), group, target: member.id, sender }
 }

@@ -20,11 +20,13 @@ fn groups_of(members: &[Member]) -> Vec<GroupId> {
 }
 
 fn voters(member: &Member, group: GroupId) -> Vec<u64> {
-    member.cluster().0.group(group).unwrap().membership().voters.iter().map(|node| node.0).collect()
+    let group = member.cluster().0.group(group);
+    group.iter().flat_map(|group| group.membership().voters).map(|node| node.0).collect()
 }
 
 /// Waits until `member` knows exactly these voters of every group, and no unfinished change.
 fn await_voters(member: &Member, expected: &[u64]) {
+    eventually("the directory groups", || member.cluster().0.current_set().is_some());
     for group in member.cluster().0.all_groups() {
         eventually(&format!("voters {expected:?} of group {}", group.id()), || {
             let members = group.membership();
@@ -91,7 +93,8 @@ fn a_removed_node_leaves_all_groups_and_cannot_rejoin() {
     // Messages from the removed node are refused, while the same message from a member is accepted.
     let send_pre_vote = |from: u64| {
         let address = format!("http://{}", members[0].addresses.control);
-        let (epoch, group) = (ClusterEpoch(CLUSTER.0), &members[0].cluster().0.directories[0]);
+        let (epoch, group) =
+            (ClusterEpoch(CLUSTER.0), members[0].cluster().0.group(GroupId::DIRECTORY).unwrap());
         let request = Forger { epoch, group, target: NodeId(1), sender: NodeId(from) }.candidacy();
         members[1]
             .block_on(async |_| RaftClient::connect(address).await.unwrap().request_pre_vote(request).await)
@@ -189,7 +192,7 @@ fn the_next_leader_finishes_a_change_of_voters() {
     let fourth = join(&members[0], 4, |_| ());
     let group = GroupId::DIRECTORY;
     eventually("the fourth is a learner", || {
-        fourth.cluster().0.group(group).unwrap().membership().learners == [NodeId(4)]
+        fourth.cluster().0.group(group).is_some_and(|group| group.membership().learners == [NodeId(4)])
     });
     let at = leader_of(&members, group);
     let (left, gone) = (members[at].id, members[(at + 1) % 3].id);
@@ -239,18 +242,16 @@ fn a_node_stays_drained_after_a_restart() {
 }
 
 #[test]
-fn observers_never_vote_and_voters_are_spread_over_zones() {
+fn storage_only_nodes_never_vote_and_voters_are_spread_over_zones() {
     let mut members = start_cluster(steady());
-    let observer = join(&members[0], 4, |member| member.never_votes = true);
-    eventually("the observer is registered", || observer.cluster().incarnation().is_some());
-    members[1].source.add(block(1), Tier::Host);
-    eventually("it has the directory", || sees(&observer, 1, &[(2, Tier::Host)]));
+    let storage = join(&members[0], 4, |member| member.storage_only = true);
+    eventually("the storage node is registered", || storage.cluster().incarnation().is_some());
     assert!(remove(&members[0], 3, true).unwrap());
     assert_eq!(members[2].member_result(), Err(MemberError::Removed { node: NodeId(3) }));
-    // Two voters and an observer: the next node votes, the observer does not.
-    await_voters(&observer, &[1, 2]);
+    // Two voters and a storage node: the next node votes, the storage node does not.
+    await_voters(&members[0], &[1, 2]);
     let fifth = join(&members[0], 5, |member| member.zone = "far".into());
-    await_voters(&observer, &[1, 2, 5]);
+    await_voters(&members[0], &[1, 2, 5]);
     eventually("its zone", || record_of(&fifth, fifth.id).zone == "far");
     // One of the two voters in the same zone is replaced by a node from a third zone.
     let sixth = join(&members[0], 6, |member| member.zone = "farther".into());

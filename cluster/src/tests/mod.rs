@@ -73,7 +73,7 @@ fn joining_is_idempotent_and_has_distinct_errors() {
         zone: String::new(),
         addresses: addresses.clone(),
         expected_cluster,
-        expected_directory_groups: None,
+        storage_only: false,
     };
     let join = |seed: &str, request: JoinRequest, limit: Duration| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -284,9 +284,9 @@ fn a_folder_starts_only_its_own_node() {
     assert!(matches!(refused, StartError::OtherCluster { found: CLUSTER, .. }), "{refused}");
     let refused = members[1].try_start(|config| config.node_id = NodeId(3)).unwrap_err();
     assert!(matches!(refused, StartError::OtherNode { found: NodeId(2), expected: NodeId(3) }), "{refused}");
-    members[1].damage(|database| database.db().put(b"identity", b"HEARTHRL\x02\0\0\0later").unwrap());
+    members[1].damage(|database| database.db().put(b"identity", b"HEARTHRL\x03\0\0\0later").unwrap());
     let refused = members[1].try_start(|_| ()).unwrap_err();
-    assert!(matches!(refused, StartError::NewerFormat { found: 2, supported: 1 }), "{refused}");
+    assert!(matches!(refused, StartError::NewerFormat { found: 3, supported: 2 }), "{refused}");
 }
 
 #[test]

@@ -117,7 +117,7 @@ fn a_version_is_finalized_after_all_nodes_are_upgraded() {
 #[test]
 fn a_new_cluster_starts_at_the_version_of_its_founders() {
     let mut members = start_cluster(steady());
-    members.push(join(&members[0], 4, |observer| observer.never_votes = true));
+    members.push(join(&members[0], 4, |observer| observer.storage_only = true));
     for member in &members {
         eventually("the version", || finalized_version(member) == 2);
         propose(member, 2).expect("the command needs no `hearth upgrade finalize`");

@@ -44,7 +44,11 @@
   {{- $needed = add $needed $arena }}
   {{- $for = printf "%s of blocks (hostCapacity), %s" .hostCapacity $for }}
 {{- end }}
-{{- $advised := add $needed (include "hearth.mebibytes" $values.directoryMemory) }}
+{{- /* The margin is for the control state and for peaks, which hearthd does not check at its start. */}}
+{{- $advised := add $needed 512 }}
+{{- if eq .role "voter" }}
+  {{- $advised = add $advised (include "hearth.mebibytes" $values.directoryMemory) }}
+{{- end }}
 {{- if not (hasKey $limits "memory") }}
   {{- $_ := set $limits "memory" (printf "%dMi" (max $advised (include "hearth.mebibytes" ($requests.memory | default 0)))) }}
 {{- else if lt (include "hearth.bytes" $limits.memory | int64) (mul $needed 1048576) }}

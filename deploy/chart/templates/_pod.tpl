@@ -182,7 +182,7 @@ spec:
 {{- if eq .role "storage" }}
 # The name and the address of the pod change with every restart. The name of its host identifies the node.
 - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-- {name: HEARTH_OBSERVER, value: "true"}
+- {name: HEARTH_STORAGE_ONLY, value: "true"}
 - {name: HEARTH_SOCKET_DIR, value: /run/hearth}
 - {name: HEARTH_SHUTDOWN_TIMEOUT_S, value: "{{ int .pod.shutdownSeconds }}"}
 - {name: VOLUME, value: /var/lib/hearth}
@@ -194,6 +194,7 @@ spec:
 # With the same name and address, a voter that has lost its volume replaces its old record at once.
 - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.{{ include "hearth.domain" .root }}"}
 - {name: HEARTH_EXPECT, value: "3"}
+- {name: HEARTH_DIRECTORY_MEMORY, value: {{ quote $values.directoryMemory }}}
 - {name: HEARTH_SOCKET_DIR, value: "off"}
 {{- end }}
 - {name: HEARTH_JOIN, value: {{ include "hearth.seeds" .root | quote }}}

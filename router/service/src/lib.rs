@@ -4,6 +4,9 @@
 //! owners: the catalog knows the blocks of the workers, the fleet their speed and load, and the registry the
 //! publishers whose events are followed, with one task each.
 //!
+//! The router of a directory node is always *active*: it follows all engines and receives the updates of the other
+//! routers. The router of a storage node is active only while it receives queries.
+//!
 //! # Interface to the node
 //!
 //! The crate opens no port and checks no permissions; `hearth-server` does both. A node
@@ -36,6 +39,7 @@ mod partition_names;
 mod peers;
 mod usage;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -45,10 +49,11 @@ use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX};
 use hearth_proto::router::router_server::RouterServer;
 use hearth_proto::router_peers::EvictionRecord;
 use hearth_proto::router_peers::router_peers_server::RouterPeersServer;
-use hearth_proto::{BlockId, ClusterId};
+use hearth_proto::{BlockId, ClusterId, NodeId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::Fleet;
+use hearth_server_common::run_blocking;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -59,14 +64,14 @@ use self::api::RouterApi;
 use self::ingest::Registry;
 pub use self::metrics::describe_metrics;
 pub use self::openapi::openapi_document;
-use self::peers::{PeerUpdate, PeerUpdateQueue, PeerView, RouterPeersService};
+use self::peers::{PeerUpdateQueue, PeerView, RouterPeersService};
 pub use self::usage::UsageReport;
 
 /// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
 const ROUTER_SHORT_REQUEST_BYTES: usize = 64 << 10;
 /// Largest number of concurrent dumps.
 const DUMPS_MAX: usize = 4;
-/// Largest number of concurrent explanations, because each one calls all other nodes.
+/// Largest number of concurrent explanations, because each one calls other nodes.
 const EXPLAINS_MAX: usize = 16;
 
 /// Handle of the router. Clones share its state.
@@ -92,6 +97,8 @@ struct RoutingInner {
     peer_updates: PeerUpdateQueue,
     /// The other routers, with the state of the updates that they receive.
     peers: Mutex<Vec<PeerView>>,
+    /// The storage nodes that have requested updates from this router, with the time of their latest request.
+    subscribers: Mutex<BTreeMap<NodeId, Instant>>,
     /// Set once the node has joined its cluster.
     cluster: OnceLock<Cluster>,
     /// Set together with `cluster`.
@@ -135,6 +142,11 @@ fn unix_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
 }
 
+/// Runs the work for a request. A long request runs on a thread for blocking work, so that it does not delay others.
+async fn run_request<T: Send + 'static>(is_long: bool, work: impl FnOnce() -> T + Send + 'static) -> T {
+    if is_long { run_blocking(work).await } else { work() }
+}
+
 impl Routing {
     /// Creates a router that follows no publisher yet. Its tasks run on `threads` and end when
     /// `stop` is cancelled.
@@ -151,6 +163,7 @@ impl Routing {
             registry: Registry::default(),
             peer_updates: PeerUpdateQueue::new(),
             peers: Mutex::default(),
+            subscribers: Mutex::default(),
             cluster: OnceLock::new(),
             evictions: OnceLock::new(),
             explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
@@ -233,10 +246,5 @@ impl Routing {
 
     fn stop(&self) -> &CancellationToken {
         &self.0.stop
-    }
-
-    /// Queues an update for the other routers. Delivery is not guaranteed.
-    fn send_to_peers(&self, update: PeerUpdate) {
-        self.0.peer_updates.push(update);
     }
 }

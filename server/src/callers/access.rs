@@ -33,16 +33,18 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 81] = [
+pub(crate) const CALLS: [(&str, CallGroup); 85] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
     ("/hearth.v1.Claims/ReleaseClaim", Blocks),
     ("/hearth.v1.Claims/RenewClaim", Blocks),
     ("/hearth.v1.Claims/WatchClaim", Blocks),
+    ("/hearth.v1.Cluster/FollowControl", Membership),
     ("/hearth.v1.Cluster/JoinCluster", Membership),
     ("/hearth.v1.Cluster/ProposeCommand", Membership),
     ("/hearth.v1.Cluster/ProposeCommandsInOrder", Membership),
+    ("/hearth.v1.Cluster/QueryDirectory", Membership),
     ("/hearth.v1.Cluster/ReadIndex", Membership),
     ("/hearth.v1.Cluster/SendHeartbeat", Membership),
     ("/hearth.v1.Directory/ListNodes", Nodes),
@@ -56,9 +58,11 @@ pub(crate) const CALLS: [(&str, CallGroup); 81] = [
     ("/hearth.v1.Operate/ListNamespaces", Status),
     ("/hearth.v1.Operate/PutNamespace", Operation),
     ("/hearth.v1.Operate/PutPolicy", Operation),
+    ("/hearth.v1.Operate/ReadDirectory", Status),
     ("/hearth.v1.Operate/ReadPolicy", Status),
     ("/hearth.v1.Operate/ReadProgress", Status),
     ("/hearth.v1.Operate/RemoveNode", Operation),
+    ("/hearth.v1.Operate/ResizeDirectory", Operation),
     ("/hearth.v1.Operate/UndrainNode", Operation),
     ("/hearth.v1.Pool/CopyPopularBlocks", Membership),
     ("/hearth.v1.Pool/FinishMove", Membership),

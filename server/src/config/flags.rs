@@ -109,17 +109,28 @@ pub(super) struct Settings {
     /// cluster. A cluster that it forms gets this id.
     #[arg(long, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub(super) cluster_id: Option<String>,
-    /// Number of Raft groups that share the directory, 1 to 64. The first node fixes it for the cluster;
-    /// other nodes refuse to start if the cluster has a different number. Default: 1.
+    /// Number of Raft groups that share the directory, 1 to 64, if this node forms the cluster.
+    /// `hearth directory resize` changes it later. Default: 1.
     #[arg(long, env = "HEARTH_DIRECTORY_GROUPS", value_name = "N")]
     pub(super) directory_groups: Option<u32>,
     /// Failure domain of this node, such as a rack. Voters and replicas are spread over zones. Default: one
     /// zone without a name.
     #[arg(long, env = "HEARTH_ZONE", value_name = "NAME")]
     pub(super) zone: Option<String>,
-    /// Makes this node an observer: it keeps a copy of the metadata and answers lookups, but never votes.
-    #[arg(long, env = "HEARTH_OBSERVER", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
-    pub(super) observer: Option<bool>,
+    /// Keeps this node from ever becoming a directory node. It stores blocks, and asks the directory nodes.
+    #[arg(long, env = "HEARTH_STORAGE_ONLY", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
+    pub(super) storage_only: Option<bool>,
+    /// Longest election timeout in milliseconds, 400 to 10000; the same on all nodes. Raise it if busy leaders are deposed.
+    /// A silent node is declared down after 7.5 times as long. Default: 400.
+    #[arg(long, env = "HEARTH_ELECTION_TIMEOUT_MS", value_name = "MS")]
+    pub(super) election_timeout_ms: Option<u64>,
+    /// Memory for the directory, if this node is a directory node. Beyond it, new blocks are not listed. Default: a quarter
+    /// of the memory of the host or container.
+    #[arg(long, env = "HEARTH_DIRECTORY_MEMORY", value_name = "SIZE")]
+    pub(super) directory_memory: Option<String>,
+    /// Allocates all memory for blocks at the start, so that no put waits for a page. Default: true.
+    #[arg(long, env = "HEARTH_PREFAULT_ARENA", value_name = "BOOL")]
+    pub(super) prefault_arena: Option<bool>,
     /// Seconds that a voter may be down before another node replaces it as a voter. Default: 60.
     #[arg(long, env = "HEARTH_VOTER_LOST_AFTER_S", value_name = "SECONDS")]
     pub(super) voter_lost_after_s: Option<u64>,
@@ -224,7 +235,10 @@ impl Settings {
             cluster_id: self.cluster_id.or(fallback.cluster_id),
             directory_groups: self.directory_groups.or(fallback.directory_groups),
             zone: self.zone.or(fallback.zone),
-            observer: self.observer.or(fallback.observer),
+            storage_only: self.storage_only.or(fallback.storage_only),
+            election_timeout_ms: self.election_timeout_ms.or(fallback.election_timeout_ms),
+            directory_memory: self.directory_memory.or(fallback.directory_memory),
+            prefault_arena: self.prefault_arena.or(fallback.prefault_arena),
             voter_lost_after_s: self.voter_lost_after_s.or(fallback.voter_lost_after_s),
             remove_down_after_s: self.remove_down_after_s.or(fallback.remove_down_after_s),
             host_capacity: self.host_capacity.or(fallback.host_capacity),

@@ -22,9 +22,9 @@ use self::disk::DiskSettings;
 pub use self::flags::Flags;
 use self::flags::{Settings, read_file};
 use self::parse::{
-    default_data_dir, invalid_value, join_addresses, parse_address, parse_expected_nodes, parse_host,
-    parse_name, parse_optional_address, parse_rdma_addresses, parse_seeds, parse_size,
-    parse_voter_lost_after,
+    default_data_dir, invalid_value, join_addresses, parse_address, parse_election_timeout,
+    parse_expected_nodes, parse_host, parse_name, parse_optional_address, parse_rdma_addresses, parse_seeds,
+    parse_size, parse_voter_lost_after,
 };
 pub(crate) use self::reload::SettingsFile;
 use crate::telemetry::{LogFormat, LogLevel};
@@ -85,12 +85,18 @@ pub struct Config {
     pub expected_nodes: Option<u32>,
     /// The cluster that this node must belong to.
     pub cluster_id: Option<ClusterId>,
-    /// Number of Raft groups for the directory: of a new cluster, or required of an existing one.
+    /// Number of Raft groups for the directory of a cluster that this node forms.
     pub directory_groups: Option<DirectoryGroups>,
     /// Failure domain of this node; empty if not configured.
     pub zone: String,
-    /// Whether this node is an observer, which never votes.
-    pub observer: bool,
+    /// Whether this node never becomes a directory node.
+    pub storage_only: bool,
+    /// Longest Raft election timeout.
+    pub election_timeout_ms: u64,
+    /// Memory limit of the directory; `None` for a share of the host's memory.
+    pub directory_memory_bytes: Option<u64>,
+    /// Whether all pages of the arena are allocated at the start.
+    pub prefault_arena: bool,
     /// Time that a voter may be down before another node replaces it as a voter.
     pub voter_lost_after_ms: u64,
     /// Time that a node may be down before the cluster removes it.
@@ -238,7 +244,13 @@ impl Config {
                 .map(|count| DirectoryGroups::new(count).map_err(|e| invalid_value("--directory-groups", &e)))
                 .transpose()?,
             zone: s.zone.map(|zone| parse_name("--zone", zone)).transpose()?.unwrap_or_default(),
-            observer: s.observer.unwrap_or(false),
+            storage_only: s.storage_only.unwrap_or(false),
+            election_timeout_ms: parse_election_timeout(s.election_timeout_ms)?,
+            directory_memory_bytes: s
+                .directory_memory
+                .map(|size| parse_size("--directory-memory", Some(size), 0))
+                .transpose()?,
+            prefault_arena: s.prefault_arena.unwrap_or(true),
             voter_lost_after_ms: parse_voter_lost_after(s.voter_lost_after_s)?,
             // The limit fits every integer type that stores it.
             remove_down_after_ms: s.remove_down_after_s.unwrap_or(REMOVE_DOWN_AFTER_S).min(1 << 40) * 1_000,
@@ -399,11 +411,16 @@ impl Config {
         }
         table.insert("voter_lost_after_s".into(), (self.voter_lost_after_ms as i64 / 1_000).into());
         table.insert("remove_down_after_s".into(), (self.remove_down_after_ms as i64 / 1_000).into());
-        if self.observer {
-            table.insert("observer".into(), true.into());
+        if self.storage_only {
+            table.insert("storage_only".into(), true.into());
         }
+        if let Some(bytes) = self.directory_memory_bytes {
+            table.insert("directory_memory".into(), bytes.to_string().into());
+        }
+        table.insert("prefault_arena".into(), self.prefault_arena.into());
         self.disk.write_toml(&mut table);
         for (name, duration) in [
+            ("election_timeout_ms", self.election_timeout_ms),
             ("repair_grace_ms", self.repair_grace_ms),
             ("announce_timeout_ms", self.announce_timeout_ms),
             ("shutdown_timeout_s", self.shutdown_timeout_s),
@@ -513,7 +530,9 @@ mod tests {
             "a",
             "--zone",
             "r1",
-            "--observer",
+            "--storage-only",
+            "--directory-memory",
+            "3GiB",
             "--join",
             "h:1",
             "--insecure",

@@ -69,6 +69,18 @@ pub(super) fn parse_size(
     given.map_or(Ok(default), |text| hearth_proto::size::parse(&text).map_err(|e| invalid_value(setting, &e)))
 }
 
+pub(super) fn parse_election_timeout(given_ms: Option<u64>) -> Result<u64, ConfigError> {
+    let (min, max) = (limits::RAFT_ELECTION_MS_MAX, 10_000);
+    let timeout_ms = given_ms.unwrap_or(min);
+    match (min..=max).contains(&timeout_ms) {
+        true => Ok(timeout_ms),
+        false => Err(invalid_value(
+            "--election-timeout-ms",
+            &format!("{timeout_ms} is not between {min} and {max}"),
+        )),
+    }
+}
+
 pub(super) fn parse_voter_lost_after(seconds: Option<u64>) -> Result<u64, ConfigError> {
     let ms = seconds.map_or(limits::VOTER_LOST_AFTER_MS, |seconds| seconds.saturating_mul(1_000));
     if ms < limits::NODE_DOWN_AFTER_MS {

@@ -12,11 +12,10 @@ impl Admin for DirectoryService {
         &self,
         _: Request<v1::ReadStatusRequest>,
     ) -> Result<Response<v1::ReadStatusResponse>, Status> {
-        let nodes = self.cluster.nodes();
         let s = self.store.stats();
         Ok(Response::new(v1::ReadStatusResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
-            node: nodes.into_iter().find(|node| node.node_id == self.member.node_id.0),
+            node: self.cluster.node(self.member.node_id),
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.status()),

@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, WatchResult};
+use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, Freshness, WatchResult};
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, CLAIMANT_BYTES_MAX};
 use hearth_proto::v1::claims_server::Claims;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
@@ -17,7 +17,6 @@ use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
 
 use super::auth::namespace_of;
-use crate::peers::AnnouncedBlocks;
 
 /// Finds missing blocks with the directory, the local store and the announcements of other nodes. Claims
 /// themselves are committed by Raft.
@@ -25,34 +24,23 @@ use crate::peers::AnnouncedBlocks;
 pub(crate) struct ClaimService {
     pub(crate) cluster: Cluster,
     pub(crate) store: Store,
-    pub(crate) announced: AnnouncedBlocks,
 }
 
 impl ClaimService {
     /// Returns the first block of a chain that no node holds. `known` contains blocks that are stored but do
     /// not appear in this node's state yet.
-    fn first_missing(
+    async fn first_missing(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
         known: &FxHashSet<usize>,
-    ) -> Option<usize> {
-        let replicas = self.cluster.lookup(namespace, keys).replicas;
-        let announced = self.announced.find(namespace, keys);
-        let nodes = self.cluster.nodes();
-        let serves = |node: u64, incarnation: u64| {
-            let is_up = |node: &v1::Node| matches!(node.state(), v1::NodeState::Up | v1::NodeState::Draining);
-            nodes.iter().any(|n| n.node_id == node && n.incarnation == incarnation && is_up(n))
-        };
-        (0..keys.len()).find(|&index| {
+        deadline: Instant,
+    ) -> Result<Option<usize>, CommandError> {
+        let replicas = self.cluster.lookup_fresh(namespace, keys, &Freshness::Any, deadline).await?.replicas;
+        Ok((0..keys.len()).find(|&index| {
             let id = BlockId { namespace, key: keys[index] };
-            let is_announced =
-                || announced[index].is_some_and(|replica| serves(replica.node.0, replica.incarnation.0));
-            !known.contains(&index)
-                && replicas[index].is_empty()
-                && !self.store.contains(&id).any()
-                && !is_announced()
-        })
+            !known.contains(&index) && replicas[index].is_empty() && !self.store.contains(&id).any()
+        }))
     }
 }
 
@@ -70,7 +58,8 @@ impl Claims for ClaimService {
         }
         let mut known = FxHashSet::default();
         for _ in 0..CLAIM_ROUNDS_MAX {
-            let Some(index) = self.first_missing(namespace, &keys, &known) else {
+            let missing = self.first_missing(namespace, &keys, &known, deadline).await;
+            let Some(index) = missing.map_err(|error| status_of(&error))? else {
                 let present_blocks = keys.len() as u32;
                 return Ok(Response::new(v1::ClaimBlockResponse { present_blocks, ..Default::default() }));
             };

@@ -1,34 +1,32 @@
 //! The Directory service: lookups of blocks and the list of nodes.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
-use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, v1};
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
 use hearth_server_common::grpc::request::{deadline_of, keys_of};
-use hearth_server_common::peers::is_serving;
 use hearth_store::Store;
-use rustc_hash::{FxHashMap, FxHashSet};
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
-use crate::peers::AnnouncedBlocks;
 use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
 const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
+/// Longest time that a storage node waits to learn why a block is missing.
+const MISS_REASON_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Answers from this node's copy of the directory and from its store. It calls other nodes only if a lookup
-/// requires a fresher answer.
+/// Answers from the directory and from the store of this node.
 #[derive(Clone)]
 pub(crate) struct DirectoryService {
     pub(crate) cluster: Cluster,
     pub(crate) store: Store,
-    pub(crate) announced: AnnouncedBlocks,
     pub(crate) pool: Arc<Pool>,
     pub(crate) member: Member,
     pub(crate) started_at: Instant,
@@ -48,28 +46,12 @@ impl Directory for DirectoryService {
         let freshness = freshness_of(request.freshness)?;
         let answer = self.cluster.lookup_fresh(namespace, &keys, &freshness, deadline).await;
         let answer = answer.map_err(|error| status_of(&error))?;
-        let announced = self.announced.find(namespace, &keys);
-        let mut nodes = self.cluster.nodes();
-        let serving: FxHashMap<u64, u64> =
-            nodes.iter().filter(|n| is_serving(n)).map(|n| (n.node_id, n.incarnation)).collect();
-        let mut replica_nodes = FxHashSet::default();
+        let mut replica_nodes = BTreeSet::new();
         let blocks: Vec<_> = keys
             .iter()
             .zip(answer.replicas.iter())
-            .zip(announced)
-            .map(|((&key, directory_replicas), announced_replica)| {
+            .map(|(&key, directory_replicas)| {
                 let mut replicas = self.local_replicas(BlockId { namespace, key });
-                // An announced block is in the arena of its node. The directory may not contain it yet.
-                let announced_replica = announced_replica.filter(|replica| {
-                    replica.node != self.member.node_id
-                        && serving.get(&replica.node.0) == Some(&replica.incarnation.0)
-                        && !directory_replicas.iter().any(|r| r.node == replica.node)
-                });
-                replicas.extend(announced_replica.map(|replica| v1::Replica {
-                    node_id: replica.node.0,
-                    incarnation: replica.incarnation.0,
-                    tier: v1::Tier::Host.into(),
-                }));
                 let elsewhere = directory_replicas.iter().filter(|r| r.node != self.member.node_id);
                 replicas.extend(elsewhere.map(|r| v1::Replica {
                     node_id: r.node.0,
@@ -80,7 +62,7 @@ impl Directory for DirectoryService {
                 v1::BlockReplicas { replicas }
             })
             .collect();
-        self.pool.record_slow_nodes(&request.slow_node_ids, &nodes);
+        self.pool.record_slow_nodes(&request.slow_node_ids);
         let mut overflow = Vec::new();
         if precedes_put {
             let new_blocks = blocks.iter().filter(|block| block.replicas.is_empty()).count() as u64;
@@ -91,12 +73,12 @@ impl Directory for DirectoryService {
             overflow.iter_mut().for_each(|part| part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes);
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
-            let outcome = self.outcome(namespace, &keys, &blocks);
+            let outcome = self.outcome(namespace, &keys, &blocks, deadline).await;
             self.pool.record_hits(outcome.hit_count, outcome.miss_count);
             self.pool.record_lookup(namespace, &keys, &blocks);
             outcome.record(&self.cluster, started_at);
         }
-        nodes.retain(|node| replica_nodes.contains(&node.node_id));
+        let nodes = replica_nodes.into_iter().filter_map(|id| self.cluster.node(NodeId(id))).collect();
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks,
             applied: answer.applied.iter().map(group_index).collect(),
@@ -115,7 +97,7 @@ impl Directory for DirectoryService {
         Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             nodes: self.cluster.nodes(),
-            applied_index: self.control_applied_index(),
+            applied_index: self.cluster.nodes_revision(),
             node_id: self.member.node_id.0,
         }))
     }
@@ -144,16 +126,25 @@ impl DirectoryService {
     }
 
     /// Summarises a lookup for the metrics.
-    fn outcome(
+    async fn outcome(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
+        deadline: Instant,
     ) -> LookupOutcome {
         let is_missing = |block: &v1::BlockReplicas| block.replicas.is_empty();
         let miss_count = blocks.iter().filter(|block| is_missing(block)).count();
-        let miss_reason = blocks.iter().position(is_missing).map(|first| {
-            if !self.cluster.offline_replicas(namespace, keys[first]).is_empty() {
+        let first = blocks.iter().position(is_missing);
+        // The reason is only for the metrics, and must not delay the answer for long.
+        let now = Instant::now();
+        let deadline = now + (deadline.saturating_duration_since(now) / 8).min(MISS_REASON_TIMEOUT);
+        let is_offline = match first {
+            Some(first) => !self.cluster.offline_replicas(namespace, keys[first], deadline).await.is_empty(),
+            None => false,
+        };
+        let miss_reason = first.map(|first| {
+            if is_offline {
                 return MissReason::NodeDown;
             }
             let record =
@@ -161,10 +152,6 @@ impl DirectoryService {
             record.map_or(MissReason::NeverStored, |record| miss_reason(record.reason))
         });
         LookupOutcome { namespace, hit_count: blocks.len() - miss_count, miss_count, miss_reason }
-    }
-
-    fn control_applied_index(&self) -> u64 {
-        self.cluster.groups().iter().find(|g| g.group_id == 0).map_or(0, |g| g.applied_index)
     }
 }
 

@@ -57,6 +57,26 @@ impl Operate for OperateService {
         removed.map(Response::new)
     }
 
+    async fn resize_directory(
+        &self,
+        request: Request<v1::ResizeDirectoryRequest>,
+    ) -> Result<Response<v1::ResizeDirectoryResponse>, Status> {
+        let deadline = deadline_of(request.metadata());
+        let changed = self.cluster.resize_directory(request.into_inner(), deadline).await;
+        Ok(Response::new(v1::ResizeDirectoryResponse {
+            changed: changed.map_err(|error| status_of(&error))?,
+        }))
+    }
+
+    async fn read_directory(
+        &self,
+        request: Request<v1::ReadDirectoryRequest>,
+    ) -> Result<Response<v1::ReadDirectoryResponse>, Status> {
+        // Without a leader the last known state is the best answer.
+        self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await;
+        Ok(Response::new(self.cluster.directory_status()))
+    }
+
     async fn count_unreported_blocks(
         &self,
         request: Request<v1::CountUnreportedBlocksRequest>,

@@ -90,7 +90,7 @@ impl RetentionRpc for RetentionService {
                 return Err(malformed("blocks can be prefetched to the tiers host and nvme"));
             }
         };
-        let node = self.cluster.nodes().into_iter().find(|node| node.node_id == request.node_id);
+        let node = self.cluster.node(hearth_proto::NodeId(request.node_id));
         let node = node.ok_or_else(|| malformed(format!("there is no node {}", request.node_id)))?;
         let blocks = keys.into_iter().map(|key| BlockId { namespace, key }).collect();
         let outcomes = self.prefetcher.prefetch(blocks, &PrefetchTarget { node, tier }, deadline).await;

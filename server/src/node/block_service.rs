@@ -22,7 +22,6 @@ use hearth_store::{
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
-use crate::peers::Announcer;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
@@ -37,7 +36,7 @@ pub(crate) struct StoreService {
     pub(crate) access: AccessControl,
     pub(crate) admission: PutAdmission,
     pub(crate) cluster: Cluster,
-    pub(crate) announcer: Announcer,
+    pub(crate) announce_timeout: std::time::Duration,
     pub(crate) member: Member,
     pub(crate) new_blocks: Arc<NewBlocks>,
     pub(crate) pool: Arc<Pool>,
@@ -175,7 +174,7 @@ impl BlockService for StoreService {
             .map_err(|error| put_status(&error, request.ack))
             .inspect_err(|status| PUT_FAILURES.record(*status))?;
         if !request.is_copy && !outcome.existed {
-            self.announcer.announce(id).await;
+            self.cluster.announce(id, self.announce_timeout).await;
         }
         self.metrics.record_put(request.ack, len, started_at);
         Ok(PutAck { generation: outcome.generation, existed: outcome.existed })

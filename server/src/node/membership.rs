@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses};
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
+use hearth_proto::{ClusterEpoch, ClusterId, NodeId};
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -30,7 +30,6 @@ pub(super) async fn resolve(
     access: &AccessControl,
 ) -> Result<Member, NodeError> {
     if let Some(member) = data_dir.identity().member {
-        check_directory_groups(config, member.directory_groups)?;
         return Ok(member);
     }
     let identity = data_dir.identity();
@@ -44,10 +43,16 @@ pub(super) async fn resolve(
             zone: config.zone.clone(),
             addresses: addresses.clone(),
             expected_cluster: config.cluster_id,
-            expected_directory_groups: config.directory_groups,
+            storage_only: config.storage_only,
         };
         find_cluster(
-            JoiningNode::new(request, seeds, config.expected_nodes, tls.cloned()),
+            // A storage node cannot form a cluster, so it only joins one.
+            JoiningNode::new(
+                request,
+                seeds,
+                config.expected_nodes.filter(|_| !config.storage_only),
+                tls.cloned(),
+            ),
             tls,
             control,
             health,
@@ -56,16 +61,13 @@ pub(super) async fn resolve(
         .await?
     };
     let member = match found {
-        DiscoveryResult::Admitted(grant) => {
-            check_directory_groups(config, grant.directory_groups)?;
-            Member {
-                cluster_id: grant.cluster_id,
-                epoch: grant.epoch,
-                node_id: grant.node_id,
-                founder: false,
-                directory_groups: grant.directory_groups,
-            }
-        }
+        DiscoveryResult::Admitted(grant) => Member {
+            cluster_id: grant.cluster_id,
+            epoch: grant.epoch,
+            node_id: grant.node_id,
+            founder: false,
+        },
+        DiscoveryResult::NoCluster if config.storage_only => return Err(NodeError::StorageOnly),
         DiscoveryResult::NoCluster => {
             let random = *uuid::Uuid::new_v4().as_bytes();
             Member {
@@ -74,7 +76,6 @@ pub(super) async fn resolve(
                 epoch: ClusterEpoch(random),
                 node_id: NodeId(1),
                 founder: true,
-                directory_groups: config.directory_groups.unwrap_or_default(),
             }
         }
     };
@@ -129,11 +130,4 @@ fn share(listener: &TcpListener) -> std::io::Result<(TcpListener, TcpListener)> 
         TcpListener::from_std(socket)
     };
     Ok((handle()?, handle()?))
-}
-
-fn check_directory_groups(config: &Config, found: DirectoryGroups) -> Result<(), NodeError> {
-    match config.directory_groups {
-        Some(wanted) if wanted != found => Err(NodeError::DirectoryGroups { found, wanted }),
-        _ => Ok(()),
-    }
 }

@@ -26,7 +26,6 @@ use hearth_cluster::{
     ProposeError, StartError,
 };
 use hearth_encryption::{EncryptionKeys, KeyError};
-use hearth_proto::DirectoryGroups;
 use hearth_proto::v1::NodeState;
 use hearth_router_service::Routing;
 use hearth_store::{NumaNode, NvmeConfig, Store, StoreConfig};
@@ -117,17 +116,9 @@ pub enum NodeError {
     /// The metadata plane cannot be opened.
     #[error("cannot open the metadata plane: {0}")]
     Cluster(#[from] hearth_cluster::StartError),
-    /// The cluster has another number of directory groups than the configuration.
-    #[error(
-        "the cluster has {} directory groups, not {}; the number is fixed when a cluster is founded, so omit \
-         --directory-groups", found.count(), wanted.count()
-    )]
-    DirectoryGroups {
-        /// Number in the cluster.
-        found: DirectoryGroups,
-        /// Number in the configuration.
-        wanted: DirectoryGroups,
-    },
+    /// A node that never holds the directory has no cluster to join.
+    #[error("a node with --storage-only cannot form a cluster; name the directory nodes in --join")]
+    StorageOnly,
     /// The first node could not bootstrap its cluster.
     #[error("cannot found a cluster: {0}")]
     BootstrapCluster(#[from] BootstrapError),
@@ -291,12 +282,16 @@ impl Node {
             node_id: member.node_id,
             cluster_id: member.cluster_id,
             epoch: member.epoch,
-            seeds: config.join.clone(),
+            seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
             expected_nodes: config.expected_nodes.unwrap_or(1),
-            directory_groups: member.directory_groups,
+            directory_groups: config.directory_groups.unwrap_or_default(),
             name: data_dir.identity().name.clone(),
             zone: config.zone.clone(),
-            never_votes: config.observer,
+            storage_only: config.storage_only,
+            election_timeout_ms: config.election_timeout_ms,
+            directory_memory_bytes: config
+                .directory_memory_bytes
+                .unwrap_or_else(|| SystemMemory::read(std::process::id()).limit_bytes / 4),
             voter_lost_after_ms: config.voter_lost_after_ms,
             remove_down_after_ms: config.remove_down_after_ms,
             boot_id: *uuid::Uuid::new_v4().as_bytes(),
@@ -399,7 +394,7 @@ impl Node {
                     | MemberError::LeftBehind { .. },
                 ),
             ) => {
-                let others = self.cluster.nodes().into_iter().filter(|node| {
+                let others = self.cluster.directory_nodes().into_iter().filter(|node| {
                     node.state() != NodeState::Removed && node.node_id != self.cluster.node_id().0
                 });
                 let members: Vec<String> = others.map(|node| node.control_address).collect();
@@ -580,6 +575,7 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
         nvme,
         numa_nodes: NumaNode::detect(),
         is_arena_writable: config.writable_arena,
+        is_arena_prefaulted: config.prefault_arena,
         ..StoreConfig::in_memory(config.host_capacity_bytes)
     };
     let opening = tokio::task::spawn_blocking(move || Store::open(store_config)).await;

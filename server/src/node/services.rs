@@ -8,7 +8,6 @@ use hearth_cluster::Member;
 use hearth_fabric::{RdmaListener, TransportKind};
 use hearth_proto::limits::CONNECTIONS_MAX;
 use hearth_proto::v1::admin_server::AdminServer;
-use hearth_proto::v1::announce_server::AnnounceServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
 use hearth_proto::v1::directory_server::DirectoryServer;
 use hearth_proto::v1::events_server::EventsServer;
@@ -29,7 +28,6 @@ use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::kv_events::{EventPublisher, EventsService};
-use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::redis::{RedisServer, Values};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
 use crate::replication::pool::PoolService;
@@ -57,11 +55,10 @@ impl Node {
         events: Option<EventPublisher>,
         member: Member,
     ) -> Result<(), NodeError> {
-        let announced = AnnouncedBlocks::new(member);
         let grpc = DirectoryService {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
-            announced: announced.clone(),
+
             pool: Arc::clone(&self.replication.pool),
             member,
             started_at: Instant::now(),
@@ -80,7 +77,6 @@ impl Node {
             .add_service(ClaimsServer::new(ClaimService {
                 cluster: self.cluster.clone(),
                 store: self.store.clone(),
-                announced: announced.clone(),
             }))
             .add_service(RetentionServer::new(RetentionService {
                 cluster: self.cluster.clone(),
@@ -91,7 +87,6 @@ impl Node {
                     self.replication.own_rails.clone(),
                 ),
             }))
-            .add_service(AnnounceServer::new(announced.clone()))
             .add_service(EventsServer::new(EventsService(events)))
             .add_service(OperateServer::new(OperateService {
                 cluster: self.cluster.clone(),
@@ -113,12 +108,6 @@ impl Node {
             routing.await;
             Ok(())
         });
-        let (announcer, announcing) =
-            Announcer::new(self.cluster.clone(), member, self.announce_timeout, self.stop.clone());
-        self.tasks.spawn(async move {
-            announcing.await;
-            Ok(())
-        });
         let (health, stop) = (Arc::clone(&self.health), self.stop.clone());
         self.tasks.spawn(async move {
             stop.run_until_cancelled(health.follow_faults()).await;
@@ -126,9 +115,9 @@ impl Node {
         });
         let BlockListeners { data, rdma, redis, .. } = listeners;
         if let Some(listener) = redis {
-            self.spawn_redis_service(listener, announcer.clone(), announced)?;
+            self.spawn_redis_service(listener)?;
         }
-        self.spawn_block_services(data, rdma, announcer, member)?;
+        self.spawn_block_services(data, rdma, member)?;
         self.spawn_replication();
         Ok(())
     }
@@ -177,7 +166,6 @@ impl Node {
         &mut self,
         data: TcpListener,
         rdma: Option<RdmaListener>,
-        announcer: Announcer,
         member: Member,
     ) -> Result<(), NodeError> {
         let durable_budget = durable_budget(&self.store);
@@ -190,7 +178,7 @@ impl Node {
                 access: self.access.clone(),
                 admission: self.admission.clone(),
                 cluster: self.cluster.clone(),
-                announcer: announcer.clone(),
+                announce_timeout: self.announce_timeout,
                 member,
                 new_blocks: Arc::clone(&self.replication.new_blocks),
                 pool: Arc::clone(&self.replication.pool),
@@ -229,13 +217,11 @@ impl Node {
     fn spawn_redis_service(
         &mut self,
         RedisListener { listener, password, timeout }: RedisListener,
-        announcer: Announcer,
-        announced: AnnouncedBlocks,
     ) -> Result<(), NodeError> {
         let failed = |error| listener_failed("Redis", &error);
         let port = listener.local_addr().map_err(failed)?.port();
         let (store, admission, cluster) = (self.store.clone(), self.admission.clone(), self.cluster.clone());
-        let values = Values::new(store, admission, cluster, announcer, announced, timeout);
+        let values = Values::new(store, admission, cluster, self.announce_timeout, timeout);
         self.health.add_budgets(&values.budgets());
         let listener = self.data_plane.adopt(listener)?;
         let serving = RedisServer::new(values, password, port, self.access.clone()).serve(

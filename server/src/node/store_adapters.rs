@@ -138,8 +138,11 @@ pub(crate) struct DirectoryCopies {
 }
 
 impl RemoteReplicas for DirectoryCopies {
-    fn is_durable_elsewhere(&self, id: &BlockId) -> bool {
-        self.cluster.is_durable_elsewhere(id) && self.pool.upgrade().is_none_or(|pool| !pool.is_moving_in(id))
+    fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
+        Some(
+            self.cluster.is_durable_elsewhere(id)?
+                && self.pool.upgrade().is_none_or(|pool| !pool.is_moving_in(id)),
+        )
     }
 }
 

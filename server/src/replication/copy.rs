@@ -62,7 +62,9 @@ impl CopyJob {
     pub(super) async fn run(self, task: CopyTask, recent_nodes: SmallVec<[NodeId; 2]>) -> CopyOutcome {
         let mut outcome = CopyOutcome { task, copied_to: SmallVec::new(), failures: 0, should_retry: false };
         let own = self.cluster.node_id();
-        let copies = self.known_copies(&task, own, &recent_nodes);
+        let Some(copies) = self.known_copies(&task, own, &recent_nodes).await else {
+            return CopyOutcome { should_retry: true, ..outcome };
+        };
         let (name, replicas) = (Fingerprint::of(&task.id), self.plan.policy.replicas_of(task.id.namespace));
         let Some(shortage) = self.plan.assignment.find_shortage(&name, &copies, replicas) else {
             return outcome;
@@ -105,15 +107,26 @@ impl CopyJob {
     }
 
     /// Returns the replicas of the block: those in the directory, and recent ones that are not in it yet.
-    fn known_copies(&self, task: &CopyTask, own: NodeId, recent_nodes: &[NodeId]) -> Vec<NodeReplica> {
-        let mut copies = self.cluster.copies_of(&task.id);
+    /// `None` if no directory node answers.
+    async fn known_copies(
+        &self,
+        task: &CopyTask,
+        own: NodeId,
+        recent_nodes: &[NodeId],
+    ) -> Option<Vec<NodeReplica>> {
+        let mut copies = self
+            .cluster
+            .block_copies(&[task.id], Instant::now() + super::DIRECTORY_TIMEOUT)
+            .await
+            .ok()?
+            .pop()?;
         copies.retain(|copy| copy.node != own && !recent_nodes.contains(&copy.node));
         let here = self.store.contains(&task.id);
         if here.any() {
             copies.push(NodeReplica { node: own, host: here.host, nvme: here.nvme });
         }
         copies.extend(recent_nodes.iter().map(|node| NodeReplica { node: *node, host: true, nvme: true }));
-        copies
+        Some(copies)
     }
 
     async fn send_copy(

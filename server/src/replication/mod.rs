@@ -78,6 +78,8 @@ const _: () = {
     assert!(REPAIR_TICK_MS <= REPAIR_RESCAN_MS && REPAIR_RESCAN_MS <= REPAIR_RESCAN_MS_MAX);
 };
 
+/// How long background work on a storage node waits for a directory node.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(2);
 const SEARCH_DELAY_MIN: Duration = Duration::from_millis(REPAIR_RESCAN_MS);
 const SEARCH_DELAY_MAX: Duration = Duration::from_millis(REPAIR_RESCAN_MS_MAX);
 /// Interval of periodic searches.
@@ -102,6 +104,9 @@ pub(crate) struct Replicator {
     parts: ReplicatorParts,
     plan: Arc<ReplicationPlan>,
     addresses: Arc<Vec<(NodeId, String)>>,
+    /// The revision of the list of nodes that was observed last, and how many of them served.
+    nodes_revision: u64,
+    serving_nodes: usize,
     stabilization: StabilizationPeriod,
     queue: CopyQueue,
     recent_copies: RecentCopies,
@@ -132,6 +137,8 @@ impl Replicator {
         Self {
             plan: Arc::default(),
             addresses: Arc::default(),
+            nodes_revision: u64::MAX,
+            serving_nodes: 0,
             stabilization: StabilizationPeriod::new(parts.grace),
             queue: CopyQueue::default(),
             recent_copies: RecentCopies::default(),
@@ -193,10 +200,11 @@ impl Replicator {
     /// Checks the state of the cluster, and schedules or cancels searches.
     fn observe_cluster(&mut self, now: Instant) {
         let cluster = &self.parts.cluster;
-        let (nodes, policy) = (cluster.nodes(), cluster.replication_policy());
-        let changed = self.stabilization.observe(&nodes, now);
-        let own = cluster.node_id().0;
-        let is_draining = nodes.iter().any(|node| node.node_id == own && node.state() == NodeState::Draining);
+        let (revision, policy) = (cluster.nodes_revision(), cluster.replication_policy());
+        let is_new_revision = std::mem::replace(&mut self.nodes_revision, revision) != revision;
+        let changed = is_new_revision && self.stabilization.observe(&cluster.nodes(), now);
+        let is_draining =
+            cluster.node(cluster.node_id()).is_some_and(|own| own.state() == NodeState::Draining);
         let drain_began = is_draining && !self.is_draining;
         self.is_draining = is_draining;
         let is_active = (is_draining || policy.replicas_max() > 1) && cluster.incarnation().is_some();
@@ -211,6 +219,9 @@ impl Replicator {
         let has_policy_changed = policy != self.plan.policy;
         let is_interval_over = now.saturating_duration_since(self.last_search_at) >= SEARCH_INTERVAL;
         if changed || has_policy_changed || drain_began {
+            let nodes = cluster.nodes();
+            self.serving_nodes =
+                nodes.iter().filter(|node| hearth_server_common::peers::is_serving(node)).count();
             self.peers.retain(&nodes);
             let address = |node: &v1::Node| (NodeId(node.node_id), node.data_address.clone());
             self.addresses = Arc::new(nodes.iter().map(address).collect());
@@ -225,18 +236,16 @@ impl Replicator {
         if is_old || changed || has_policy_changed || drain_began {
             self.plan = Arc::new(ReplicationPlan { assignment: cluster.assignment(), policy });
             self.plan_created_at = now;
-            self.rate_limiter.set_rate(self.rate_share(&nodes), now);
+            self.rate_limiter.set_rate(self.rate_share(), now);
         }
         self.update_search(now);
     }
 
     /// Returns this node's share of the rate limit.
-    fn rate_share(&self, nodes: &[v1::Node]) -> u64 {
+    fn rate_share(&self) -> u64 {
         let all = self.plan.policy.cluster.repair_bytes_per_second;
         let all = if all == 0 { REPAIR_BYTES_PER_SECOND_DEFAULT } else { all };
-        let serving =
-            nodes.iter().filter(|node| matches!(node.state(), NodeState::Up | NodeState::Draining)).count();
-        (all / serving.max(1) as u64).max(1)
+        (all / self.serving_nodes.max(1) as u64).max(1)
     }
 
     fn update_search(&mut self, now: Instant) {

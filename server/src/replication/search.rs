@@ -3,11 +3,13 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Instant;
 
 use hearth_cluster::assignment::ReplicaAssignment;
 use hearth_cluster::{Cluster, ReplicationPolicy};
 use hearth_proto::{BlockId, Fingerprint, NodeId};
 use hearth_store::{EvictionRank, Store};
+use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -136,7 +138,10 @@ fn find_missing(
     let own: NodeId = cluster.node_id();
     let ids: Vec<BlockId> = held.iter().map(|(id, _)| *id).collect();
     let mut found = Vec::new();
-    cluster.for_each_block_copies(&ids, |at, copies| {
+    // Without the directory no copy could be listed. The next search finds these blocks.
+    let copies =
+        Handle::current().block_on(cluster.block_copies(&ids, Instant::now() + super::DIRECTORY_TIMEOUT));
+    copies.unwrap_or_default().iter().enumerate().for_each(|(at, copies)| {
         // New blocks may be missing in the directory. They reach the queue through `NewBlocks`.
         if !copies.iter().any(|copy| copy.node == own) {
             return;

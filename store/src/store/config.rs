@@ -36,6 +36,8 @@ pub struct StoreConfig {
     pub numa_nodes: Vec<NumaNode>,
     /// Whether processes with the descriptor of the arena can write to it. Some GPUs cannot pin read-only memory.
     pub is_arena_writable: bool,
+    /// Whether all pages of the arena are allocated at the start. Otherwise the first put to each page allocates it.
+    pub is_arena_prefaulted: bool,
 }
 
 /// Configuration of the NVMe tier.
@@ -103,6 +105,7 @@ impl StoreConfig {
             extent_bytes: EXTENT_BYTES,
             numa_nodes: Vec::new(),
             is_arena_writable: false,
+            is_arena_prefaulted: true,
         }
     }
 

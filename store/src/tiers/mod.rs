@@ -77,8 +77,9 @@ impl TierPolicies {
 
 /// Information about replicas on other nodes.
 pub trait RemoteReplicas: Send + Sync {
-    /// True if another node is known to have a replica of a block that is as durable as one here. Must not block.
-    fn is_durable_elsewhere(&self, id: &BlockId) -> bool;
+    /// True if another node is known to have a replica of a block that is as durable as one here. Must not block:
+    /// `None` means that the answer is being fetched, and that a later call returns it.
+    fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool>;
 }
 
 impl Core {

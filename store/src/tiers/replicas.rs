@@ -280,13 +280,16 @@ impl Core {
     /// itself cannot do this, because it holds the lock of the queues.
     fn demote_incomplete_segments(&self) {
         let is_stored = |id: &BlockId| self.index.shard(id).find(id).is_some();
-        let mut examined = 0;
+        let (mut examined, mut undecided) = (0, Vec::new());
         while examined < DEMOTED_PARTS_MAX {
-            let Some(lost) = lock(&self.lost_parts).pop() else { return };
+            let Some(lost) = lock(&self.lost_parts).pop() else { break };
             examined += 1;
-            let is_elsewhere =
-                self.remote_replicas.get().is_some_and(|replicas| replicas.is_durable_elsewhere(&lost));
-            if is_elsewhere || is_stored(&lost) {
+            let is_elsewhere = self
+                .remote_replicas
+                .get()
+                .map_or(Some(false), |replicas| replicas.is_durable_elsewhere(&lost));
+            undecided.extend(is_elsewhere.is_none().then_some(lost));
+            if is_elsewhere != Some(false) || is_stored(&lost) {
                 continue;
             }
             for id in lost.key.other_parts().map(|key| BlockId { key, ..lost }) {
@@ -296,6 +299,9 @@ impl Core {
                     self.demote(&id);
                 }
             }
+        }
+        if !undecided.is_empty() {
+            lock(&self.lost_parts).extend(undecided);
         }
     }
 

@@ -160,7 +160,7 @@ impl EvictableBlocks for NvmeCandidates<'_> {
 fn has_remote_replica(core: &Core, block: EntryHandle) -> bool {
     let Some(remote_replicas) = core.remote_replicas.get() else { return false };
     let id = core.index.shard_of(block).entry(block).id();
-    remote_replicas.is_durable_elsewhere(&id)
+    remote_replicas.is_durable_elsewhere(&id) == Some(true)
 }
 
 pub(crate) fn candidate_state(

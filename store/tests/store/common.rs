@@ -46,6 +46,7 @@ pub(crate) fn config(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) 
         extent_bytes: EXTENT_BYTES,
         numa_nodes: Vec::new(),
         is_arena_writable: false,
+        is_arena_prefaulted: true,
     }
 }
 

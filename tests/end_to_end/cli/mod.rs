@@ -185,6 +185,15 @@ async fn status_and_nodes_show_which_processes_run() {
     assert!(table.starts_with("capacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
     assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
     assert_eq!(table.matches("[1, 2, 3]").count(), 2, "each group is shown once: {table}");
+    let resized = hearth(&address, &["directory", "resize", "--groups", "2", "-o", "json"]);
+    assert_eq!(resized.code, Some(0), "{}", resized.error);
+    let resized = resized.json();
+    assert!(
+        resized["changed"] == true && resized["groups"] == 2 && resized["next_groups"].is_null(),
+        "{resized}"
+    );
+    let shown = hearth(&address, &["directory", "show"]).out;
+    assert!(shown.contains("directory nodes  3 (wanted: 5)"), "{shown}");
     // `hearth status | head` closes the pipe early.
     let (read, write) = std::io::pipe().expect("a pipe");
     drop(read);
@@ -376,6 +385,7 @@ fn every_command_has_an_example_and_every_shell_a_completion() {
         "prefetch",
         "namespace",
         "policy",
+        "directory",
         "engine-config",
         "doctor",
         "size",

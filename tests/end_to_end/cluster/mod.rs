@@ -6,3 +6,4 @@ mod membership;
 mod quorum;
 mod recovery;
 mod shutdown;
+mod storage_nodes;

@@ -42,7 +42,7 @@ pub(crate) struct NodeView {
 
 impl NodeView {
     pub(crate) fn group(&self, id: GroupId) -> &GroupView {
-        self.groups.iter().find(|view| view.group == id).expect("every node has every group")
+        self.groups.iter().find(|view| view.group == id).expect("every directory node has every group")
     }
 }
 
@@ -97,6 +97,7 @@ impl InvariantChecks {
         let acknowledged = self.clients.take_acknowledged();
         self.acknowledged.check(&acknowledged, &self.committed, &self.applied_log)?;
         self.incarnations.check(&nodes)?;
+        self.incarnations.check(&observe_storage_nodes(world))?;
         self.reports.check(&nodes, &self.committed)?;
         self.fence.check(world, &nodes)?;
         self.check_applied(world, &nodes, &acknowledged)
@@ -158,11 +159,20 @@ impl InvariantChecks {
     }
 }
 
+/// Returns the running directory nodes. A node that has just joined may not be one yet.
 fn observe_nodes(world: &World) -> Vec<NodeView> {
     let view = |machine: &Arc<Machine>| {
-        let cluster = machine.cluster()?;
+        let cluster = machine.cluster().filter(Cluster::holds_directory)?;
         let groups = cluster.observe();
-        Some(NodeView { machine: machine.clone(), cluster, groups })
+        (groups.len() == GROUPS.len()).then(|| NodeView { machine: machine.clone(), cluster, groups })
     };
-    world.machines.iter().filter_map(view).collect()
+    world.directory_machines().filter_map(view).collect()
+}
+
+/// Returns the running storage nodes, which have a copy of the control state but no groups.
+fn observe_storage_nodes(world: &World) -> Vec<NodeView> {
+    let view = |machine: &Arc<Machine>| {
+        Some(NodeView { machine: machine.clone(), cluster: machine.cluster()?, groups: Vec::new() })
+    };
+    world.machines.iter().filter(|machine| machine.storage_only).filter_map(view).collect()
 }

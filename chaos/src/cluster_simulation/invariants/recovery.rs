@@ -1,7 +1,7 @@
 //! Recovery without intervention after the last fault (INV-RECOVER).
 //!
-//! All nodes are registered and each group has one leader, every node applies new writes and answers linearizable
-//! reads, and the directory lists exactly the blocks that each node stores.
+//! All nodes are registered and each group has one leader, every directory node applies new writes, every node
+//! answers linearizable reads, and the directory lists exactly the blocks that each node stores.
 
 use std::collections::BTreeMap;
 
@@ -38,12 +38,17 @@ impl Recovery {
     }
 
     fn find_problem(&self, world: &World, nodes: &[NodeView], clients: &Clients) -> Option<String> {
-        if nodes.len() < world.machines.len() {
-            return Some("not every node is running".into());
-        }
-        for node in nodes {
-            if let Some(reason) = node.cluster.failure().or_else(|| node.cluster.not_ready_reason()) {
-                return Some(format!("{} is not ready: {reason}", node.machine.name));
+        for machine in &world.machines {
+            let Some(cluster) = machine.cluster() else { return Some("not every node is running".into()) };
+            if let Some(reason) = cluster.failure().or_else(|| cluster.not_ready_reason()) {
+                return Some(format!("{} is not ready: {reason}", machine.name));
+            }
+            let holds_directory = cluster.holds_directory();
+            if holds_directory == machine.storage_only {
+                return Some(format!(
+                    "{} has the wrong role: holds_directory is {holds_directory}",
+                    machine.name
+                ));
             }
         }
         for group in GROUPS {
@@ -78,14 +83,10 @@ impl Recovery {
             }
         }
         let linearizable_reads = clients.ledger().linearizable_reads.clone();
-        if let Some(node) = nodes.iter().find(|node| {
-            let machine = node.machine.index;
-            linearizable_reads.get(&machine) <= self.linearizable_reads.get(&machine)
+        if let Some(machine) = world.machines.iter().find(|machine| {
+            linearizable_reads.get(&machine.index) <= self.linearizable_reads.get(&machine.index)
         }) {
-            return Some(format!(
-                "{} has answered no linearizable read since the last fault",
-                node.machine.name
-            ));
+            return Some(format!("{} has answered no linearizable read since the last fault", machine.name));
         }
         nodes.iter().find_map(|node| find_difference(world, node))
     }

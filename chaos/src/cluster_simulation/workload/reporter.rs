@@ -96,5 +96,12 @@ fn build_report(reporter_number: u64, incarnation: u64, sequence: u64, reset: bo
     let number = sequence.wrapping_mul(7) % BLOCKS;
     deltas.push(delta(block(number), Tier::Host, !sequence.is_multiple_of(3)));
     let (node_id, runs) = (reporter_id(reporter_number).0, pack_runs(deltas.into_iter()));
-    command(Body::BlockReport(v1::BlockReport { node_id, incarnation, sequence, reset, runs }))
+    command(Body::BlockReport(v1::BlockReport {
+        node_id,
+        incarnation,
+        sequence,
+        reset,
+        runs,
+        skips_added: false,
+    }))
 }

@@ -31,6 +31,8 @@ pub(crate) struct Machine {
     pub(crate) index: usize,
     /// Host name in the simulated network.
     pub(crate) name: String,
+    /// Whether the node is a storage node, which never has Raft logs or a directory.
+    pub(crate) storage_only: bool,
     /// The disk with the Raft logs and votes.
     pub(crate) disk: SimDisk,
     pub(crate) store: Arc<SimulatedStore>,
@@ -80,7 +82,7 @@ struct Backup {
 
 impl Machine {
     /// Creates a machine that stores its snapshots in its own subfolder of `folder`.
-    pub(crate) fn new(index: usize, folder: &Path) -> Self {
+    pub(crate) fn new(index: usize, storage_only: bool, folder: &Path) -> Self {
         let state = MachineState {
             identity: FolderIdentity::new(index, 0),
             backup: None,
@@ -94,6 +96,7 @@ impl Machine {
         Self {
             index,
             name: format!("n{}", index + 1),
+            storage_only,
             disk: SimDisk::new(),
             store: Arc::default(),
             clock_ahead_ms: AtomicU64::new(0),
@@ -242,7 +245,7 @@ impl Machine {
             cluster_id: CLUSTER_ID,
             epoch: ClusterEpoch(CLUSTER_ID.0),
             seeds: seeds(),
-            expected_nodes: world().machines.len() as u32,
+            expected_nodes: world().directory_machines().count() as u32,
             directory_groups: DirectoryGroups::ONE,
             name: self.name.clone(),
             boot_id: [self.boot_number(); 16],
@@ -252,7 +255,9 @@ impl Machine {
             host_capacity_bytes: 1 << 30,
             nvme_capacity_bytes: 1 << 40,
             zone: String::new(),
-            never_votes: false,
+            storage_only: self.storage_only,
+            election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
+            directory_memory_bytes: u64::MAX,
             voter_lost_after_ms: hearth_proto::limits::VOTER_LOST_AFTER_MS,
             remove_down_after_ms: u64::MAX,
         };
@@ -271,7 +276,7 @@ impl Machine {
         bail!("the member task ended")
     }
 
-    /// Joins the cluster, or forms it together with the other machines. All have the same configuration.
+    /// Joins the cluster, or forms it together with the other directory machines.
     async fn find_cluster(&self) -> anyhow::Result<NodeId> {
         let node_uuid = self.lock().identity.node_uuid;
         let request = JoinRequest {
@@ -280,9 +285,10 @@ impl Machine {
             addresses: self.addresses(),
             zone: String::new(),
             expected_cluster: None,
-            expected_directory_groups: None,
+            storage_only: self.storage_only,
         };
-        let joining_node = JoiningNode::new(request, seeds(), Some(world().machines.len() as u32), None);
+        let expected_nodes = (!self.storage_only).then(|| world().directory_machines().count() as u32);
+        let joining_node = JoiningNode::new(request, seeds(), expected_nodes, None);
         let close = CancellationToken::new();
         let incoming = listen(self.port(), close.clone()).await?;
         let server = tonic::transport::Server::builder().add_routes(joining_node.services());
@@ -326,9 +332,9 @@ impl FolderIdentity {
     }
 }
 
-/// The value of `--join`: a name for each machine, which leads to its current address.
+/// The value of `--join`: a name for each directory machine, which leads to its current address.
 fn seeds() -> Vec<String> {
-    world().machines.iter().map(|machine| format!("{}:{CURRENT_PORT}", machine.name)).collect()
+    world().directory_machines().map(|machine| format!("{}:{CURRENT_PORT}", machine.name)).collect()
 }
 
 /// Replaces the folder `to` by a copy of `from`, which may not exist.

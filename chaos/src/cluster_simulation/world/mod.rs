@@ -63,8 +63,20 @@ impl World {
             has_cluster: AtomicBool::new(false),
             violations: Mutex::default(),
         };
-        hearth_cluster::sim::install(Hooks { connect, disk, sync_duration, clock_ahead_ms, applied });
+        hearth_cluster::sim::install(Hooks {
+            connect,
+            disk,
+            sync_duration,
+            clock_ahead_ms,
+            applied,
+            run_blocking,
+        });
         WORLD.get_or_init(|| world)
+    }
+
+    /// Returns the machines that form the cluster and hold the directory.
+    pub(crate) fn directory_machines(&self) -> impl Iterator<Item = &Arc<Machine>> {
+        self.machines.iter().filter(|machine| !machine.storage_only)
     }
 
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
@@ -103,7 +115,7 @@ impl World {
     /// Records that a machine forms the cluster. No other one may do that later.
     fn form_cluster(&self, name: &str) {
         self.record_event(&format!("{name} forms the cluster"));
-        if let Some(missing) = self.machines.iter().find(|machine| machine.boot_number() == 0) {
+        if let Some(missing) = self.directory_machines().find(|machine| machine.boot_number() == 0) {
             self.report_violation(format!(
                 "INV-MEMBER: {name} does not wait for {}, which it expects",
                 missing.name
@@ -151,6 +163,11 @@ fn sync_duration() -> Duration {
     let mut rng = world().rng();
     let micros = if rng.chance(3) { rng.between(5_000, 120_000) } else { rng.between(100, 3_000) };
     Duration::from_micros(micros)
+}
+
+fn run_blocking(work: &mut dyn FnMut()) -> Duration {
+    work();
+    Duration::ZERO
 }
 
 fn clock_ahead_ms() -> u64 {

@@ -1,4 +1,4 @@
-//! The nodes of a cluster: whether they answer, their leaders, versions, disks and replicas.
+//! The nodes of a cluster: whether they answer, their leaders, directory, versions, disks and replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::finding::{Finding, list};
 use super::transport::TransportFacts;
 use super::{certificates, clock, transport};
+use crate::output::format_bytes;
 
 /// Maximum number of nodes that are checked concurrently. Checking one node takes about five connections.
 const NODES_IN_FLIGHT_MAX: usize = 32;
@@ -40,7 +41,10 @@ impl ClusterFacts {
         let members =
             client.nodes().await?.nodes.into_iter().filter(|node| node.state() != NodeState::Removed);
         let nodes = stream::iter(members).map(|node| NodeFacts::gather(client, node));
-        let (nodes, policy) = tokio::join!(nodes.buffered(NODES_IN_FLIGHT_MAX).collect(), client.policy());
+        // In any order, so that a silent node does not delay the nodes after it.
+        let nodes = nodes.buffer_unordered(NODES_IN_FLIGHT_MAX).collect::<Vec<_>>();
+        let (mut nodes, policy) = tokio::join!(nodes, client.policy());
+        nodes.sort_by_key(|facts| facts.node.node_id);
         Ok(Self { client: client.config().clone(), nodes, policy: policy.ok() })
     }
 
@@ -51,7 +55,19 @@ impl ClusterFacts {
             findings
                 .push(Finding::skipped("raft", "the status needs a certificate of an operator or reader"));
         } else if !statuses.is_empty() {
-            findings.extend([raft_finding(&statuses), self.version_finding(&statuses)]);
+            let of_role = |is_directory: bool| {
+                self.by_name(|facts| {
+                    facts.status.as_ref()?.as_ref().ok().filter(|_| facts.node.directory == is_directory)
+                })
+            };
+            let (directory_nodes, storage_nodes) = (of_role(true), of_role(false));
+            findings.push(raft_finding(&directory_nodes, statuses.len()));
+            findings.extend(full_directory_finding(&directory_nodes));
+            // Without a leader on the directory nodes, storage nodes know none either.
+            if directory_nodes.is_empty() || directory_nodes.iter().any(|(_, status)| knows_leader(status)) {
+                findings.extend(cut_off_finding(&storage_nodes));
+            }
+            findings.push(self.version_finding(&statuses));
         }
         findings.extend(disk_error_finding(&statuses));
         findings.extend(self.slow_node_finding(&statuses));
@@ -182,7 +198,11 @@ impl NodeFacts {
     }
 }
 
-fn raft_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Finding {
+/// Checks the groups in the statuses of the directory nodes. `answering_nodes` includes the storage nodes.
+fn raft_finding(statuses: &[(String, &v1::ReadStatusResponse)], answering_nodes: usize) -> Finding {
+    if statuses.is_empty() {
+        return Finding::skipped("raft", "no directory node answers");
+    }
     let groups = || statuses.iter().flat_map(|(node, status)| status.groups.iter().map(move |g| (node, g)));
     let stopped = groups().filter(|(_, group)| !group.stopped.is_empty());
     if let Some(stopped) =
@@ -198,12 +218,39 @@ fn raft_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Finding {
         return Finding::error("raft", format!("no leader: {leaderless}"), fix);
     }
     let voters = groups().map(|(_, group)| group.voters.len()).min().unwrap_or(0);
-    if statuses.len() > 1 && voters < 3 {
+    if answering_nodes > 1 && voters < 3 {
         let message =
             format!("a group has only {voters} of 3 voters, so the loss of one stops changes of metadata");
-        return Finding::warning("raft", message, "run at least three nodes without --observer");
+        return Finding::warning("raft", message, "run at least three nodes without --storage-only");
     }
     Finding::ok("raft", "every group has a leader")
+}
+
+fn full_directory_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
+    let full = statuses.iter().filter(|(_, status)| status.groups.iter().any(|group| group.is_full));
+    let full = list(full.map(|(node, status)| {
+        format!("{node} ({})", format_bytes(status.groups.iter().map(|group| group.memory_bytes).sum()))
+    }))?;
+    let message = format!(
+        "the directory is full on {full}; while such a node leads, other nodes do not find new blocks"
+    );
+    let fix = "raise --directory-memory there, or use directory nodes with more memory; more groups add no capacity";
+    Some(Finding::warning("directory", message, fix))
+}
+
+/// Names the storage nodes that reach no directory node. Such a node reports no leader for any group.
+fn cut_off_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
+    let cut_off = statuses.iter().filter(|(_, status)| !knows_leader(status));
+    let cut_off = list(cut_off.map(|(node, _)| node.clone()))?;
+    let message =
+        format!("no directory node is reachable from {cut_off}; lookups there find only local blocks");
+    let fix = "start the nodes of `hearth directory show`, and check the firewall for their --listen port; /readyz of \
+               the storage node has the reason";
+    Some(Finding::error("directory", message, fix))
+}
+
+fn knows_leader(status: &v1::ReadStatusResponse) -> bool {
+    status.groups.iter().any(|group| group.leader != 0)
 }
 
 fn disk_error_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
@@ -227,7 +274,7 @@ mod tests {
         let status =
             v1::ReadStatusResponse { version: OWN_VERSION.into(), groups: vec![group], ..Default::default() };
         let node = |name: &str| NodeFacts {
-            node: v1::Node { name: name.into(), command_version: 2, ..Default::default() },
+            node: v1::Node { name: name.into(), command_version: 2, directory: true, ..Default::default() },
             status: Some(Ok(status.clone())),
             ..NodeFacts::default()
         };
@@ -254,12 +301,29 @@ mod tests {
     #[test]
     fn each_fault_of_a_cluster_is_one_finding() {
         type Fault = fn(&mut ClusterFacts);
-        let faults: [(Fault, Level, &str); 14] = [
+        let faults: [(Fault, Level, &str); 17] = [
             (|_| {}, Level::Ok, "3 of 3 nodes are up"),
             (|c| c.nodes[1].status = Some(Err("refused".into())), Level::Error, "b at  (refused)"),
             (|c| c.nodes[1].node.set_state(NodeState::Down), Level::Error, "b (the leader declared it down)"),
             (|c| c.nodes.iter_mut().for_each(|node| node.status = None), Level::Skipped, "operator"),
             (|c| status(c, 2).groups[0].leader = 0, Level::Error, "no leader: group 0 on c"),
+            (|c| status(c, 2).groups[0].is_full = true, Level::Warning, "raise --directory-memory"),
+            (
+                |c| {
+                    c.nodes[2].node.directory = false;
+                    status(c, 2).groups[0].voters.clear();
+                },
+                Level::Ok,
+                "every group has a leader",
+            ),
+            (
+                |c| {
+                    c.nodes[2].node.directory = false;
+                    status(c, 2).groups[0].leader = 0;
+                },
+                Level::Error,
+                "no directory node is reachable from c",
+            ),
             (|c| status(c, 2).groups[0].stopped = "full".into(), Level::Error, "group 0 on c (full)"),
             (
                 |c| {

@@ -2,7 +2,9 @@
 
 mod model;
 
-use hearth_proto::limits::{BLOCK_BYTES_MAX, RECORD_FOOTER_BYTES, SECTOR_BYTES};
+use hearth_proto::limits::{
+    BLOCK_BYTES_MAX, CONNECTIONS_MAX, DIRECTORY_NODES_DEFAULT, RECORD_FOOTER_BYTES, SECTOR_BYTES,
+};
 use hearth_server::MemoryPlan;
 use serde::Serialize;
 
@@ -20,8 +22,12 @@ const PAGE_TOKENS: u32 = 16;
 const FILL_RATIO: f64 = 0.93;
 /// Memory for each block in the store of its node (ADR 37).
 const INDEX_BLOCK_BYTES: f64 = 117.0;
-/// Memory on every node for each block of the cluster (`hearth-bench directory`).
-const DIRECTORY_BLOCK_BYTES: f64 = 96.0;
+/// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench directory`).
+const DIRECTORY_BLOCK_BYTES: f64 = 16.0;
+/// Memory on every node for the control state of each node of the cluster.
+const CONTROL_NODE_BYTES: f64 = 1_024.0;
+/// Number of nodes whose connections one directory node accepts. Each storage node opens about two.
+const CONNECTED_NODES_MAX: u32 = CONNECTIONS_MAX as u32 / 2;
 /// Memory in the router for each block that an engine holds, and the default of `--router-memory`.
 const ROUTER_BLOCK_BYTES: f64 = 55.0;
 const ROUTER_BYTES_MIN: u64 = 256 << 20;
@@ -41,8 +47,7 @@ struct Sizing {
     stored_blocks: u64,
     stored_bytes: u64,
     host_capacity_bytes: u64,
-    directory_bytes: u64,
-    /// All memory of the process.
+    /// All memory of the process on a storage node.
     memory_bytes: u64,
     nvme_capacity_bytes: u64,
     /// Size of the file system for `nvme_capacity_bytes`.
@@ -51,6 +56,14 @@ struct Sizing {
     disk_read_bytes_per_second: u64,
     /// Network bandwidth that is needed in each direction.
     network_bytes_per_second: u64,
+    directory_nodes: u32,
+    /// One copy of the directory.
+    directory_bytes: u64,
+    /// `memory_bytes` and `disk_bytes` of a node that also holds the directory.
+    directory_node_memory_bytes: u64,
+    directory_node_disk_bytes: u64,
+    /// The limit that the cluster reaches first when nodes are added.
+    next_limit: String,
     hearthd_flags: String,
 }
 
@@ -129,11 +142,13 @@ impl Sizing {
         let router = ((sessions * context_blocks * ROUTER_BLOCK_BYTES) as u64).max(ROUTER_BYTES_MIN);
         let router = router.next_multiple_of(1 << 20);
         let directory = stored_blocks * DIRECTORY_BLOCK_BYTES;
-        // A node estimates its metadata from its own disk. Large clusters need more than that.
-        let metadata = directory + node_blocks * INDEX_BLOCK_BYTES;
+        let metadata = node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES;
         let block_kib = (block_bytes as u64).div_ceil(1 << 10);
         let needed = MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
+        // A node estimates its metadata from its own disk, and does not start with less memory than that estimate.
         let required = MemoryPlan::new(arena, nvme, block_kib << 10, router).total_bytes() as f64;
+        // The store leaves 1/128 of the file system free, and the metadata is on disk too.
+        let disk = |metadata: f64| whole_gib((nvme as f64 + 2.0 * metadata) * 128.0 / 127.0) + (1 << 30);
 
         let new_rate = sessions * session_bytes / session_seconds / nodes;
         // The context grows during a session, so the mean turn loads half of it.
@@ -147,14 +162,17 @@ impl Sizing {
             stored_blocks: stored_blocks as u64,
             stored_bytes: (stored_blocks * block_bytes) as u64,
             host_capacity_bytes: arena,
-            directory_bytes: directory as u64,
             memory_bytes: whole_gib(needed.max(required)),
             nvme_capacity_bytes: nvme,
-            // The store leaves 1/128 of the file system free, and the metadata is on disk too.
-            disk_bytes: whole_gib((nvme as f64 + 2.0 * metadata) * 128.0 / 127.0) + (1 << 30),
+            disk_bytes: disk(metadata),
             disk_write_bytes_per_second: (new_rate * replicas) as u64,
             disk_read_bytes_per_second: (load_rate * (1.0 - in_memory)) as u64,
             network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
+            directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
+            directory_bytes: directory as u64,
+            directory_node_memory_bytes: whole_gib((needed + directory).max(required)),
+            directory_node_disk_bytes: disk(metadata + directory),
+            next_limit: next_limit(args.nodes),
             hearthd_flags: format!(
                 "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB \
                  --router-memory {router_mib}MiB"
@@ -175,16 +193,30 @@ impl Sizing {
             ("\nEach node", String::new()),
             ("memory", format_bytes(self.memory_bytes)),
             ("  for blocks", format_bytes(self.host_capacity_bytes)),
-            ("  for the directory", format_bytes(self.directory_bytes)),
             ("disk", format_bytes(self.disk_bytes)),
             ("  reads", rate(self.disk_read_bytes_per_second)),
             ("  writes", format!("{} ({drive_writes:.1} drive writes per day)", rate(writes))),
             ("network", format!("{} ({:.1} Gbit/s) in each direction", rate(network), network as f64 * 8e-9)),
+            ("\nEach directory node", format!(" {} of the {} nodes", self.directory_nodes, args.nodes)),
+            ("memory", format_bytes(self.directory_node_memory_bytes)),
+            ("  for the directory", format_bytes(self.directory_bytes)),
+            ("disk", format_bytes(self.directory_node_disk_bytes)),
+            ("next limit", self.next_limit.clone()),
         ] {
             output::print_line(format!("{name:<21}{value}").trim_end());
         }
         output::print_line(format_args!("\nhearthd {}", self.hearthd_flags));
         output::print_line(format_args!("hearth policy set --replicas {}", args.replicas));
+    }
+}
+
+fn next_limit(nodes: u32) -> String {
+    let limit = format!(
+        "about {CONNECTED_NODES_MAX} nodes, because a directory node accepts {CONNECTIONS_MAX} connections"
+    );
+    match nodes.div_ceil(CONNECTED_NODES_MAX) {
+        1 => limit,
+        clusters => format!("exceeded: {limit}; divide the hosts into {clusters} clusters"),
     }
 }
 
@@ -216,7 +248,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!((sizing.block_bytes, sizing.session_bytes), (1 << 20, 1 << 30));
-        assert_eq!((sizing.stored_bytes, sizing.directory_bytes), (360 << 30, 360 * 1_024 * 96));
+        assert_eq!((sizing.stored_bytes, sizing.directory_bytes), (360 << 30, 360 * 1_024 * 16));
         // 180 GiB on disk and 7.5 GiB in memory, with a sector for each footer and 7% of unused space.
         assert_eq!(
             sizing.hearthd_flags,
@@ -257,8 +289,20 @@ mod tests {
             };
             assert!(plan.needed_bytes(&host).is_ok(), "{workload}: {sizing:?}");
             let least = node.host_capacity_bytes + router_bytes + sizing.directory_bytes;
-            assert!(sizing.memory_bytes > least, "{workload}: {sizing:?}");
+            assert!(sizing.directory_node_memory_bytes > least, "{workload}: {sizing:?}");
         }
+    }
+
+    #[test]
+    fn only_directory_nodes_grow_with_the_cluster() {
+        let [small, large] = [10, 10_000].map(|nodes| {
+            let workload = format!("--sessions {} --nodes {nodes} --context-tokens 64000", 500 * nodes);
+            calculate(&format!("--bytes-per-token 64KiB {workload}")).unwrap()
+        });
+        assert_eq!(large.directory_bytes, 1_000 * small.directory_bytes);
+        assert!(large.directory_node_memory_bytes - large.memory_bytes > large.directory_bytes / 2);
+        assert_eq!(large.disk_bytes, small.disk_bytes);
+        assert!(small.next_limit.starts_with("about") && large.next_limit.ends_with("5 clusters"));
     }
 
     #[test]

@@ -19,14 +19,19 @@ use super::{BlockSource, REPORT_DELTAS_MAX};
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
 use crate::environment::{blocking_send, spawn_blocking};
 use crate::error::{MemberError, ProposeError};
-use crate::node::{LocalNode, ProposalStream, pause_before_retry};
-use crate::raft::{Group, ProposalResult};
+use crate::node::{GroupSet, LocalNode, ProposalStream, pause_before_retry};
+use crate::raft::ProposalResult;
 use crate::state::deltas::pack_runs;
 use crate::state::{InventoryDigests, State, command};
 
 /// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
 /// cost of a log entry exceeds the cost of the changes in it.
 const REPORT_LINGER_MS: u64 = 5;
+/// Pauses before a node offers a full directory its unlisted blocks again. Each pause is twice as long as the previous one.
+pub(super) const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
+const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
+/// Ranges in one command of a resync with a group that has no blocks of this node, and so drops none.
+const FIRST_RESYNC_RANGES: usize = 64;
 
 /// The directory's answer to a report.
 pub(super) enum ReportOutcome {
@@ -41,8 +46,13 @@ pub(super) enum ReportOutcome {
 pub(super) struct GroupReporter<'a> {
     pub(super) node: &'a LocalNode,
     pub(super) incarnation: Incarnation,
+    pub(super) set: &'a GroupSet,
     pub(super) position: usize,
     pub(super) queue: &'a ReportQueue,
+    /// When to compare the inventory, because a full directory has not listed some blocks.
+    pub(super) relist_at: Option<Instant>,
+    /// Pause before the next such comparison.
+    pub(super) relist_pause: Duration,
     /// Sequence numbers that were skipped because other nodes had used them.
     pub(super) skipped_count: u64,
     /// When the last report was sent.
@@ -61,7 +71,10 @@ impl GroupReporter<'_> {
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
-        let count = self.node.tuning.resync_ranges;
+        let is_current = self.node.current_set().is_some_and(|current| current.range == self.set.range);
+        let is_first = self.set.report_sequences[self.position].load(Ordering::Relaxed) == 0
+            && (self.incarnation.0 == 1 || !is_current);
+        let count = if is_first { FIRST_RESYNC_RANGES } else { self.node.tuning.resync_ranges };
         for first in (0..InventoryDigests::RANGES).step_by(count) {
             let ranges = first..(first + count).min(InventoryDigests::RANGES);
             let resync = v1::ResyncNode {
@@ -103,7 +116,7 @@ impl GroupReporter<'_> {
         is_selected: impl Fn(&BlockDelta) -> bool + Send + 'static,
     ) -> Result<ReportOutcome, MemberError> {
         let (sender, mut batches) = mpsc::channel(1);
-        let (source, groups) = (Arc::clone(source), self.node.directory_groups());
+        let (source, groups) = (Arc::clone(source), self.set.range.groups);
         let position = self.position;
         let is_wanted =
             move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
@@ -132,7 +145,7 @@ impl GroupReporter<'_> {
         deltas: Vec<BlockDelta>,
         include_new: bool,
     ) -> Result<ReportOutcome, MemberError> {
-        let group = &self.node.directories[self.position];
+        let group = &self.set.groups[self.position];
         let linger = Duration::from_millis(REPORT_LINGER_MS);
         let mut deltas = VecDeque::from(deltas);
         // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence
@@ -213,7 +226,7 @@ impl GroupReporter<'_> {
                     }
                 },
                 // A stopped leader does not answer, but its connection stays open.
-                () = leader_changed(group, leader) => self.stream = None,
+                () = group.leader_changed(leader) => self.stream = None,
                 more = self.queue.next_changes(), if include_new && deltas.len() < REPORT_DELTAS_MAX => {
                     deltas.extend(more);
                 }
@@ -229,18 +242,21 @@ impl GroupReporter<'_> {
             incarnation: self.incarnation.0,
             sequence: self.next_sequence(),
             reset: false,
+            // Another leader sets the field when it receives the report.
+            skips_added: self.node.is_directory_full()
+                && self.set.groups[self.position].leading_term().is_some(),
             runs: pack_runs(deltas.drain(..count)),
         };
         command::new(Body::BlockReport(report)).encode_to_vec().into()
     }
 
     fn next_sequence(&self) -> u64 {
-        self.node.report_sequences[self.position].fetch_add(1, Ordering::Relaxed) + 1 + self.skipped_count
+        self.set.report_sequences[self.position].fetch_add(1, Ordering::Relaxed) + 1 + self.skipped_count
     }
 
     /// Checks whether this node's copy of the directory contains reports that the node has not sent.
     pub(super) fn check_directory(&mut self) -> ReportOutcome {
-        let next = match &self.node.directories[self.position].replicated().state {
+        let next = match &self.set.groups[self.position].replicated().state {
             State::Directory(directory) => directory.next_sequence(self.node.node_id(), self.incarnation),
             State::Control(_) => 0,
         };
@@ -249,7 +265,10 @@ impl GroupReporter<'_> {
 
     /// Skips the sequence numbers below the one that the directory expects, which would ignore reports with them.
     fn continue_from(&mut self, next: u64) -> ReportOutcome {
-        let last = self.node.report_sequences[self.position].load(Ordering::Relaxed) + self.skipped_count;
+        if self.relist_at.take_if(|at| *at <= Instant::now()).is_some() {
+            return ReportOutcome::Gap;
+        }
+        let last = self.set.report_sequences[self.position].load(Ordering::Relaxed) + self.skipped_count;
         // No leader accepts numbers near the end of the range, so only a wrong answer contains them.
         if next <= last + 1 || next > u64::MAX / 2 {
             return ReportOutcome::Applied;
@@ -270,7 +289,13 @@ impl GroupReporter<'_> {
 
     fn report_outcome(&mut self, kind: Kind) -> Result<ReportOutcome, MemberError> {
         match kind {
-            Kind::ReportApplied(applied) => Ok(self.continue_from(applied.next_sequence)),
+            Kind::ReportApplied(applied) => {
+                if applied.skipped_added && self.relist_at.is_none() {
+                    self.relist_at = Some(Instant::now() + self.relist_pause);
+                    self.relist_pause = (self.relist_pause * 2).min(RELIST_PAUSE_MAX);
+                }
+                Ok(self.continue_from(applied.next_sequence))
+            }
             Kind::ReportGap(_) => Ok(ReportOutcome::Gap),
             Kind::Superseded(_) => Ok(ReportOutcome::Fenced),
             _ => {
@@ -282,7 +307,7 @@ impl GroupReporter<'_> {
 
     /// Proposes a command until its outcome is known.
     async fn propose(&mut self, command: v1::Command) -> Result<Kind, MemberError> {
-        let group = self.node.directories[self.position].id();
+        let group = self.set.groups[self.position].id();
         loop {
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
             match self.node.propose(group, command.clone(), deadline).await {
@@ -324,13 +349,5 @@ fn send_inventory(
     if broken.is_continue() && !batch.is_empty() {
         // If the receiver was dropped, the last batch is not needed.
         blocking_send(sender, batch).ok();
-    }
-}
-
-/// Resolves once this node knows that `leader` no longer leads.
-async fn leader_changed(group: &Group, leader: Option<NodeId>) {
-    match leader {
-        Some(leader) => group.leader_changed(leader).await,
-        None => std::future::pending().await,
     }
 }

@@ -8,19 +8,20 @@ mod report_queue;
 mod source;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{BlockDelta, Incarnation};
 use tokio::sync::Notify;
 
-use self::group_reporter::{GroupReporter, ReportOutcome};
+use self::group_reporter::{GroupReporter, RELIST_PAUSE_MIN, ReportOutcome};
 use self::report_queue::{NextReport, ReportQueue};
 pub use self::source::{BlockSource, DeltaStatus};
 use crate::environment::spawn_blocking;
 use crate::error::MemberError;
-use crate::node::LocalNode;
+use crate::node::{GroupSet, LocalNode};
 use crate::state::InventoryDigests;
 use crate::state::command::COMMAND_BYTES_MAX;
 
@@ -38,6 +39,42 @@ const _: () = {
     assert!(REPORT_DELTAS_MAX * 64 <= COMMAND_BYTES_MAX);
     assert!(RAFT_ELECTION_MS_MAX * 2 < REPORT_STALL_MS);
 };
+
+/// The queues for one set of directory groups. While the groups are being replaced, a node reports to two sets.
+struct ReportTarget {
+    set: Arc<GroupSet>,
+    queues: Vec<ReportQueue>,
+    inventory_missing: Notify,
+    /// Groups that have not received the inventory of this incarnation yet.
+    unreported_groups: AtomicUsize,
+}
+
+impl ReportTarget {
+    fn new(set: Arc<GroupSet>) -> Self {
+        let count = set.groups.len();
+        let deltas_max = (REPORT_QUEUE_MAX / count).max(REPORT_DELTAS_MAX);
+        let queues = (0..count)
+            .map(|_| ReportQueue::new(deltas_max, Duration::from_millis(REPORT_STALL_MS)))
+            .collect();
+        let inventory_missing = Notify::new();
+        inventory_missing.notify_one();
+        Self { set, queues, inventory_missing, unreported_groups: AtomicUsize::new(count) }
+    }
+
+    fn require_inventory(&self, queue: &ReportQueue) {
+        queue.require_inventory();
+        self.inventory_missing.notify_one();
+    }
+
+    fn push(&self, deltas: &[BlockDelta]) {
+        if let [queue] = &self.queues[..] {
+            return queue.push(deltas.iter().copied());
+        }
+        let mut shares = vec![Vec::new(); self.queues.len()];
+        deltas.iter().for_each(|delta| shares[self.set.range.groups.position_of(&delta.id.key)].push(*delta));
+        self.queues.iter().zip(shares).for_each(|(queue, share)| queue.push(share.into_iter()));
+    }
+}
 
 impl LocalNode {
     /// Reports this node's blocks, and starts again with the inventory whenever the node registers with a new
@@ -67,21 +104,23 @@ impl LocalNode {
         incarnation: Incarnation,
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
-        let count = self.directories.len();
-        let deltas_max = (REPORT_QUEUE_MAX / count).max(REPORT_DELTAS_MAX);
-        let stall_timeout = Duration::from_millis(REPORT_STALL_MS);
-        let queues: Vec<ReportQueue> =
-            (0..count).map(|_| ReportQueue::new(deltas_max, stall_timeout)).collect();
-        let inventory_missing = Notify::new();
-        inventory_missing.notify_one();
-        let report_to = |(position, queue)| {
-            Box::pin(self.report_to_group(incarnation, position, queue, source, &inventory_missing))
+        self.reported_group.store(0, Ordering::Relaxed);
+        let targets: Mutex<Vec<Arc<ReportTarget>>> = Mutex::default();
+        let report = |set: Arc<GroupSet>| {
+            let target = Arc::new(ReportTarget::new(set));
+            targets.lock().unwrap_or_else(PoisonError::into_inner).push(target.clone());
+            async move {
+                let report_to =
+                    |position| Box::pin(self.report_to_group(incarnation, position, &target, source));
+                tokio::select! {
+                    (error, ..) = futures::future::select_all((0..target.queues.len()).map(report_to)) => error,
+                    error = self.distribute_inventory(source, &target) => error,
+                }
+            }
         };
-        let reports = queues.iter().enumerate().map(report_to);
         tokio::select! {
-            (error, ..) = futures::future::select_all(reports) => error,
-            error = self.distribute_inventory(source, &queues, &inventory_missing) => error,
-            error = self.distribute_changes(&**source, &queues, &inventory_missing) => error,
+            error = self.for_each_set(report) => error,
+            error = self.distribute_changes(&**source, &targets) => error,
         }
     }
 
@@ -89,12 +128,11 @@ impl LocalNode {
     async fn distribute_inventory(
         &self,
         source: &Arc<dyn BlockSource>,
-        queues: &[ReportQueue],
-        inventory_missing: &Notify,
+        target: &ReportTarget,
     ) -> MemberError {
-        let groups = self.directory_groups();
+        let (groups, queues) = (target.set.range.groups, &target.queues);
         loop {
-            inventory_missing.notified().await;
+            target.inventory_missing.notified().await;
             let missing: Vec<bool> = queues.iter().map(ReportQueue::start_inventory).collect();
             if !missing.contains(&true) {
                 continue;
@@ -128,34 +166,31 @@ impl LocalNode {
     async fn distribute_changes(
         &self,
         source: &dyn BlockSource,
-        queues: &[ReportQueue],
-        inventory_missing: &Notify,
+        targets: &Mutex<Vec<Arc<ReportTarget>>>,
     ) -> MemberError {
-        let groups = self.directory_groups();
+        let current_targets = || {
+            let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+            targets.retain(|target| !target.set.retired.is_cancelled());
+            targets.clone()
+        };
         let mut deltas = Vec::with_capacity(REPORT_DELTAS_MAX);
-        let mut shares: Vec<Vec<BlockDelta>> = vec![Vec::new(); queues.len()];
         loop {
             source.ready().await;
-            let mut lost = false;
-            for queue in queues {
-                if !queue.wait_for_capacity().await {
-                    queue.require_inventory();
-                    lost = true;
+            for target in current_targets() {
+                for queue in &target.queues {
+                    if target.set.retired.run_until_cancelled(queue.wait_for_capacity()).await == Some(false)
+                    {
+                        target.require_inventory(queue);
+                    }
                 }
             }
-            if source.take_deltas(REPORT_DELTAS_MAX, &mut deltas) == DeltaStatus::Overflowed {
-                deltas.clear();
-                queues.iter().for_each(ReportQueue::require_inventory);
-                lost = true;
-            }
-            if let [queue] = queues {
-                queue.push(deltas.drain(..));
-            } else {
-                deltas.drain(..).for_each(|delta| shares[groups.position_of(&delta.id.key)].push(delta));
-                queues.iter().zip(&mut shares).for_each(|(queue, share)| queue.push(share.drain(..)));
-            }
-            if lost {
-                inventory_missing.notify_one();
+            deltas.clear();
+            let is_lost = source.take_deltas(REPORT_DELTAS_MAX, &mut deltas) == DeltaStatus::Overflowed;
+            for target in current_targets() {
+                match is_lost {
+                    true => target.queues.iter().for_each(|queue| target.require_inventory(queue)),
+                    false => target.push(&deltas),
+                }
             }
             // The task yields, because a store that always has changes would otherwise keep the reports from being
             // sent.
@@ -168,22 +203,34 @@ impl LocalNode {
         &self,
         incarnation: Incarnation,
         position: usize,
-        queue: &ReportQueue,
+        target: &ReportTarget,
         source: &Arc<dyn BlockSource>,
-        inventory_missing: &Notify,
     ) -> MemberError {
+        let (queue, mut has_reported) = (&target.queues[position], false);
         let mut reporter = GroupReporter {
             node: self,
             incarnation,
+            set: &target.set,
             position,
             queue,
+            relist_at: None,
+            relist_pause: RELIST_PAUSE_MIN,
             skipped_count: 0,
             last_sent: None,
             stream: None,
         };
         loop {
             let outcome = match tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await {
-                Ok(NextReport::Inventory(digests)) => reporter.resync(digests, source).await,
+                Ok(NextReport::Inventory(digests)) => {
+                    let outcome = reporter.resync(digests, source).await;
+                    if matches!(outcome, Ok(ReportOutcome::Applied))
+                        && !std::mem::replace(&mut has_reported, true)
+                        && target.unreported_groups.fetch_sub(1, Ordering::Relaxed) == 1
+                    {
+                        self.reported_group.fetch_max(target.set.range.first.0, Ordering::Relaxed);
+                    }
+                    outcome
+                }
                 Ok(NextReport::Changes(deltas)) => reporter.report(deltas, true).await,
                 Err(_) => Ok(reporter.check_directory()),
             };
@@ -191,8 +238,7 @@ impl LocalNode {
                 Ok(ReportOutcome::Applied) => {}
                 Ok(ReportOutcome::Gap) => {
                     tracing::info!(%incarnation, position, "the directory needs the inventory");
-                    queue.require_inventory();
-                    inventory_missing.notify_one();
+                    target.require_inventory(queue);
                 }
                 // The heartbeats detect the newer incarnation too, and then this future is dropped.
                 Ok(ReportOutcome::Fenced) => return std::future::pending().await,

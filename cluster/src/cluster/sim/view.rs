@@ -119,15 +119,14 @@ impl Cluster {
 
     /// Returns the Raft state of every group on this member, as text for a failure report.
     pub fn describe(&self) -> Vec<String> {
-        let describe = |group: &std::sync::Arc<crate::raft::Group>| {
-            format!("group {}: {}", group.id(), group.describe())
-        };
+        let describe =
+            |group: std::sync::Arc<crate::raft::Group>| format!("group {}: {}", group.id(), group.describe());
         self.0.all_groups().map(describe).collect()
     }
 
     /// The state of every group on this member.
     pub fn observe(&self) -> Vec<GroupView> {
-        let view = |group: &std::sync::Arc<crate::raft::Group>| GroupView {
+        let view = |group: std::sync::Arc<crate::raft::Group>| GroupView {
             group: group.id(),
             leads: group.leading_term().map(|term| (term, self.node_id().0)),
             voters: group.members().0,

@@ -7,17 +7,7 @@ use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::{Group, GroupError};
-
-/// The members of a group as a node knows them.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Members {
-    /// Nodes that vote. During a change, those before and those after it.
-    pub(crate) voters: Vec<NodeId>,
-    /// Nodes that receive the log but do not vote.
-    pub(crate) learners: Vec<NodeId>,
-    /// Whether a change of voters has begun and not ended.
-    pub(crate) joint: bool,
-}
+use crate::raft::replicated_state::Members;
 
 impl Group {
     /// The members as this node knows them, including those of a change that is not committed yet.
@@ -29,17 +19,6 @@ impl Group {
             voters,
             learners,
             joint: metrics.membership_config.membership().get_joint_config().len() > 1,
-        }
-    }
-
-    /// The members according to the entries that this node has applied, which no leader can revoke.
-    pub(crate) fn committed_membership(&self) -> Members {
-        let replicated = self.replicated();
-        let membership = replicated.membership.membership();
-        Members {
-            voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
-            joint: membership.get_joint_config().len() > 1,
         }
     }
 

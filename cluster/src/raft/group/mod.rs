@@ -21,8 +21,8 @@ use openraft::impls::BasicNode;
 use openraft::raft::{AppendEntriesResponse, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use prost::Message;
+use tokio::sync::watch;
 
-pub(crate) use self::membership::Members;
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
 pub(super) use self::staleness::CommitReport;
 use self::staleness::StalenessTracker;
@@ -33,7 +33,7 @@ use super::replicated_state::{ReplicatedState, read_state};
 use super::snapshot::SnapshotReceiver;
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
 use super::types::{CommandBytes, LogId, Proposal, TypeConfig, Vote};
-use crate::config::{RAFT_HEARTBEAT_MS, Tuning};
+use crate::config::Tuning;
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
 use crate::state::State;
@@ -167,6 +167,16 @@ pub(crate) struct Group {
     staleness: Mutex<StalenessTracker>,
     /// False until the data folder is known to be current.
     may_vote: AtomicBool,
+    /// Replaces what openraft knows about the leader while this node is no member.
+    relayed_leader: watch::Sender<Option<RelayedLeader>>,
+}
+
+/// The leader of a group according to a directory node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RelayedLeader {
+    pub(crate) leader: Option<NodeId>,
+    /// When that directory node last had contact with a leader.
+    pub(crate) confirmed_at: Option<Instant>,
 }
 
 /// The parts of a group that are loaded before the group runs.
@@ -240,6 +250,7 @@ impl Group {
             )),
             staleness: Mutex::default(),
             may_vote: AtomicBool::new(true),
+            relayed_leader: watch::Sender::new(None),
         })
     }
 
@@ -317,7 +328,7 @@ impl Group {
         &self.time
     }
 
-    pub(super) fn may_vote(&self) -> bool {
+    pub(crate) fn may_vote(&self) -> bool {
         self.may_vote.load(Ordering::Relaxed)
     }
 
@@ -369,6 +380,25 @@ impl Group {
         tracker.confirmed_at.map(|at| at.elapsed())
     }
 
+    /// [`Self::staleness`] of the state that is applied now.
+    pub(crate) fn own_staleness(&self) -> Option<Duration> {
+        let applied = self.replicated().applied_index();
+        self.staleness(applied)
+    }
+
+    /// Sets the leader that a directory node has named. `None` makes this node rely on its own Raft messages.
+    pub(crate) fn set_relayed_leader(&self, relayed: Option<RelayedLeader>) {
+        self.relayed_leader.send_if_modified(|known| {
+            let leader = |relayed: Option<RelayedLeader>| relayed.map(|relayed| relayed.leader);
+            leader(std::mem::replace(known, relayed)) != leader(relayed)
+        });
+    }
+
+    /// Records the time of the group that a directory node has sent.
+    pub(crate) fn observe_time(&self, time_ms: u64) {
+        self.time.observe(time_ms, Instant::now());
+    }
+
     fn lock_tracker(&self) -> MutexGuard<'_, StalenessTracker> {
         self.staleness.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -376,6 +406,10 @@ impl Group {
     /// The leader that this node knows. `None` after the group has stopped here, because its metrics then keep their
     /// last values.
     pub(crate) fn leader(&self) -> Option<NodeId> {
+        if let Some(relayed) = *self.relayed_leader.borrow() {
+            let is_recent = |at: Instant| at.elapsed() < Duration::from_millis(QUORUM_LOST_MS);
+            return relayed.leader.filter(|_| relayed.confirmed_at.is_some_and(is_recent));
+        }
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
         metrics.current_leader.filter(|_| metrics.running_state.is_ok()).map(NodeId)
@@ -384,18 +418,25 @@ impl Group {
     /// Whether a leader, or a quorum if this node leads, has confirmed the state recently. After a restart a leader is
     /// known from the stored vote although it may be gone.
     pub(crate) fn has_leader(&self) -> bool {
-        let applied = self.replicated().applied_index();
-        let staleness = self.staleness(applied);
+        let relayed = *self.relayed_leader.borrow();
+        let staleness = match relayed {
+            Some(relayed) => relayed.confirmed_at.map(|at| at.elapsed()),
+            None => self.own_staleness(),
+        };
         self.leader().is_some() && staleness.is_some_and(|age| age < Duration::from_millis(QUORUM_LOST_MS))
     }
 
-    /// Resolves once this node knows that `leader` no longer leads, whether another node leads or none.
-    pub(crate) async fn leader_changed(&self, leader: NodeId) {
-        let mut receiver = self.raft().metrics();
-        // If the group stops, this future never resolves. Callers detect that separately.
-        while receiver.borrow_watched().current_leader == Some(leader.0) {
-            if receiver.changed().await.is_err() {
-                return std::future::pending().await;
+    /// Resolves once the leader that this node knows is no longer `leader`.
+    pub(crate) async fn leader_changed(&self, leader: Option<NodeId>) {
+        let (mut metrics, mut relayed) = (self.raft().metrics(), self.relayed_leader.subscribe());
+        while self.leader() == leader {
+            tokio::select! {
+                _ = relayed.changed() => {}
+                changed = metrics.changed() => if changed.is_err() {
+                    // The group has stopped, and may be restarted with other metrics.
+                    tokio::time::sleep(Duration::from_millis(RAFT_ELECTION_MS_MAX)).await;
+                    metrics = self.raft().metrics();
+                },
             }
         }
     }
@@ -415,9 +456,11 @@ impl Group {
         metrics.membership_config.membership().get_node(&node.0).map(|node| node.addr.clone())
     }
 
-    /// Makes this node the first and only voter. Has no effect if the group has members.
-    pub(crate) async fn initialize(&self, node: NodeId, address: &str) -> Result<(), GroupError> {
-        let members = BTreeMap::from([(node.0, BasicNode::new(address))]);
+    /// Makes these nodes, with their addresses, the first voters. Has no effect if the group has members. Several nodes
+    /// may call this method, all with the same voters.
+    pub(crate) async fn initialize(&self, voters: &[(NodeId, &str)]) -> Result<(), GroupError> {
+        let members: BTreeMap<_, _> =
+            voters.iter().map(|(node, address)| (node.0, BasicNode::new(address))).collect();
         match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(self.raft_error(&error)),
@@ -530,13 +573,21 @@ impl Group {
         matched.is_some_and(|matched| matched.index + VOTER_LAG_ENTRIES_MAX >= last)
     }
 
+    /// Memory of this node's copy of a directory group.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        match &self.replicated().state {
+            State::Directory(directory) => directory.memory_bytes(),
+            State::Control(_) => 0,
+        }
+    }
+
     /// The status of the group, for operators.
     pub(crate) fn status(&self) -> v1::GroupStatus {
         let metrics = self.metrics();
         let replicated = self.replicated();
-        let blocks = match &replicated.state {
-            State::Directory(directory) => directory.block_count() as u64,
-            State::Control(_) => 0,
+        let (blocks, memory_bytes) = match &replicated.state {
+            State::Directory(directory) => (directory.block_count() as u64, directory.memory_bytes()),
+            State::Control(_) => (0, 0),
         };
         v1::GroupStatus {
             group_id: self.id.0,
@@ -547,6 +598,8 @@ impl Group {
             voters: metrics.membership_config.voter_ids().collect(),
             learners: metrics.membership_config.membership().learner_ids().collect(),
             blocks,
+            memory_bytes,
+            is_full: false,
             stopped: self.stopped().map_or_else(String::new, |reason| reason.to_string()),
         }
     }
@@ -620,7 +673,7 @@ async fn run_raft(
 fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
     let config = Config {
         cluster_name: format!("group-{id}"),
-        heartbeat_interval: RAFT_HEARTBEAT_MS,
+        heartbeat_interval: tuning.raft_heartbeat_ms,
         election_timeout_min: tuning.election_ms.start,
         election_timeout_max: tuning.election_ms.end,
         install_snapshot_timeout: SNAPSHOT_SEND_MS,

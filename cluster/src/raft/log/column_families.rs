@@ -3,12 +3,15 @@
 use std::borrow::Cow;
 use std::io;
 
-use hearth_proto::ClusterEpoch;
+use hearth_proto::{ClusterEpoch, GroupId};
 use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 
-use super::database::{Database, EPOCH_KEY, LogBackend, io_error};
+use super::database::{Database, EPOCH_KEY, LogBackend, group_key, io_error};
 #[cfg(feature = "sim")]
 use crate::environment::LogChange;
+
+/// Key of the relayed control state among the votes. No group has these four bytes as its id.
+const RELAYED_CONTROL_KEY: &[u8] = b"\xff\xff\xff\xffR";
 
 /// Changes of the log and the votes that are written atomically.
 pub(in crate::raft) struct LogBatch<'a> {
@@ -39,9 +42,10 @@ impl LogBatch<'_> {
         }
     }
 
-    /// Begins an epoch. Only while the node does not run.
+    /// Begins an epoch, and drops the relayed control state of the previous one. Only while the node does not run.
     pub(in crate::raft) fn put_epoch(&mut self, epoch: ClusterEpoch) {
         self.rocks.put(EPOCH_KEY, epoch.0);
+        self.put_vote(RELAYED_CONTROL_KEY, Vec::new());
     }
 
     /// Deletes entries from `from` up to `to`, exclusive.
@@ -55,6 +59,33 @@ impl LogBatch<'_> {
 }
 
 impl Database {
+    /// The control state that this node saved last as a storage node.
+    pub(crate) fn relayed_control(&self) -> io::Result<Option<Vec<u8>>> {
+        Ok(self.vote_value(RELAYED_CONTROL_KEY)?.filter(|state| !state.is_empty()))
+    }
+
+    /// Saves the relayed control state. A crash may restore the previous one.
+    pub(crate) fn save_relayed_control(&self, state: Vec<u8>) -> io::Result<()> {
+        let mut batch = self.log_batch();
+        batch.put_vote(RELAYED_CONTROL_KEY, state);
+        self.write_unsynced(batch)
+    }
+
+    /// Deletes the logs and snapshots of the directory groups with lower ids than `first`. None of them may run.
+    pub(crate) fn delete_groups_before(&self, first: GroupId) -> io::Result<()> {
+        let mut batch = self.log_batch();
+        batch.delete_log(&group_key(GroupId::DIRECTORY), &group_key(first));
+        self.write_unsynced(batch)?;
+        for entry in std::fs::read_dir(self.snapshot_dir())? {
+            let entry = entry?;
+            let group = entry.file_name().to_str().and_then(|name| name.split_once('-')?.0.parse().ok());
+            if group.is_some_and(|group| (GroupId::DIRECTORY.0..first.0).contains(&group)) {
+                std::fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
     pub(in crate::raft) fn log_batch(&self) -> LogBatch<'_> {
         self.log_batch_with_capacity(0)
     }

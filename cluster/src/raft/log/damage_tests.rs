@@ -15,7 +15,7 @@ use super::log_store::LogStore;
 use crate::raft::group::Group;
 use crate::raft::types::{Entry, TypeConfig, Vote};
 
-const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]), directory_groups: 1 };
+const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]) };
 const GROUP: GroupId = GroupId::DIRECTORY;
 
 /// What a group acknowledged: its vote and its entries.

@@ -14,14 +14,14 @@ use super::wal_check::{self, WalCheckError};
 use crate::config::FolderPath;
 
 /// The on-disk format that this build writes and reads.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const MAGIC: &[u8; 8] = b"HEARTHRL";
 const IDENTITY_KEY: &[u8] = b"identity";
 /// Key of the cluster's epoch. It exists only after this node has recovered the cluster.
 pub(super) const EPOCH_KEY: &[u8] = b"epoch";
 /// Key of the id of the data key that encrypts the log and the votes. It exists only in an encrypted folder.
 const DATA_KEY_KEY: &[u8] = b"data_key";
-const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4 + 4;
+const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4;
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
@@ -34,9 +34,6 @@ const LOG_BUFFER_BYTES: usize = 32 << 20;
 pub(crate) struct Identity {
     pub(crate) node: NodeId,
     pub(crate) cluster: ClusterId,
-    /// Number of groups that share the directory. Blocks were reported to these groups and would not be found in
-    /// others.
-    pub(crate) directory_groups: u32,
 }
 
 /// Why a folder cannot be opened.
@@ -50,8 +47,6 @@ pub(crate) enum OpenError {
     OtherNode { found: Identity, expected: Identity },
     #[error("the metadata folder belongs to cluster {}, not to {}", found.cluster, expected.cluster)]
     OtherCluster { found: Identity, expected: Identity },
-    #[error("the directory has {} groups, not {}", found.directory_groups, expected.directory_groups)]
-    OtherDirectoryGroups { found: Identity, expected: Identity },
     #[error("the metadata folder does not belong to the data key of this node")]
     OtherDataKey,
     #[error("the metadata folder cannot be opened")]
@@ -150,9 +145,6 @@ impl Database {
         if found.node != expected.node {
             return Err(OpenError::OtherNode { found, expected });
         }
-        if found.directory_groups != expected.directory_groups {
-            return Err(OpenError::OtherDirectoryGroups { found, expected });
-        }
         let found = self.db().get(DATA_KEY_KEY).map_err(open_error)?;
         if found.as_deref() != data_key.as_ref().map(|id| id.as_str().as_bytes()) {
             return Err(OpenError::OtherDataKey);
@@ -234,7 +226,6 @@ fn encode(identity: Identity) -> Vec<u8> {
     out.extend_from_slice(&FORMAT.to_le_bytes());
     out.extend_from_slice(&identity.node.0.to_le_bytes());
     out.extend_from_slice(&identity.cluster.0);
-    out.extend_from_slice(&identity.directory_groups.to_le_bytes());
     let crc = crc32fast::hash(&out);
     out.extend_from_slice(&crc.to_le_bytes());
     out
@@ -249,15 +240,16 @@ fn decode(bytes: &[u8]) -> Result<Identity, OpenError> {
     if found > FORMAT {
         return Err(OpenError::NewerFormat { found, supported: FORMAT });
     }
+    if found < FORMAT {
+        return Err(OpenError::Damaged(format!("it has format {found}, which this build no longer reads")));
+    }
     let (node, rest) = rest.split_first_chunk::<8>().ok_or_else(damaged)?;
-    let (cluster, rest) = rest.split_first_chunk::<16>().ok_or_else(damaged)?;
-    let (groups, crc) = rest.split_first_chunk::<4>().ok_or_else(damaged)?;
+    let (cluster, crc) = rest.split_first_chunk::<16>().ok_or_else(damaged)?;
     let crc: [u8; 4] = crc.try_into().map_err(|_| damaged())?;
     if crc32fast::hash(&bytes[..IDENTITY_BYTES - 4]) != u32::from_le_bytes(crc) {
         return Err(damaged());
     }
-    let directory_groups = u32::from_le_bytes(*groups);
-    Ok(Identity { node: NodeId(u64::from_le_bytes(*node)), cluster: ClusterId(*cluster), directory_groups })
+    Ok(Identity { node: NodeId(u64::from_le_bytes(*node)), cluster: ClusterId(*cluster) })
 }
 
 /// Converts an error of the database. Damage becomes `InvalidData`.
@@ -280,7 +272,7 @@ mod tests {
     use super::*;
 
     fn identity(node: u64, cluster: u8) -> Identity {
-        Identity { node: NodeId(node), cluster: ClusterId([cluster; 16]), directory_groups: 1 }
+        Identity { node: NodeId(node), cluster: ClusterId([cluster; 16]) }
     }
 
     #[test]
@@ -291,9 +283,6 @@ mod tests {
         let error = Database::open(dir.path(), identity(2, 1)).unwrap_err();
         assert!(matches!(&error, OpenError::OtherNode { .. }), "{error}");
         assert!(error.to_string().contains("node 1, not to node 2"), "{error}");
-        let split = Identity { directory_groups: 2, ..identity(1, 1) };
-        let error = Database::open(dir.path(), split).unwrap_err();
-        assert!(matches!(&error, OpenError::OtherDirectoryGroups { .. }), "{error}");
         let error = Database::open(dir.path(), identity(1, 2)).unwrap_err();
         let [found, expected] = [1, 2].map(|cluster| ClusterId([cluster; 16]).to_string());
         assert!(error.to_string().contains(&found) && error.to_string().contains(&expected), "{error}");
@@ -347,13 +336,13 @@ mod tests {
             result
         };
         let mut newer = bytes.clone();
-        newer[8] = 2;
+        newer[8] = 3;
         let error = open_with(&newer).unwrap_err();
-        assert!(matches!(error, OpenError::NewerFormat { found: 2, supported: 1 }), "{error}");
-        assert!(error.to_string().contains("format 2") && error.to_string().contains("up to 1"), "{error}");
+        assert!(matches!(error, OpenError::NewerFormat { found: 3, supported: 2 }), "{error}");
+        assert!(error.to_string().contains("format 3") && error.to_string().contains("up to 2"), "{error}");
         for at in [0, 8, 12, 20, IDENTITY_BYTES - 1] {
             let mut bad = bytes.clone();
-            bad[at] ^= 1;
+            bad[at] ^= 2;
             let error = open_with(&bad).unwrap_err();
             assert!(matches!(error, OpenError::Damaged(_)), "byte {at}: {error}");
         }

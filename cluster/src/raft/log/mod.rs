@@ -12,7 +12,7 @@ pub(crate) use database::{Database, Identity, OpenError};
 pub(super) use log_store::LogStore;
 #[cfg(feature = "sim")]
 pub(crate) use log_store::{log_entries, stored_vote};
-pub(super) use wal_sync::WalSync;
+pub(crate) use wal_sync::WalSync;
 
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 

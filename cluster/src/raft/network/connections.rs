@@ -1,10 +1,11 @@
 //! Connections to other members: one multiplexed HTTP/2 connection to each, at the address in the control state.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_TEXT_BYTES_MAX, NODES_MAX, RAFT_ELECTION_MS_MAX};
+use hearth_proto::v1::announce_client::AnnounceClient;
 use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::raft_client::RaftClient;
 use hearth_proto::{ClusterEpoch, NodeId, v1};
@@ -14,7 +15,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES};
 use crate::planted_bugs::PlantedBug;
-use crate::raft::replicated_state::{ReplicatedState, read_state};
+use crate::raft::state_machine::ControlCopies;
 use crate::state::State;
 
 /// Idle time after which a keep-alive is sent to a peer.
@@ -46,8 +47,10 @@ struct Inner {
     folder: v1::DataFolder,
     /// Whether a leader has registered this process, and so confirmed that its folder is current.
     is_registered: AtomicBool,
-    control: Arc<RwLock<ReplicatedState>>,
+    control: Arc<ControlCopies>,
     tls: Option<Tls>,
+    /// How long a peer may take to answer a keep-alive. It grows with the election timeout.
+    answer_timeout: Duration,
     introduced: Mutex<FxHashMap<NodeId, IntroducedAddress>>,
     channels: Mutex<FxHashMap<NodeId, (String, Channel)>>,
     /// Nodes whose last call failed, with the times of the first and the last failure since their last answer.
@@ -83,8 +86,9 @@ impl Peers {
     pub(crate) fn new(
         epoch: ClusterEpoch,
         folder: v1::DataFolder,
-        control: Arc<RwLock<ReplicatedState>>,
+        control: Arc<ControlCopies>,
         tls: Option<Tls>,
+        election_timeout: Duration,
     ) -> Self {
         Self(Arc::new(Inner {
             epoch,
@@ -92,6 +96,7 @@ impl Peers {
             is_registered: AtomicBool::new(false),
             control,
             tls,
+            answer_timeout: election_timeout * 3,
             introduced: Mutex::default(),
             channels: Mutex::default(),
             failed_calls: Mutex::default(),
@@ -120,7 +125,7 @@ impl Peers {
     /// Whether the folder of another node is older than its last registration.
     pub(in crate::raft) fn is_old_folder(&self, node: NodeId, folder: Option<&v1::DataFolder>) -> bool {
         let Some(folder) = folder else { return false };
-        let control = read_state(&self.0.control);
+        let control = self.0.control.read();
         let State::Control(control) = &control.state else { return false };
         control.has_old_folder(node, &folder.boot_id, folder.start_count)
     }
@@ -134,7 +139,7 @@ impl Peers {
     /// The address that a node had at its last known start, and the number of that start.
     fn newest_address(&self, node: NodeId, with_relayed: bool) -> Option<(String, u64)> {
         let registered = {
-            let control = read_state(&self.0.control);
+            let control = self.0.control.read();
             let State::Control(control) = &control.state else { return None };
             control.node(node).map(|node| (node.control_address.clone(), node.start_count))
         };
@@ -178,7 +183,7 @@ impl Peers {
     }
 
     /// Records whether a node answered a call, so that errors can name unreachable voters.
-    pub(super) fn record_call(&self, node: NodeId, answered: bool) {
+    pub(crate) fn record_call(&self, node: NodeId, answered: bool) {
         let now = Instant::now();
         let mut failed_calls = self.0.failed_calls.lock().unwrap_or_else(PoisonError::into_inner);
         if answered {
@@ -207,7 +212,7 @@ impl Peers {
         if last.elapsed() >= (last.duration_since(first) / 2).min(UNREGISTERED_PAUSE_MAX) {
             return false;
         }
-        let control = read_state(&self.0.control);
+        let control = self.0.control.read();
         let State::Control(control) = &control.state else { return false };
         control.node(node).is_some_and(|node| node.incarnation == 0)
     }
@@ -233,7 +238,23 @@ impl Peers {
         fallback: &str,
     ) -> Result<ClusterClient<Channel>, AddressError> {
         let client = ClusterClient::new(self.channel(node, fallback)?);
-        Ok(client.max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+        Ok(client
+            .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+            .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+    }
+
+    pub(crate) fn announce_client(&self, node: NodeId) -> Result<AnnounceClient<Channel>, AddressError> {
+        self.channel(node, "").map(AnnounceClient::new)
+    }
+
+    /// The nodes whose addresses this node knows from introductions.
+    pub(crate) fn introduced_nodes(&self) -> Vec<NodeId> {
+        self.0.introduced.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+    }
+
+    /// Closes the connections to all nodes except these, once their calls have ended.
+    pub(crate) fn retain_connections(&self, is_kept: impl Fn(NodeId) -> bool) {
+        self.0.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| is_kept(*node));
     }
 
     fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
@@ -244,7 +265,9 @@ impl Peers {
         {
             return Ok(channel.clone());
         }
-        let channel = connect_lazy(&endpoint(&address)?, self.0.tls.as_ref());
+        let timeout = self.0.answer_timeout;
+        let endpoint = endpoint(&address)?.connect_timeout(timeout / 2).keep_alive_timeout(timeout);
+        let channel = connect_lazy(&endpoint, self.0.tls.as_ref());
         if channels.len() >= NODES_MAX {
             channels.clear();
         }

@@ -20,14 +20,14 @@ use crate::raft::types::{
 };
 
 /// Creates messages for one group of one node. Each is described, and differs from a correct one in one property.
-pub(crate) struct Forger<'a> {
+pub(crate) struct Forger {
     pub(crate) epoch: ClusterEpoch,
-    pub(crate) group: &'a Group,
+    pub(crate) group: std::sync::Arc<Group>,
     pub(crate) target: NodeId,
     pub(crate) sender: NodeId,
 }
 
-impl Forger<'_> {
+impl Forger {
     /// The correct request of a candidate with an empty log.
     pub(crate) fn candidacy(&self) -> v1::RaftRequest {
         self.request(&VoteRequest::<TypeConfig>::new(Vote::new(1_000, self.sender.0), None))

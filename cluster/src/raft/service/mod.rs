@@ -15,6 +15,7 @@ use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -34,7 +35,7 @@ pub(crate) struct RaftService {
     node: NodeId,
     peers: Peers,
     /// All groups of this node, beginning with the control group.
-    groups: Arc<[Arc<Group>]>,
+    groups: watch::Receiver<Vec<Arc<Group>>>,
     stopping: CancellationToken,
 }
 
@@ -44,14 +45,14 @@ impl RaftService {
     pub(crate) fn new(
         peers: Peers,
         node: NodeId,
-        groups: Arc<[Arc<Group>]>,
+        groups: watch::Receiver<Vec<Arc<Group>>>,
         stopping: CancellationToken,
     ) -> Self {
         Self { epoch: peers.epoch(), node, peers, groups, stopping }
     }
 
     /// Checks that a message is for this node and its cluster before the payload is decoded.
-    fn group(&self, epoch: &[u8], group_id: u32, target: u64, version: u32) -> Result<&Arc<Group>, Status> {
+    fn group(&self, epoch: &[u8], group_id: u32, target: u64, version: u32) -> Result<Arc<Group>, Status> {
         check_epoch(self.epoch, epoch)?;
         if version != PAYLOAD_VERSION {
             let detail = format!("the payload has version {version}, this build knows {PAYLOAD_VERSION}");
@@ -61,7 +62,7 @@ impl RaftService {
             let node = self.node;
             return Err(Status::failed_precondition(format!("this is node {node}, not node {target}")));
         }
-        let group = self.groups.iter().find(|group| group.id() == GroupId(group_id));
+        let group = self.groups.borrow().iter().find(|group| group.id() == GroupId(group_id)).cloned();
         group.ok_or_else(|| Status::not_found(format!("this node has no group {group_id}")))
     }
 
@@ -93,12 +94,12 @@ impl RaftService {
         Ok(response)
     }
 
-    fn decode_request<T: PeerMessage>(&self, request: &v1::RaftRequest) -> Result<(&Arc<Group>, T), Status> {
+    fn decode_request<T: PeerMessage>(&self, request: &v1::RaftRequest) -> Result<(Arc<Group>, T), Status> {
         let group = self.group(&request.epoch, request.group_id, request.target, request.payload_version)?;
         let message: T =
             decode_shared(&request.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
-        self.check_not_removed(group, message.sender())?;
-        let local = self.local_knowledge(group);
+        self.check_not_removed(&group, message.sender())?;
+        let local = self.local_knowledge(&group);
         // The leader's time is recorded before the plausibility check, because the check refuses the leader's entries
         // until this node has adopted that time.
         if let Some(leader) = message.append_vote().filter(|vote| local.may_lead(vote)) {
@@ -114,8 +115,8 @@ impl RaftService {
     /// Refuses messages from a removed node that has left the group. While the node is still a member, the group may
     /// need its vote, even to remove it.
     fn check_not_removed(&self, group: &Group, sender: NodeId) -> Result<(), Status> {
-        let control = self.groups.first().map(|control| control.replicated());
-        let removed = control.is_some_and(|replicated| match &replicated.state {
+        let control = self.groups.borrow().first().cloned();
+        let removed = control.is_some_and(|control| match &control.replicated().state {
             State::Control(control) => control.is_removed(sender),
             State::Directory(_) => false,
         });
@@ -200,7 +201,7 @@ impl Raft for RaftService {
         let report = CommitReport::new(&message, request.get_ref());
         let answer = group.raft().append_entries(message).await.map_err(stopped)?;
         group.record_append(&answer, report);
-        self.respond_to_append(group, &answer)
+        self.respond_to_append(&group, &answer)
     }
 
     type StreamEntriesStream = Pin<Box<dyn Stream<Item = Result<v1::RaftResponse, Status>> + Send>>;
@@ -217,7 +218,6 @@ impl Raft for RaftService {
             let first =
                 requests.try_next().await?.ok_or_else(|| Status::invalid_argument("an empty stream"))?;
             let (group, message) = service.decode_request::<AppendEntriesRequest<TypeConfig>>(&first)?;
-            let group = group.clone();
             let raft = group.raft().clone();
             // Commit indexes of the appends without an answer. Each append is answered, in the order of the appends.
             let reports = Arc::new(Mutex::new(VecDeque::from([CommitReport::new(&message, &first)])));
@@ -255,8 +255,8 @@ impl Raft for RaftService {
         request: Request<v1::RaftRequest>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
-        check_may_vote(group)?;
-        self.respond_to_candidate(group, &group.raft().vote(message).await.map_err(stopped)?)
+        check_may_vote(&group)?;
+        self.respond_to_candidate(&group, &group.raft().vote(message).await.map_err(stopped)?)
     }
 
     async fn request_pre_vote(
@@ -264,8 +264,8 @@ impl Raft for RaftService {
         request: Request<v1::RaftRequest>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request(request.get_ref())?;
-        check_may_vote(group)?;
-        self.respond_to_candidate(group, &group.raft().pre_vote(message).await.map_err(stopped)?)
+        check_may_vote(&group)?;
+        self.respond_to_candidate(&group, &group.raft().pre_vote(message).await.map_err(stopped)?)
     }
 
     async fn transfer_leader(
@@ -284,7 +284,7 @@ impl Raft for RaftService {
         let header = chunks.message().await?.and_then(|first| first.header);
         let header =
             header.ok_or_else(|| Status::invalid_argument("a snapshot must begin with its header"))?;
-        let group = self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
+        let group = &self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let (vote, meta): (Vote, SnapshotMeta) =
             decode(&header.payload).map_err(|_| Status::invalid_argument("an unreadable payload"))?;
         self.local_knowledge(group).check_snapshot(&vote, &meta).map_err(implausible)?;
@@ -322,7 +322,7 @@ impl Raft for RaftService {
         request: Request<v1::SnapshotHeader>,
     ) -> Result<Response<v1::ReadSnapshotOffsetResponse>, Status> {
         let header = request.into_inner();
-        let group = self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
+        let group = &self.group(&header.epoch, header.group_id, header.target, header.payload_version)?;
         let receiver = group.snapshot_receiver().try_lock();
         let receiver =
             receiver.map_err(|_| Status::resource_exhausted("another snapshot is being received"))?;

@@ -45,7 +45,7 @@ pub(in crate::raft) const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 const _: () = assert!(SNAPSHOT_CHUNK_BYTES < GRPC_MESSAGE_BYTES_MAX);
 
 const MAGIC: &[u8; 8] = b"HEARTHRS";
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
 const END_MARKER: u32 = u32::MAX;
 /// Largest key, value or metadata. A greater length is damage.
 const FIELD_BYTES_MAX: u32 = 16 << 20;
@@ -213,7 +213,7 @@ impl SnapshotWriter {
             self.out.get_ref().file().sync()?;
             self.unsynced = 0;
         }
-        std::thread::sleep(self.rate.consume(key.len() + value.len(), Instant::now()));
+        crate::environment::blocking_sleep(self.rate.consume(key.len() + value.len(), Instant::now()));
         Ok(())
     }
 

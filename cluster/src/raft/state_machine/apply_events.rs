@@ -1,14 +1,15 @@
 //! Events from the entries that are applied on this node.
 //!
-//! The events have two receivers: calls that wait until a claim ends, and the store, which has to know the pins and
-//! retentions of its blocks.
+//! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins and
+//! retentions of its blocks; and the storage nodes that follow the control group.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use hearth_proto::BlockId;
-use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
+use tokio::sync::{Notify, watch};
 
+use super::relay::AppliedEntries;
 use crate::config::CLAIM_WAITERS_MAX;
 use crate::state::{ApplyEffects, BlockMap, NamespaceCounts};
 
@@ -21,6 +22,10 @@ const RETENTION_CHANGES_MAX: usize = 65_536;
 pub(crate) struct ApplyEvents {
     pub(crate) claim_waiters: ClaimWaiters,
     pub(crate) retention_queue: RetentionQueue,
+    /// Empty in a directory group.
+    pub(crate) applied_entries: AppliedEntries,
+    /// Signals every change of the state.
+    pub(crate) changed: watch::Sender<()>,
 }
 
 impl ApplyEvents {
@@ -30,12 +35,14 @@ impl ApplyEvents {
             self.claim_waiters.wake(&effects.ended_claims);
         }
         self.retention_queue.push(effects.retention_changes);
+        self.changed.send_replace(());
     }
 
     /// Notifies all receivers that the whole state was replaced.
     pub(crate) fn state_replaced(&self) {
         self.claim_waiters.wake_all();
         self.retention_queue.push_all();
+        self.changed.send_replace(());
     }
 }
 

@@ -3,6 +3,7 @@
 //! Applied state is not written to disk separately. After a restart it is the last snapshot plus the log after it.
 
 mod apply_events;
+mod relay;
 mod state_check;
 
 use std::io;
@@ -19,14 +20,17 @@ use prost::Message;
 use tokio::task::JoinHandle;
 use v1::command::Body;
 
-pub(crate) use self::apply_events::{ApplyEvents, RetentionChanges};
+pub(crate) use self::apply_events::{ApplyEvents, RetentionChanges, RetentionQueue};
+pub(crate) use self::relay::ControlCopies;
 pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
 use super::replicated_state::{ReplicatedState, read_state, write_state};
 use super::snapshot::{
     SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredFile,
 };
-use super::types::{Entry, LogId, Proposal, RaftNode, Reply, SnapshotMeta, StoredMembership, TypeConfig};
+use super::types::{
+    Entry, LogId, Proposal, RaftNode, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode,
+};
 #[cfg(feature = "sim")]
 use crate::environment::sim_hooks;
 use crate::environment::spawn_blocking;
@@ -160,11 +164,17 @@ impl StateMachine {
         self.unsnapshotted_bytes.fetch_add(ENTRY_BYTES, Ordering::Relaxed);
         let log_id = entry.log_id();
         let command = match &entry.payload {
-            EntryPayload::Normal(proposal) => Some(self.read_command(proposal)?),
+            EntryPayload::Normal(proposal) => {
+                self.unsnapshotted_bytes.fetch_add(proposal.command.0.len() as u64, Ordering::Relaxed);
+                Some(decode_command(self.group, proposal)?)
+            }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
         let mut replicated = write_state(&self.replicated);
         self.check_follows(replicated.applied, log_id)?;
+        if self.group == GroupId::CONTROL {
+            self.apply_events.applied_entries.push(log_id.index, encode(&entry)?.into());
+        }
         if let EntryPayload::Membership(membership) = entry.payload {
             replicated.membership = StoredMembership::new(Some(log_id), membership);
         }
@@ -195,27 +205,24 @@ impl StateMachine {
             format!("the log of group {group} has a gap: entry {} follows entry {applied}", next.index);
         Err(invalid_data(detail))
     }
+}
 
-    fn read_command(&self, proposal: &Proposal) -> io::Result<v1::Command> {
-        let bytes = &proposal.command.0;
-        self.unsnapshotted_bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        let command = v1::Command::decode(bytes.clone()).map_err(invalid_data)?;
-        // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).
-        if command.version > command::VERSION {
-            let detail = format!(
-                "the log of group {} contains a command of version {}, this build knows {}",
-                self.group,
-                command.version,
-                command::VERSION
-            );
-            return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
-        }
-        let stamp_ms = match PlantedBug::LocalClockUsed.is_on() {
-            true => crate::environment::now_ms(),
-            false => proposal.stamp_ms,
-        };
-        Ok(v1::Command { stamp_ms, ..command })
+/// Decodes the command of an entry, and gives it the entry's stamp.
+fn decode_command(group: GroupId, proposal: &Proposal) -> io::Result<v1::Command> {
+    let command = v1::Command::decode(proposal.command.0.clone()).map_err(invalid_data)?;
+    // Skipping a command that newer builds apply would make this replica differ from the others (INV-WIRE).
+    if command.version > command::VERSION {
+        let (found, known) = (command.version, command::VERSION);
+        let detail = format!(
+            "the log of group {group} contains a command of version {found}, this build knows {known}"
+        );
+        return Err(io::Error::new(io::ErrorKind::Unsupported, detail));
     }
+    let stamp_ms = match PlantedBug::LocalClockUsed.is_on() {
+        true => crate::environment::now_ms(),
+        false => proposal.stamp_ms,
+    };
+    Ok(v1::Command { stamp_ms, ..command })
 }
 
 impl RaftStateMachine<TypeConfig> for StateMachine {
@@ -384,12 +391,7 @@ impl Drop for SnapshotJob {
 fn load_last(group: GroupId, snapshots: &SnapshotFolder) -> io::Result<ReplicatedState> {
     match snapshots.current() {
         Some((meta, file)) => load(group, &meta, &file),
-        None => Ok(ReplicatedState {
-            state: State::new(group),
-            applied: None,
-            membership: StoredMembership::default(),
-            required_version: 0,
-        }),
+        None => Ok(ReplicatedState::new(group)),
     }
 }
 

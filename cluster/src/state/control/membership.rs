@@ -24,6 +24,14 @@ impl Control {
     /// Drains a node, or ends that. A drained node stays drained while it is down and when it registers again.
     pub(super) fn drain(&mut self, stamp_ms: u64, drain: &v1::DrainNode) -> v1::Outcome {
         let id = NodeId(drain.node_id);
+        let members = || self.nodes.values().filter(|node| node.state() != NodeState::Removed);
+        let suitable = members().filter(|node| !node.storage_only && !node.draining).map(|node| node.node_id);
+        if !drain.undo && suitable.eq([id.0]) && members().any(|node| node.storage_only) {
+            let detail = format!(
+                "node {id} is the last one that can hold the directory; add a node without --storage-only first"
+            );
+            return refused(RefusalReason::LastVoter, detail);
+        }
         let node = match self.find_member_mut(id) {
             Ok(node) => node,
             Err(refused) => return refused,
@@ -47,13 +55,15 @@ impl Control {
         }
         // The remaining nodes must be able to elect a leader, so not even `force` removes the last possible voter.
         let others =
-            self.nodes.values().any(|node| node.node_id != id.0 && is_serving(node) && !node.never_votes);
+            self.nodes.values().any(|node| node.node_id != id.0 && is_serving(node) && !node.storage_only);
         let node = match self.find_member_mut(id) {
             Ok(node) => node,
             Err(refused) => return refused,
         };
         if !others {
-            let detail = format!("node {id} is the last one that is up and may vote; add another node first");
+            let detail = format!(
+                "node {id} is the last one that is up and may vote; add another node first, without --storage-only"
+            );
             return refused(RefusalReason::LastVoter, detail);
         }
         // A node that never registered has no blocks.
@@ -115,6 +125,10 @@ impl Control {
                 node.changed_at_ms = stamp_ms;
                 self.serving.remove(id);
             }
+        }
+        // The current groups may be sealed already, so an unfinished change starts again with this node as its voter.
+        if let Some((next, _)) = self.next_groups() {
+            self.begin_groups(next.groups.count(), vec![survivor.0]);
         }
         if let Some(cluster) = &mut self.cluster {
             cluster.former_epochs.clone_from(&recover.former_epochs);
@@ -268,13 +282,14 @@ mod tests {
     #[test]
     fn the_last_possible_voter_is_not_removed() {
         let mut state = two_nodes();
-        let observer = v1::RegisterNode {
+        let storage_node = v1::RegisterNode {
             node_id: 2,
             boot_id: vec![5; 16].into(),
-            never_votes: true,
+            storage_only: true,
             ..Default::default()
         };
-        apply(&mut state, 8, Body::RegisterNode(observer));
+        apply(&mut state, 8, Body::RegisterNode(storage_node));
+        assert_eq!(refusal(&drain(&mut state, 1, false)), RefusalReason::LastVoter);
         assert_eq!(refusal(&remove(&mut state, 1, true)), RefusalReason::LastVoter);
         register(&mut state, 2, 6);
         down(&mut state, 2, 3);

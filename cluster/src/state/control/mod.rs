@@ -1,5 +1,6 @@
 //! State of the control group: the cluster's identity, its nodes, engines, namespaces and pins.
 
+mod directory_size;
 mod engines;
 mod membership;
 pub(super) mod namespaces;
@@ -17,6 +18,7 @@ use rustc_hash::FxHashMap;
 use v1::command::Body;
 use v1::{NodeState, RefusalReason};
 
+pub(crate) use self::directory_size::GroupRange;
 use self::engines::Engines;
 use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
@@ -45,11 +47,6 @@ impl Control {
         self.cluster.as_ref().and_then(|cluster| ClusterId::try_from(&cluster.cluster_id[..]).ok())
     }
 
-    /// The groups that share the directory, once the cluster is bootstrapped.
-    pub(crate) fn directory_groups(&self) -> Option<DirectoryGroups> {
-        self.cluster.as_ref().and_then(|cluster| DirectoryGroups::new(cluster.directory_groups).ok())
-    }
-
     /// Whether the cluster had this epoch before it was recovered from the loss of its majority.
     pub(crate) fn had_epoch(&self, epoch: &[u8]) -> bool {
         self.cluster
@@ -65,6 +62,16 @@ impl Control {
     /// Every node that was ever admitted, by id.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &v1::NodeRecord> {
         self.nodes.values()
+    }
+
+    /// Number of nodes that were ever admitted.
+    pub(crate) fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Whether a node may be down. Removed nodes count too, so that the answer needs no search.
+    pub(crate) fn has_down_node(&self) -> bool {
+        self.serving.len() < self.nodes.len()
     }
 
     /// The node with this id.
@@ -87,6 +94,7 @@ impl Control {
             | Body::RemoveNode(_)
             | Body::FinalizeVersion(_)
             | Body::RecoverCluster(_)
+            | Body::ResizeDirectory(_)
                 if self.cluster.is_none() =>
             {
                 refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet")
@@ -113,6 +121,8 @@ impl Control {
             Body::RemoveNode(remove) => self.remove(stamp_ms, remove),
             Body::FinalizeVersion(finalize) => self.finalize(finalize),
             Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),
+            Body::ResizeDirectory(resize) => self.resize(resize),
+            Body::SwitchDirectory(switch) => self.switch_groups(switch),
             _ => outcome::wrong_group(),
         }
     }
@@ -158,20 +168,15 @@ impl Control {
         else {
             return refused(RefusalReason::Malformed, "a cluster id or the first node is missing");
         };
-        let groups = match DirectoryGroups::new(bootstrap.directory_groups) {
-            Ok(groups) => groups,
-            Err(error) => return refused(RefusalReason::Malformed, error.to_string()),
-        };
-        match (self.cluster_id(), self.directory_groups()) {
-            (Some(known), _) if known != cluster_id => {
+        if let Err(error) = DirectoryGroups::new(bootstrap.directory_groups) {
+            return refused(RefusalReason::Malformed, error.to_string());
+        }
+        match self.cluster_id() {
+            Some(known) if known != cluster_id => {
                 return refused(RefusalReason::OtherCluster, format!("this is cluster {known} already"));
             }
-            (_, Some(known)) if known != groups => {
-                let detail = format!("the cluster has {} directory groups already", known.count());
-                return refused(RefusalReason::OtherCluster, detail);
-            }
-            (Some(_), _) => {}
-            (None, _) => {
+            Some(_) => {}
+            None => {
                 if first.node_uuid.len() != ID_BYTES {
                     return refused(RefusalReason::Malformed, "a node uuid must be 16 bytes");
                 }
@@ -223,6 +228,7 @@ impl Control {
             known.control_address = admit.control_address.clone();
             known.data_address = admit.data_address.clone();
             known.zone = admit.zone.clone();
+            known.storage_only = admit.storage_only;
             return outcome::admitted(id);
         }
         let namesake = self.nodes.values().find(|node| node.name == admit.name);
@@ -252,6 +258,7 @@ impl Control {
             control_address: admit.control_address.clone(),
             data_address: admit.data_address.clone(),
             zone: admit.zone.clone(),
+            storage_only: admit.storage_only,
             state: NodeState::Down.into(),
             changed_at_ms: stamp_ms,
             ..Default::default()
@@ -312,7 +319,7 @@ impl Control {
         node.nvme_capacity_bytes = register.nvme_capacity_bytes;
         node.zone = register.zone.clone();
         node.command_version = register.command_version;
-        node.never_votes = register.never_votes;
+        node.storage_only = register.storage_only;
         node.rdma_address = register.rdma_address.clone();
         node.start_count = register.start_count.max(node.start_count);
         let incarnation = node.incarnation;

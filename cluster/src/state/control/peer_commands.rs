@@ -76,9 +76,12 @@ impl Control {
             Some(Body::NodeDown(down)) => {
                 PeerCommand::Down { node: NodeId(down.node_id), incarnation: Incarnation(down.incarnation) }
             }
-            Some(Body::PurgeReplicas(_) | Body::CheckState(_) | Body::AdvanceTime(_)) => {
-                PeerCommand::Implausible("only a leader proposes this command".into())
-            }
+            Some(
+                Body::PurgeReplicas(_)
+                | Body::CheckState(_)
+                | Body::AdvanceTime(_)
+                | Body::SwitchDirectory(_),
+            ) => PeerCommand::Implausible("only a leader proposes this command".into()),
             Some(Body::BlockReport(report)) => self.check_incarnation(report.node_id, report.incarnation),
             Some(Body::ResyncNode(resync)) => self.check_incarnation(resync.node_id, resync.incarnation),
             Some(Body::RegisterNode(register)) => self.check_registration(register),
@@ -89,10 +92,17 @@ impl Control {
                     false => PeerCommand::Implausible("only the first node bootstraps a cluster".into()),
                 }
             }
+            Some(Body::SealGroup(_) | Body::ImportEntries(_)) => match self.next_groups() {
+                Some(_) => PeerCommand::Plausible,
+                None => PeerCommand::Implausible("no change of the directory groups is in progress".into()),
+            },
             // The leader checks these commands in the same way whether it proposes them itself or for another node.
-            Some(Body::AdmitNode(_) | Body::FinalizeVersion(_) | Body::RecoverCluster(_)) => {
-                PeerCommand::Plausible
-            }
+            Some(
+                Body::AdmitNode(_)
+                | Body::FinalizeVersion(_)
+                | Body::RecoverCluster(_)
+                | Body::ResizeDirectory(_),
+            ) => PeerCommand::Plausible,
             // Any node may propose these commands for its clients and operators. The state machine checks their values.
             Some(
                 Body::DrainNode(_)
@@ -123,10 +133,10 @@ impl Control {
             (&known.boot_id, &known.control_address) == (&register.boot_id, &register.control_address)
                 && register.start_count <= known.start_count
         });
-        // An observer without an address is harmless: no node connects to it, and it remains pending. Test tools
-        // register such observers.
+        // A storage node without an address is harmless: no node connects to it, and it remains pending. Test tools
+        // register such nodes.
         let is_without_address = known.is_some_and(|known| known.control_address.is_empty())
-            && register.never_votes
+            && register.storage_only
             && register.control_address.is_empty()
             && register.data_address.is_empty();
         if is_repeated || is_without_address {

@@ -4,16 +4,16 @@
 //! state knows whether an incarnation still serves. Lookups combine both, so that one command in the control group
 //! hides all replicas of a node.
 //!
-//! Fingerprints identify blocks. If two blocks had the same one, a reader might be sent to a node with the other block.
-//! That is only a miss, because nodes compare whole keys.
+//! The namespace and 64 bits of the fingerprint identify a block. If two blocks have the same ones, a reader may be sent
+//! to a node with the other block. That is only a miss, because nodes compare whole keys.
 
 mod block_array;
-mod block_record;
+mod block_run;
 mod block_table;
 mod free_slots;
-mod replica_bits;
 mod replica_node;
 mod resync;
+mod run_page;
 mod slot_index;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,10 +26,9 @@ use v1::RefusalReason;
 use v1::command::Body;
 
 pub(crate) use self::block_array::ShadowCopy;
-use self::block_record::EncodedBlock;
-use self::block_table::{BlockTable, RANGES, TierChange, digest, hash, range_of};
-pub(super) use self::replica_bits::REPLICA_NODES_MAX;
-use self::replica_bits::ReplicaBits;
+use self::block_run::BlockRun;
+pub(super) use self::block_run::REPLICA_NODES_MAX;
+use self::block_table::{BlockTable, PREFETCH_BLOCKS, RANGES, TierChange, hash, stored_fingerprint};
 use self::replica_node::{ReplicaNode, TIER_COUNT, tier_index};
 pub(crate) use self::resync::InventoryDigests;
 use super::deltas::{FingerprintDelta, unpack_runs};
@@ -38,11 +37,6 @@ use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
 use crate::planted_bugs::PlantedBug;
 
-/// Slots of the block array that are allocated together: 256 KiB.
-const CHUNK_SLOTS: usize = 1 << CHUNK_BITS;
-const CHUNK_BITS: u32 = 13;
-/// Deltas whose blocks are prefetched together.
-const PREFETCH_DELTAS: usize = 32;
 /// The id of a free node number. No node has this id.
 const NO_NODE: NodeId = NodeId(0);
 /// Every bit of [`Replica::tiers`].
@@ -154,8 +148,8 @@ impl Directory {
     }
 
     /// Length of the block's payload in bytes, if the block is stored.
-    pub(crate) fn payload_len(&self, id: &BlockId) -> Option<u32> {
-        self.table.payload_len(&Fingerprint::of(id))
+    pub(crate) fn payload_len(&self, fingerprint: &Fingerprint) -> Option<u32> {
+        self.table.run(fingerprint).map(|run| run.payload_len)
     }
 
     /// Every node that has reported, with its current incarnation and its number of replicas, each on one tier.
@@ -179,16 +173,24 @@ impl Directory {
 
     /// Number of blocks with at least one replica.
     pub(crate) fn block_count(&self) -> usize {
-        self.table.len()
+        self.table.blocks.len()
+    }
+
+    /// Estimates the bytes of memory that the blocks and the nodes' records occupy. Memory that removed blocks have left
+    /// for new ones does not count. The value differs between the replicas of a group.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        // A node usually has digests for two tiers.
+        let node_bytes = size_of::<ReplicaNode>() + 2 * RANGES * size_of::<u64>();
+        (self.table.memory_bytes() + self.replica_nodes.numbers.len() * node_bytes) as u64
     }
 
     /// Calls `visit` for every block in one of the 256 ranges, with the payload's length in bytes and the replicas.
-    /// Replicas of an earlier incarnation are skipped.
+    /// Replicas of an earlier incarnation are skipped. The first word of the fingerprint is not stored, and zero.
     pub(crate) fn for_each_in_range(&self, range: u8, mut visit: impl FnMut(&Fingerprint, u32, &[Replica])) {
         let mut replicas = Vec::new();
-        self.table.for_each_in(usize::from(range), |fingerprint, payload_len, stored| {
+        self.table.for_each_in(usize::from(range), |_, hash, run| {
             replicas.clear();
-            replicas.extend(stored.iter().filter_map(|bits| {
+            replicas.extend(run.replicas().iter().filter_map(|bits| {
                 let replica_node = &self.replica_nodes.by_number[usize::from(bits.node_number())];
                 let (node, incarnation, tiers) = (replica_node.node, replica_node.incarnation, bits.tiers());
                 (u16::from(range) < replica_node.synced_ranges).then_some(Replica {
@@ -197,7 +199,7 @@ impl Directory {
                     tiers,
                 })
             }));
-            visit(fingerprint, payload_len, &replicas);
+            visit(&stored_fingerprint(run.namespace, hash), run.payload_len, &replicas);
         });
     }
 
@@ -271,7 +273,7 @@ impl Directory {
         }
         let unknown = incarnation > current || next == 0;
         if !unknown && report.sequence < next && !PlantedBug::DuplicateReportApplied.is_on() {
-            return outcome::report_applied(next);
+            return outcome::report_applied(next, report);
         }
         let is_synced = known.is_some_and(|replica_node| usize::from(replica_node.synced_ranges) == RANGES);
         if !report.reset {
@@ -290,48 +292,30 @@ impl Directory {
         replica_node.incarnation = incarnation;
         replica_node.next_sequence = report.sequence + 1;
         replica_node.synced_ranges = RANGES as u16;
-        self.change_all(number, deltas);
-        outcome::report_applied(report.sequence + 1)
+        self.change_all(number, deltas.filter(|delta| !(delta.added && report.skips_added)));
+        outcome::report_applied(report.sequence + 1, report)
     }
 
     fn change_all(&mut self, number: u16, mut deltas: impl Iterator<Item = FingerprintDelta>) {
-        let mut batch: Vec<(FingerprintDelta, u64)> = Vec::with_capacity(PREFETCH_DELTAS);
+        let replica_node = self.replica_nodes.get_mut(number);
+        let (mut batch, mut hashes) =
+            (Vec::with_capacity(PREFETCH_BLOCKS), Vec::with_capacity(PREFETCH_BLOCKS));
         loop {
-            batch.clear();
-            batch
-                .extend(deltas.by_ref().take(PREFETCH_DELTAS).map(|delta| (delta, hash(&delta.fingerprint))));
+            batch.extend(deltas.by_ref().take(PREFETCH_BLOCKS));
             if batch.is_empty() {
                 return;
             }
-            // Everything that the batch needs is prefetched first, so that the accesses to memory overlap.
-            batch.iter().for_each(|(_, hash)| self.table.prefetch_index(*hash));
-            batch.iter().for_each(|(_, hash)| self.table.prefetch_block(*hash));
-            for (delta, hash) in &batch {
-                self.change(number, delta, *hash);
+            hashes.extend(batch.iter().map(|delta| hash(&delta.fingerprint)));
+            let slots = self.table.prefetch(&hashes);
+            for ((delta, hash), slot) in batch.drain(..).zip(hashes.drain(..)).zip(&slots) {
+                let bit = tier_bit(delta.tier);
+                let tiers = |before| if delta.added { before | bit } else { before & !bit };
+                let change = self.table.change(&delta.fingerprint, *slot, number, delta.payload_len, tiers);
+                replica_node.update_counts(hash, change);
                 if delta.added {
                     self.expiring.block_stored(&delta.fingerprint);
                 }
             }
-        }
-    }
-
-    fn change(&mut self, number: u16, delta: &FingerprintDelta, hash: u64) {
-        let (bit, range) = (tier_bit(delta.tier), range_of(hash));
-        let tiers = |before| if delta.added { before | bit } else { before & !bit };
-        let changed = self.table.change(hash, &delta.fingerprint, number, delta.payload_len, tiers);
-        self.update_counts(number, range, &delta.fingerprint, changed);
-    }
-
-    fn update_counts(&mut self, number: u16, range: usize, fingerprint: &Fingerprint, changed: TierChange) {
-        if changed.before != changed.after {
-            let TierChange { before, after, payload_len } = changed;
-            self.replica_nodes.get_mut(number).update_counts(
-                before,
-                after,
-                range,
-                digest(fingerprint),
-                payload_len,
-            );
         }
     }
 
@@ -357,7 +341,9 @@ impl Directory {
         };
         let ranges: Vec<usize> =
             (0..RANGES).filter(|range| has_blocks(replica_node, *range)).take(PURGE_RANGES).collect();
-        ranges.iter().for_each(|range| self.drop_replicas(number, *range, |_| ALL_TIERS));
+        let mut wanted = [0; RANGES];
+        ranges.iter().for_each(|range| wanted[*range] = ALL_TIERS);
+        self.drop_replicas(number, &self.table.replicas_of(number, &wanted));
         if ranges.len() < PURGE_RANGES && self.replica_nodes.get_mut(number).replica_count() > 0 {
             // A range whose digests add up to zero by chance looks empty, so all blocks are visited once at the end.
             self.drop_all_replicas(number);
@@ -369,44 +355,28 @@ impl Directory {
         outcome::purged(before - after, after > 0)
     }
 
-    /// Drops replicas of a node in a range. `tiers` returns which tiers to drop of a block.
-    fn drop_replicas(&mut self, number: u16, range: usize, tiers: impl Fn(&Fingerprint) -> u8) {
-        let Self { table, replica_nodes, .. } = self;
-        let replica_node = replica_nodes.get_mut(number);
-        table.drop_tiers(range, number, tiers, |fingerprint, changed| {
-            let TierChange { before, after, payload_len } = changed;
-            replica_node.update_counts(before, after, range, digest(fingerprint), payload_len);
-        });
+    /// Drops tiers of a node's replicas, each given by its slot, hash and tiers.
+    fn drop_replicas(&mut self, number: u16, replicas: &[(u32, u64, u8)]) {
+        let replica_node = self.replica_nodes.get_mut(number);
+        self.table.drop_replicas(number, replicas, |hash, change| replica_node.update_counts(hash, change));
     }
 
     /// Drops all replicas of a node.
     fn drop_all_replicas(&mut self, number: u16) {
-        let Self { table, replica_nodes, .. } = self;
-        let replica_node = replica_nodes.get_mut(number);
-        if replica_node.replica_count() == 0 {
-            return;
+        if self.replica_nodes.get_mut(number).replica_count() > 0 {
+            self.drop_replicas(number, &self.table.replicas_of(number, &[ALL_TIERS; RANGES]));
         }
-        table.drop_all(number, |fingerprint, changed| {
-            let TierChange { before, after, payload_len } = changed;
-            replica_node.update_counts(
-                before,
-                after,
-                range_of(hash(fingerprint)),
-                digest(fingerprint),
-                payload_len,
-            );
-        });
     }
 
     /// Begins a snapshot of the current blocks. `number` must be new. An earlier snapshot that is unfinished cannot be
     /// continued.
     pub(super) fn begin_snapshot(&mut self, number: u64) -> SnapshotCursor {
-        self.table.begin_shadow_copy();
+        self.table.blocks.begin_shadow_copy();
         self.snapshot = number;
         SnapshotCursor { snapshot: number }
     }
 
-    /// Appends the next blocks of the snapshot, from up to `slots_max` slots. Returns false if there are no more.
+    /// Appends the next blocks of the snapshot, from about `slots_max` slots. Returns false if there are no more.
     pub(super) fn write_snapshot(
         &self,
         cursor: &SnapshotCursor,
@@ -416,7 +386,7 @@ impl Directory {
         if cursor.snapshot != self.snapshot {
             return Err(SnapshotSuperseded);
         }
-        Ok(self.table.write_shadow_copy(slots_max, out))
+        Ok(self.table.blocks.write_shadow_copy(slots_max, out))
     }
 
     /// Ends a snapshot, whether it was written or not, unless another one was begun. Returns the preserved blocks,
@@ -425,41 +395,21 @@ impl Directory {
         if cursor.snapshot != self.snapshot {
             return None;
         }
-        self.table.end_shadow_copy()
+        self.table.blocks.end_shadow_copy()
     }
 
     /// Restores blocks that [`Self::write_snapshot`] wrote. The nodes with replicas must have been restored before.
     pub(super) fn restore_blocks(&mut self, mut bytes: &[u8]) -> Result<(), RecordError> {
-        let mut batch: Vec<(EncodedBlock<'_>, u64)> = Vec::with_capacity(PREFETCH_DELTAS);
         while !bytes.is_empty() {
-            batch.clear();
-            while batch.len() < PREFETCH_DELTAS && !bytes.is_empty() {
-                let (block, rest) = EncodedBlock::read(bytes)?;
-                let hash = hash(&block.fingerprint);
-                self.table.prefetch_index(hash);
-                batch.push((block, hash));
-                bytes = rest;
+            let (run, hashes) = BlockRun::decode(&mut bytes)?;
+            for bits in run.replicas() {
+                let replica_node = self.replica_nodes.by_number.get_mut(usize::from(bits.node_number()));
+                let replica_node = replica_node.filter(|replica_node| replica_node.node != NO_NODE);
+                let replica_node = replica_node.ok_or(RecordError("a replica of an unknown node"))?;
+                let change = TierChange { before: 0, after: bits.tiers(), payload_len: run.payload_len };
+                hashes.iter().for_each(|hash| replica_node.update_counts(u64::from_le_bytes(*hash), change));
             }
-            batch.iter().try_for_each(|(block, hash)| self.restore_block(block, *hash))?;
-        }
-        Ok(())
-    }
-
-    fn restore_block(&mut self, block: &EncodedBlock<'_>, hash: u64) -> Result<(), RecordError> {
-        let is_known_node = |bits: ReplicaBits| {
-            self.replica_nodes
-                .by_number
-                .get(usize::from(bits.node_number()))
-                .is_some_and(|replica_node| replica_node.node != NO_NODE)
-        };
-        if !block.replicas().flatten().all(is_known_node) {
-            return Err(RecordError("a replica of an unknown node"));
-        }
-        self.table.restore(hash, block)?;
-        let (range, digest) = (range_of(hash), digest(&block.fingerprint));
-        for bits in block.replicas().flatten() {
-            let replica_node = self.replica_nodes.get_mut(bits.node_number());
-            replica_node.update_counts(0, bits.tiers(), range, digest, block.payload_len);
+            self.table.restore(&run, hashes)?;
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 
 use hearth_proto::{Incarnation, NodeId, Tier};
 
-use super::block_table::RANGES;
+use super::block_table::{RANGES, TierChange, digest, range_of};
 use crate::state::record::RecordError;
 
 /// Number of tiers on which a replica can be.
@@ -58,14 +58,9 @@ impl ReplicaNode {
     }
 
     /// Updates the totals after a change of one block.
-    pub(super) fn update_counts(
-        &mut self,
-        before: u8,
-        after: u8,
-        range: usize,
-        digest: u64,
-        payload_len: u32,
-    ) {
+    #[inline]
+    pub(super) fn update_counts(&mut self, hash: u64, TierChange { before, after, payload_len }: TierChange) {
+        let (range, digest) = (range_of(hash), digest(hash));
         for (position, tier) in self.tiers.iter_mut().enumerate() {
             let bit = 1 << position;
             match (before & bit != 0, after & bit != 0) {

@@ -45,15 +45,9 @@ impl Directory {
             return outcome::report_gap(0);
         }
         let Some(number) = self.replica_nodes.number_or_add(node) else { return too_many_nodes() };
+        let differing_tiers = self.compare(number, &reported, !is_repeated);
         let mut differing = vec![Vec::new(); TIER_COUNT];
-        for range in ranges.clone() {
-            let parts = self.differing(number, range, &reported);
-            let differ = parts.iter().any(|tiers| *tiers != 0) && !PlantedBug::ResyncKeepsAll.is_on();
-            if !is_repeated && differ {
-                self.drop_replicas(number, range, |fingerprint| {
-                    parts[part_of(hash(fingerprint), reported.parts)]
-                });
-            }
+        for (range, parts) in ranges.clone().zip(differing_tiers.chunks(reported.parts)) {
             for (tier, differing) in differing.iter_mut().enumerate() {
                 // A part in which the node has no block is not requested, because the node has nothing to report there.
                 let is_wanted =
@@ -70,46 +64,55 @@ impl Directory {
         replica_node.next_sequence = resync.sequence + 1;
         replica_node.synced_ranges = ranges.end as u16;
         if ranges.end == RANGES {
-            self.end_claims_on_replicas_of(node);
+            self.confirm_replicas_of(node);
         }
         outcome::resynced(resync.sequence + 1, differing)
     }
 
-    /// For each part of a range, the tiers on which the directory differs from the node. If the sums of the whole range
-    /// are equal, no part differs.
-    fn differing(&self, number: u16, range: usize, reported: &NodeDigests) -> Vec<u8> {
-        let replica_node = &self.replica_nodes.by_number[usize::from(number)];
-        let is_same = |tier: usize| {
-            let sum = |sum: u64, part| sum.wrapping_add(reported.digest(tier, range, part));
-            replica_node.digest(tier, range) == (0..reported.parts).fold(0, sum)
-        };
-        let tiers = (0..TIER_COUNT).filter(|tier| !is_same(*tier)).fold(0, |tiers, tier| tiers | 1 << tier);
-        if tiers == 0 || reported.parts == 1 {
-            return vec![tiers; reported.parts];
+    /// Returns, for each part of the reported ranges, the tiers on which the directory differs from the node. If the
+    /// sums of a whole range are equal, none of its parts differs. With `drops`, the differing replicas are dropped.
+    fn compare(&mut self, number: u16, reported: &NodeDigests, drops: bool) -> Vec<u8> {
+        let (replica_node, parts) = (&self.replica_nodes.by_number[usize::from(number)], reported.parts);
+        let mut wanted = [0; RANGES];
+        for range in reported.ranges.clone() {
+            let sum =
+                |tier| (0..parts).map(|part| reported.digest(tier, range, part)).fold(0, u64::wrapping_add);
+            wanted[range] = tiers_where(|tier| replica_node.digest(tier, range) != sum(tier));
         }
-        let mut computed = vec![[0u64; TIER_COUNT]; reported.parts];
-        self.table.for_each_in(range, |fingerprint, _, replicas| {
-            let Some(bits) = replicas.iter().find(|bits| bits.node_number() == number) else { return };
-            let sums = &mut computed[part_of(hash(fingerprint), reported.parts)];
-            for (tier, sum) in sums.iter_mut().enumerate() {
-                if bits.tiers() & 1 << tier != 0 {
-                    *sum = sum.wrapping_add(digest(fingerprint));
-                }
-            }
-        });
-        let differs = |part: usize, tier: usize| computed[part][tier] != reported.digest(tier, range, part);
-        let of_part = |part| {
-            let tiers = (0..TIER_COUNT).filter(|tier| tiers & 1 << tier != 0 && differs(part, *tier));
-            tiers.fold(0, |tiers, tier| tiers | 1 << tier)
+        let mut replicas = if replica_node.replica_count() > 0 {
+            self.table.replicas_of(number, &wanted)
+        } else {
+            Vec::new()
         };
-        (0..reported.parts).map(of_part).collect()
+        let position = |hash| (range_of(hash) - reported.ranges.start) * parts + part_of(hash, parts);
+        let mut sums = vec![[0u64; TIER_COUNT]; reported.ranges.len() * parts];
+        for (_, hash, tiers) in &replicas {
+            for (_, sum) in
+                sums[position(*hash)].iter_mut().enumerate().filter(|(tier, _)| tiers & 1 << tier != 0)
+            {
+                *sum = sum.wrapping_add(digest(*hash));
+            }
+        }
+        let of_part = |(at, sums): (usize, &[u64; TIER_COUNT])| {
+            let range = reported.ranges.start + at / parts;
+            wanted[range] & tiers_where(|tier| sums[tier] != reported.digest(tier, range, at % parts))
+        };
+        let differing: Vec<u8> = sums.iter().enumerate().map(of_part).collect();
+        if drops && !PlantedBug::ResyncKeepsAll.is_on() {
+            replicas.retain_mut(|(_, hash, tiers)| {
+                *tiers &= differing[position(*hash)];
+                *tiers != 0
+            });
+            self.drop_replicas(number, &replicas);
+        }
+        differing
     }
 
-    /// Ends the claims on blocks that a returned node has.
-    fn end_claims_on_replicas_of(&mut self, node: NodeId) {
+    /// Ends the claims on blocks that a returned node has, and has their retentions sent to it.
+    fn confirm_replicas_of(&mut self, node: NodeId) {
         let is_replicated = |id: &&BlockId| self.replicas(id).iter().any(|replica| replica.node == node);
-        let replicated: Vec<BlockId> =
-            self.expiring.claims().blocks().filter(is_replicated).copied().collect();
+        let blocks = self.expiring.claims().blocks().chain(self.expiring.retentions().blocks());
+        let replicated: Vec<BlockId> = blocks.filter(is_replicated).copied().collect();
         replicated.iter().for_each(|id| self.expiring.block_stored(&Fingerprint::of(id)));
     }
 }
@@ -152,6 +155,11 @@ impl NodeDigests {
     }
 }
 
+/// The bits of the tiers whose indexes `is_chosen` accepts.
+fn tiers_where(is_chosen: impl Fn(usize) -> bool) -> u8 {
+    (0..TIER_COUNT).fold(0, |tiers, tier| tiers | u8::from(is_chosen(tier)) << tier)
+}
+
 /// The part of its range to which a block with this hash belongs. The first byte of the hash determines the range, the
 /// second one the part.
 fn part_of(hash: u64, parts: usize) -> usize {
@@ -186,7 +194,7 @@ impl InventoryDigests {
         if sums.is_empty() {
             sums.resize(RANGES * self.parts, 0);
         }
-        sums[at] = sums[at].wrapping_add(digest(&fingerprint));
+        sums[at] = sums[at].wrapping_add(digest(hash(&fingerprint)));
         self.blocks += 1;
     }
 

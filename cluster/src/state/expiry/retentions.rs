@@ -7,7 +7,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_proto::{BlockId, NamespaceId, Priority, Retention, limits, v1};
+use hearth_proto::{BlockId, Fingerprint, NamespaceId, Priority, Retention, limits, v1};
+use rustc_hash::FxHashMap;
 use v1::RefusalReason;
 
 use super::ExpiryQueue;
@@ -41,11 +42,13 @@ struct RetentionRecord {
 #[derive(Debug, Default)]
 pub(crate) struct Retentions {
     by_block: BlockMap<RetentionRecord>,
+    /// Derived from `by_block`, because reports identify blocks by fingerprint.
+    by_fingerprint: FxHashMap<Fingerprint, BlockId>,
     by_number: BTreeMap<u64, BlockId>,
     expiry_queue: ExpiryQueue<BlockId>,
     /// The numbers of the retentions of each namespace that has any.
     by_namespace: BTreeMap<NamespaceId, BTreeSet<u64>>,
-    /// Blocks whose retention was set since the last call of `take_changed`.
+    /// Blocks with a retention that was set, or that a node has stored, since the last call of `take_changed`.
     changed_blocks: Vec<BlockId>,
 }
 
@@ -59,6 +62,26 @@ impl Retentions {
             at_ms => Some(at_ms - now_ms),
         };
         Some(Retention { priority: retention.priority, duration_ms })
+    }
+
+    /// Like [`Self::find`], as a command that sets the retention for its remaining duration.
+    pub(crate) fn find_as_command(&self, id: &BlockId, now_ms: u64) -> Option<v1::SetRetention> {
+        self.find(id, now_ms).map(|retention| v1::SetRetention {
+            namespace_id: id.namespace.0,
+            keys: id.key.0.to_vec().into(),
+            priority: retention.priority.value().into(),
+            duration_ms: retention.duration_ms.unwrap_or(0),
+        })
+    }
+
+    /// Returns all retentions, the oldest first.
+    pub(super) fn export(&self, now_ms: u64) -> Vec<v1::SetRetention> {
+        self.by_number.values().filter_map(|id| self.find_as_command(id, now_ms)).collect()
+    }
+
+    /// Has the retention of a block sent to the stores again, if the block has one.
+    pub(super) fn mark_changed(&mut self, fingerprint: &Fingerprint) {
+        self.changed_blocks.extend(self.by_fingerprint.get(fingerprint));
     }
 
     /// Every block with a retention.
@@ -128,6 +151,7 @@ impl Retentions {
     }
 
     fn insert(&mut self, id: BlockId, retention: RetentionRecord) {
+        self.by_fingerprint.insert(Fingerprint::of(&id), id);
         self.by_number.insert(retention.number, id);
         self.by_namespace.entry(id.namespace).or_default().insert(retention.number);
         if retention.expires_at_ms != 0 {
@@ -138,6 +162,7 @@ impl Retentions {
 
     fn remove(&mut self, id: &BlockId) {
         let Some(retention) = self.by_block.remove(id) else { return };
+        self.by_fingerprint.remove(&Fingerprint::of(id));
         self.by_number.remove(&retention.number);
         if let Some(numbers) = self.by_namespace.get_mut(&id.namespace) {
             numbers.remove(&retention.number);

@@ -221,11 +221,18 @@ pub(super) fn delta(number: u8, tier: Tier, added: bool) -> BlockDelta {
 
 pub(super) fn report(node: u64, incarnation: u64, sequence: u64, reset: bool, deltas: &[BlockDelta]) -> Body {
     let runs = pack_runs(deltas.iter().copied());
-    Body::BlockReport(v1::BlockReport { node_id: node, incarnation, sequence, reset, runs })
+    Body::BlockReport(v1::BlockReport {
+        node_id: node,
+        incarnation,
+        sequence,
+        reset,
+        runs,
+        skips_added: false,
+    })
 }
 
 fn next(next_sequence: u64) -> Kind {
-    Kind::ReportApplied(v1::ReportApplied { next_sequence })
+    Kind::ReportApplied(v1::ReportApplied { next_sequence, skipped_added: false })
 }
 
 fn gap(next_sequence: u64) -> Kind {
@@ -503,7 +510,8 @@ fn malformed_reports_are_refused() {
     let mut state = State::new(GroupId::DIRECTORY);
     let good = pack_runs([delta(1, Tier::Host, true)].into_iter());
     for (runs, sequence) in [(good.slice(1..), 1), (good.clone(), 0), (good, u64::MAX)] {
-        let report = v1::BlockReport { node_id: 1, incarnation: 1, sequence, reset: true, runs };
+        let report =
+            v1::BlockReport { node_id: 1, incarnation: 1, sequence, reset: true, runs, skips_added: false };
         // The stamp is zero, because a later one would advance the time of the state.
         assert_eq!(refusal(&apply(&mut state, 0, Body::BlockReport(report))), RefusalReason::Malformed);
     }

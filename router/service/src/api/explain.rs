@@ -2,10 +2,12 @@
 //!
 //! Eviction records are not replicated; the store or partition that evicts a block keeps its record for a while.
 //! Lookups and placements explain only the first block that no worker or node holds, from the records of
-//! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries all nodes that
-//! are up and searches the other partitions of the model. Only `ExplainMiss` reveals that another tenant holds a
+//! this node and without calls. `ExplainMiss` serves operators who search for a cause: it queries other nodes
+//! and searches the other partitions of the model. Only `ExplainMiss` reveals that another tenant holds a
 //! chain (INV-TENANT).
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
@@ -13,11 +15,10 @@ use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
 use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
 use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
 use hearth_proto::router_peers::{EvictionRecord, ListEvictionsRequest};
-use hearth_proto::v1::{self, NodeState};
+use hearth_proto::v1;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use hearth_router::catalog::{Partition, PrefixEnd, Query, QueryResult};
-use hearth_server_common::peers::open_channel;
-use hearth_server_common::run_blocking;
+use hearth_server_common::peers::{is_serving, open_channel};
 
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
@@ -27,6 +28,8 @@ use crate::error::ApiError;
 
 /// Largest number of other partitions that are searched for one chain.
 const EXPLAIN_PARTITIONS_MAX: usize = 64;
+/// Largest number of nodes that are queried for one chain, so that the cost does not grow with the cluster.
+const EXPLAIN_NODES_MAX: usize = 16;
 /// Longest time for the other nodes to return their records.
 pub(super) const EXPLAIN_MS_MAX: u64 = 1_000;
 
@@ -38,7 +41,6 @@ struct ChainExplanation {
     first: usize,
     first_key: Option<BlockKey>,
     /// Possible causes for the first missing block, with the most relevant first.
-    on_down_nodes: Vec<Miss>,
     evicted: Vec<Miss>,
     in_other_partitions: Vec<Miss>,
     nodes: Vec<NodePrefixEnd>,
@@ -107,13 +109,19 @@ impl Routing {
     ) -> Result<ExplainMissResponse, ApiError> {
         let _permit =
             self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
-        let routing = self.clone();
-        let explain_here = move || {
-            let request = read()?;
-            let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-            routing.lookup_chain(&chain_query, |found| Ok(routing.explain_locally(&chain_query, &found)))
-        };
-        let explanation = run_blocking(explain_here).await?;
+        let explain_here = self.answer_chain(
+            true,
+            deadline,
+            read,
+            |request| request.chain.as_ref(),
+            |routing, request, fetched| {
+                let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+                routing.lookup_chain(&chain_query, fetched, |found| {
+                    Ok(routing.explain_locally(&chain_query, &found))
+                })
+            },
+        );
+        let explanation = explain_here.await?;
         let deadline = deadline.min(Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX));
         Ok(self.query_nodes(explanation, deadline).await)
     }
@@ -127,33 +135,23 @@ impl Routing {
                 self.never_stored(found.partition, end.block, reasons::worker_name(&end.worker))
             })
         };
-        let mut ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
+        let ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
         let first_key = found.keys.get(first).copied();
-        let (mut on_down_nodes, mut nodes) = (Vec::new(), Vec::new());
-        if let Some(cluster) = self.cluster() {
-            nodes = node_ends(cluster, &found.keys);
-            let replicas =
-                first_key.map(|key| cluster.offline_replicas(NamespaceId::DEFAULT, key)).unwrap_or_default();
-            on_down_nodes.extend(
-                replicas
-                    .iter()
-                    .map(|replica| reasons::node_down(first, name_of_node(cluster, replica.node), replica)),
-            );
-        }
+        let stored = self.cluster().zip(found.replicas.as_ref());
+        let nodes =
+            stored.map(|(cluster, replicas)| node_ends(cluster, &found.keys, replicas)).unwrap_or_default();
         let is_missing = first < found.result.blocks();
         let in_other_partitions = if is_missing {
             self.find_in_other_partitions(query, found.partition, first)
         } else {
             Vec::new()
         };
-        ends.extend(on_down_nodes.iter().chain(&in_other_partitions).cloned());
         ChainExplanation {
             found: self.lookup_response(chain_query, found),
             evicted: self.worker_eviction(query, found, first).into_iter().collect(),
             ends,
             first,
             first_key,
-            on_down_nodes,
             in_other_partitions,
             nodes,
         }
@@ -165,14 +163,17 @@ impl Routing {
             mut ends,
             first,
             first_key,
-            on_down_nodes,
             mut evicted,
             in_other_partitions,
             nodes,
         } = explanation;
         let mut unresponsive_nodes = Vec::new();
         let query = |end| self.query_node(end, first_key, deadline);
-        let answers = join_all(nodes.iter().map(query)).await;
+        let (answers, on_down_nodes) = tokio::join!(
+            join_all(nodes.iter().map(query)),
+            self.find_on_down_nodes(first, first_key, deadline)
+        );
+        ends.extend(on_down_nodes.iter().chain(&in_other_partitions).cloned());
         for (end, answer) in nodes.into_iter().zip(answers) {
             let NodePrefixEnd { name, block, next_held, .. } = end;
             ends.extend(next_held.map(|next_held| reasons::parent_missing(next_held, name.clone())));
@@ -191,6 +192,16 @@ impl Routing {
             *miss = cause.unwrap_or_else(|| std::mem::take(miss));
         }
         ExplainMissResponse { lookup: Some(found), prefix_ends: ends, unresponsive_nodes }
+    }
+
+    /// Returns the replicas of a block on nodes that are down.
+    async fn find_on_down_nodes(&self, block: usize, key: Option<BlockKey>, deadline: Instant) -> Vec<Miss> {
+        let Some((cluster, key)) = self.cluster().zip(key) else { return Vec::new() };
+        let replicas = cluster.offline_replicas(NamespaceId::DEFAULT, key, deadline).await;
+        replicas
+            .iter()
+            .map(|replica| reasons::node_down(block, name_of_node(cluster, replica.node), replica))
+            .collect()
     }
 
     /// Queries a node for the records of the first block that it lacks and of `other`. `None` if it does
@@ -265,15 +276,21 @@ impl LookupResult<'_> {
     }
 }
 
-/// Returns the nodes that are up and lack a part of the chain, with the end of their prefixes.
-fn node_ends(cluster: &Cluster, keys: &[BlockKey]) -> Vec<NodePrefixEnd> {
-    if keys.is_empty() {
-        return Vec::new();
+/// Returns nodes that are up and lack a part of the chain, with the end of their prefixes. It prefers this node, and
+/// then the nodes with most replicas of the chain, because they have most likely held the rest.
+fn node_ends(cluster: &Cluster, keys: &[BlockKey], replicas: &ChainReplicas) -> Vec<NodePrefixEnd> {
+    let mut ranks = BTreeMap::<NodeId, usize>::new();
+    for replica in replicas.iter().flatten() {
+        *ranks.entry(replica.node).or_default() += 1;
     }
-    let replicas = cluster.lookup(NamespaceId::DEFAULT, keys).replicas;
-    let nodes = cluster.nodes().into_iter();
-    let up = nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Draining));
-    up.filter_map(|node| NodePrefixEnd::of(node, keys, &replicas)).collect()
+    ranks.insert(cluster.node_id(), usize::MAX);
+    let mut nodes = cluster.nodes();
+    nodes.sort_by_key(|node| Reverse(ranks.get(&NodeId(node.node_id))));
+    let ends =
+        nodes.into_iter().filter(is_serving).filter_map(|node| NodePrefixEnd::of(node, keys, replicas));
+    let mut ends: Vec<NodePrefixEnd> = ends.take(EXPLAIN_NODES_MAX).collect();
+    ends.sort_by_key(|end| end.node);
+    ends
 }
 
 impl NodePrefixEnd {
@@ -283,7 +300,7 @@ impl NodePrefixEnd {
         let block = replicas.iter().position(|views| !holds(views))?;
         let next_held = replicas.iter().skip(block).position(holds).map(|more| block + more);
         let (name, address) = (name(&node), node.control_address);
-        Some(Self { node: id, name, address, block, key: keys[block], next_held })
+        Some(Self { node: id, name, address, block, key: *keys.get(block)?, next_held })
     }
 }
 
@@ -292,8 +309,7 @@ fn latest(misses: impl IntoIterator<Item = Miss>) -> Option<Miss> {
 }
 
 fn name_of_node(cluster: &Cluster, id: NodeId) -> String {
-    let node = cluster.nodes().into_iter().find(|node| node.node_id == id.0);
-    node.as_ref().map_or_else(|| id.to_string(), name)
+    cluster.node(id).as_ref().map_or_else(|| id.to_string(), name)
 }
 
 fn name(node: &v1::Node) -> String {

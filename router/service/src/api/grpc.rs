@@ -10,33 +10,16 @@ use hearth_proto::router::{
     ReportCompletionResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
 };
 use hearth_server_common::grpc::request::deadline_of;
-use hearth_server_common::run_blocking;
 use prost::Message;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::place::PlacedWorker;
 use crate::ROUTER_SHORT_REQUEST_BYTES;
 use crate::Routing;
-use crate::error::ApiError;
 
 /// The gRPC service.
 #[derive(Clone)]
 pub(crate) struct RouterApi(pub(crate) Routing);
-
-impl RouterApi {
-    /// Handles a request. A large one runs on a thread for blocking work, so that it does not delay others.
-    async fn handle<Q: Message + 'static, A: Send + 'static>(
-        &self,
-        request: Q,
-        handler: fn(&Routing, Q) -> Result<A, ApiError>,
-    ) -> Result<Response<A>, Status> {
-        if request.encoded_len() <= ROUTER_SHORT_REQUEST_BYTES {
-            return Ok(Response::new(handler(&self.0, request)?));
-        }
-        let routing = self.0.clone();
-        Ok(Response::new(run_blocking(move || handler(&routing, request)).await?))
-    }
-}
 
 #[tonic::async_trait]
 impl Router for RouterApi {
@@ -46,15 +29,22 @@ impl Router for RouterApi {
         &self,
         request: Request<LookupPrefixRequest>,
     ) -> Result<Response<LookupPrefixResponse>, Status> {
-        self.handle(request.into_inner(), |routing, request| routing.lookup(&request)).await
+        let (deadline, request) = (deadline_of(request.metadata()), request.into_inner());
+        let (is_long, read) = (request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES, move || Ok(request));
+        let found =
+            self.0.answer_chain(is_long, deadline, read, |request| request.chain.as_ref(), Routing::lookup);
+        Ok(Response::new(found.await?))
     }
 
     async fn place_prompt(
         &self,
         request: Request<PlacePromptRequest>,
     ) -> Result<Response<PlacePromptResponse>, Status> {
-        let mut response =
-            self.handle(request.into_inner(), |routing, request| routing.place(&request)).await?;
+        let (deadline, request) = (deadline_of(request.metadata()), request.into_inner());
+        let (is_long, read) = (request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES, move || Ok(request));
+        let placed =
+            self.0.answer_chain(is_long, deadline, read, |request| request.chain.as_ref(), Routing::place);
+        let mut response = Response::new(placed.await?);
         let worker = PlacedWorker::of(response.get_ref());
         response.extensions_mut().insert(worker);
         Ok(response)

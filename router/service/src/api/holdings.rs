@@ -1,10 +1,10 @@
-//! Prefixes of a chain that the nodes hold, according to this node's copy of the directory.
+//! Prefixes of a chain that the nodes hold, according to the directory.
 
 use std::time::Duration;
 
-use hearth_cluster::{ChainReplicas, Cluster};
+use hearth_cluster::{Cluster, LookupResult};
 use hearth_proto::router::{ClusterMatch, NodeMatch};
-use hearth_proto::{BlockKey, NamespaceId, NodeId, Tier};
+use hearth_proto::{NodeId, Tier};
 use hearth_router::workers::ClusterPrefix;
 
 /// The prefixes of all nodes and of the cluster as a whole.
@@ -25,14 +25,9 @@ pub(super) struct NodePrefix {
 }
 
 impl ClusterHoldings {
-    pub(super) fn find(cluster: &Cluster, keys: &[BlockKey]) -> Self {
-        let answer = cluster.lookup(NamespaceId::DEFAULT, keys);
-        Self { staleness: answer.staleness, ..Self::of(&answer.replicas) }
-    }
-
-    fn of(replicas: &ChainReplicas) -> Self {
-        let mut found = Self::default();
-        for (at, replicas) in (0_u32..).zip(replicas.iter()) {
+    pub(super) fn of(answer: &LookupResult) -> Self {
+        let mut found = Self { staleness: answer.staleness, ..Self::default() };
+        for (at, replicas) in (0_u32..).zip(answer.replicas.iter()) {
             let (mut in_host, mut anywhere) = (false, false);
             for replica in replicas {
                 if at == 0 && found.nodes.iter().all(|known| known.node != replica.node) {
@@ -60,16 +55,9 @@ impl ClusterHoldings {
 
     /// Converts the prefixes of the nodes to the wire format, with the names of the nodes.
     pub(super) fn node_matches(&self, cluster: &Cluster) -> Vec<NodeMatch> {
-        if self.nodes.is_empty() {
-            return Vec::new();
-        }
-        let names = cluster.nodes();
-        let name = |id: NodeId| {
-            names.iter().find(|node| node.node_id == id.0).map(|node| node.name.clone()).unwrap_or_default()
-        };
         let named = self.nodes.iter().map(|node| NodeMatch {
             node_id: node.node.0,
-            name: name(node.node),
+            name: cluster.node(node.node).map(|node| node.name).unwrap_or_default(),
             host_blocks: node.host_blocks,
             disk_blocks: node.disk_blocks,
         });

@@ -7,15 +7,16 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
-use hearth_server_common::run_blocking;
+use hearth_cluster::LookupResult as DirectoryAnswer;
+use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
+use hearth_proto::router::{Chain, LookupPrefixRequest, PlacePromptRequest};
 use serde::de::DeserializeOwned;
 
 use super::explain::EXPLAIN_MS_MAX;
 use super::place::PlacedWorker;
-use crate::ROUTER_SHORT_REQUEST_BYTES;
-use crate::Routing;
 use crate::error::ApiError;
 use crate::json::parse_json;
+use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
 
 /// Returns the routes of the service.
 pub(crate) fn routes(routing: Routing) -> Router {
@@ -29,13 +30,25 @@ pub(crate) fn routes(routing: Routing) -> Router {
 }
 
 async fn lookup(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle(routing, body, |routing, request| routing.lookup(&request).map(Json)).await
+    handle_chain(
+        routing,
+        body,
+        |request: &LookupPrefixRequest| request.chain.as_ref(),
+        |routing, request, fetched| Ok(Json(routing.lookup(request, fetched)?).into_response()),
+    )
+    .await
 }
 
 async fn place(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle(routing, body, |routing, request| {
-        routing.place(&request).map(|placed| (Extension(PlacedWorker::of(&placed)), Json(placed)))
-    })
+    handle_chain(
+        routing,
+        body,
+        |request: &PlacePromptRequest| request.chain.as_ref(),
+        |routing, request, fetched| {
+            let placed = routing.place(request, fetched)?;
+            Ok((Extension(PlacedWorker::of(&placed)), Json(placed)).into_response())
+        },
+    )
     .await
 }
 
@@ -56,8 +69,20 @@ async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
         .map_or_else(IntoResponse::into_response, |response| Json(response).into_response())
 }
 
-/// Parses and handles a request. A large one runs on a thread for blocking work, so that it does
-/// not delay others.
+/// Parses and handles a request that names a chain.
+async fn handle_chain<Q: DeserializeOwned + Send + 'static>(
+    routing: Routing,
+    body: Bytes,
+    chain_of: fn(&Q) -> Option<&Chain>,
+    answer: fn(&Routing, &Q, Option<DirectoryAnswer>) -> Result<Response, ApiError>,
+) -> Response {
+    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
+    let deadline = Instant::now() + Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
+    let read = move || parse_json(&body).map_err(ApiError::from);
+    routing.answer_chain(is_long, deadline, read, chain_of, answer).await.into_response()
+}
+
+/// Parses and handles any other request.
 async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
     routing: Routing,
     body: Bytes,
@@ -72,8 +97,5 @@ async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
         Ok(response) => response.into_response(),
         Err(error) => error.into_response(),
     };
-    if !is_long {
-        return work();
-    }
-    run_blocking(work).await
+    run_request(is_long, work).await
 }

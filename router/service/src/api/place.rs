@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use hearth_cluster::LookupResult as DirectoryAnswer;
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use hearth_proto::router::{
     self, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, Stage,
@@ -46,10 +47,14 @@ impl PlacedWorker {
 
 impl Routing {
     /// Answers `PlacePrompt`.
-    pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
+    pub(crate) fn place(
+        &self,
+        request: &PlacePromptRequest,
+        fetched: Option<DirectoryAnswer>,
+    ) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics().time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, |found| {
+        self.lookup_chain(&chain_query, fetched, |found| {
             let routing_request = build_request(request, &chain_query, &found)?;
             let candidates = PlacementCandidates::of(&found, &request.instances)?;
             let cluster = found.holdings.as_ref().map(|holdings| holdings.cluster).unwrap_or_default();

@@ -19,7 +19,14 @@ impl Routing {
         &self,
         request: ReportMeasurementsRequest,
     ) -> Result<ReportMeasurementsResponse, ApiError> {
-        let outcome = self.apply_report(&request)?;
+        let outcome = match self.apply_report(&request) {
+            // An inactive router does not know the registered workers, so it only forwards the report.
+            Err(ApiError::UnknownWorker) if !self.is_active() => {
+                parse_report(&request)?;
+                ReportOutcome::default()
+            }
+            outcome => outcome?,
+        };
         count_loads(&request.transfers);
         self.send_to_peers(PeerUpdate::Reported(Box::new(request)));
         Ok(ReportMeasurementsResponse {

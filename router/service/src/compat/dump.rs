@@ -82,6 +82,7 @@ pub(super) async fn dump(
     State(routing): State<Routing>,
     Parameters(filter): Parameters<DumpFilter>,
 ) -> Response {
+    routing.activate().await;
     dump_response(routing, &filter, Duration::from_millis(DUMP_CHUNK_MS_MAX))
 }
 

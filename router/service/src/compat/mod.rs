@@ -16,7 +16,6 @@ use axum::{Json, Router};
 use hearth_cluster::CommandError;
 use hearth_proto::v1::RefusalReason;
 use hearth_router::catalog::{Partition, Query, QueryError, QueryResult, SelectError, hashes};
-use hearth_server_common::run_blocking;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use utoipa::IntoParams;
@@ -28,7 +27,7 @@ use self::responses::InstanceMatches;
 use crate::error::FollowError;
 use crate::json::{ErrorResponse, parse_json};
 use crate::partition_names::model_and_salt;
-use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing};
+use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
 
 /// Returns the compatible routes.
 pub(super) fn routes(routing: Routing) -> Router {
@@ -116,6 +115,7 @@ pub(super) struct WorkerFilter {
 
 async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
     let tenant = filter.routing_group.or(filter.tenant_id);
+    routing.activate().await;
     let mut workers = routing.workers().await;
     workers.retain(|view| {
         filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.partition).0)
@@ -144,12 +144,10 @@ async fn answer_query(
     body: Bytes,
     validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
 ) -> Result<Response, CompatError> {
+    routing.activate().await;
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     let work = move || Ok(Json(find_matches(&routing, &validate(parse_body(&body)?)?)?).into_response());
-    if !is_long {
-        return work();
-    }
-    run_blocking(work).await
+    run_request(is_long, work).await
 }
 
 fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {

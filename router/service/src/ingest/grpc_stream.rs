@@ -37,8 +37,7 @@ const RELAY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Task that applies the batches of one stream and acknowledges them.
 struct EventStreamReader {
     routing: Routing,
-    /// Relay to the other routers. `None` if the stream itself is relayed.
-    relay: Option<Relay>,
+    relay: Relay,
     key: EngineKey,
     feed: EngineFeed,
     status: Arc<SourceStatus>,
@@ -61,8 +60,7 @@ impl Routing {
         let (answers, responses) = mpsc::channel(EVENT_STREAM_BATCHES_MAX);
         let (routing, reader_key) = (self.clone(), key.clone());
         let following = self.follow_stream(key, relayed_by, move |feed, status, stop| {
-            let relay =
-                relayed_by.is_none().then(|| Relay::start(routing.clone(), worker, first.seq, &first.batch));
+            let relay = Relay::start(routing.clone(), relayed_by, worker, first.seq, &first.batch);
             let threads = routing.threads().clone();
             let reader = EventStreamReader {
                 routing,
@@ -124,13 +122,11 @@ impl EventStreamReader {
                 // An error also ends the stream.
                 request = requests.next() => {
                     let Some(Ok(request)) = request else { return };
-                    if let Some(relay) = &mut self.relay {
-                        relay.forward(request.seq, &request.batch);
-                    }
+                    self.relay.forward(request.seq, &request.batch);
                     answer = Some(self.process_batch(request.seq, request.batch).await);
                 }
                 _ = checks.tick() => {
-                    let is_lost = self.relay.as_mut().is_some_and(Relay::refresh_connections);
+                    let is_lost = self.relay.refresh_connections();
                     answer = self.last_seq.filter(|_| is_lost).map(|seq| PublishEventsResponse { seq, needs_resync: is_lost });
                 }
             }

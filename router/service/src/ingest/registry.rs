@@ -1,10 +1,11 @@
 //! Registry of the engines whose events this router follows.
 //!
-//! Publishers are registered in the metadata of the cluster, so that every router follows them, also after a restart of
-//! all nodes. Engines may also send their events to a router, which relays them to the others.
+//! Publishers are registered in the metadata of the cluster, so that every active router follows them, also after a
+//! restart of all nodes. Engines may also send their events to a router, which relays them to the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
@@ -24,6 +25,9 @@ use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a router looks for changed registrations.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Time after its last query for which the router of a storage node stays active. It is long, because a router that
+/// becomes active again lacks the blocks that engines cannot replay.
+const ACTIVE_AFTER_QUERY_MS: u64 = 3_600_000;
 
 /// Identifies a worker of a partition.
 pub(crate) type EngineKey = (PartitionKey, WorkerKey);
@@ -33,6 +37,10 @@ pub(crate) type EngineKey = (PartitionKey, WorkerKey);
 pub(crate) struct Registry {
     /// Locked during every change, so that the old source of a worker has ended before a new one starts.
     entries: Mutex<RegistryEntries>,
+    /// Time of the router's clock until which the router of a storage node is active.
+    active_until_ms: AtomicU64,
+    /// Whether the router was active when it last applied the registrations.
+    was_active: AtomicBool,
 }
 
 #[derive(Default)]
@@ -67,7 +75,7 @@ struct FollowedEngine {
 /// Transport through which the events of a worker arrive.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EventSource {
-    /// The engine publishes over ZMQ, and every router of the cluster subscribes.
+    /// The engine publishes over ZMQ, and every active router subscribes.
     Publisher { endpoint: PublisherAddress, replay: Option<PublisherAddress> },
     /// The engine sends its events to this router.
     Stream,
@@ -109,6 +117,24 @@ impl Routing {
         }
     }
 
+    /// Whether this router follows the registered publishers and receives the updates of the other routers.
+    pub(crate) fn is_active(&self) -> bool {
+        self.cluster().is_none_or(|cluster| cluster.holds_directory())
+            || self.now_ms() < self.0.registry.active_until_ms.load(Ordering::Relaxed)
+    }
+
+    /// Makes the router of a storage node active, or keeps it active. Each query calls this method first.
+    pub(crate) async fn activate(&self) {
+        if self.cluster().is_none_or(|cluster| cluster.holds_directory()) {
+            return;
+        }
+        self.0.registry.active_until_ms.store(self.now_ms() + ACTIVE_AFTER_QUERY_MS, Ordering::Relaxed);
+        if !self.0.registry.was_active.load(Ordering::Acquire) {
+            let routing = self.clone();
+            run_to_completion(async move { routing.refresh_registrations().await }).await;
+        }
+    }
+
     /// Registers a publisher with all routers of the cluster. If it was registered before, it counts as
     /// restarted, and its blocks are discarded.
     ///
@@ -124,6 +150,7 @@ impl Routing {
             let failures = routing.apply_registrations(&mut entries).await;
             match failures.into_iter().find(|(failed, _)| *failed == key) {
                 Some((_, error)) => Err(error),
+                None if !routing.0.registry.was_active.load(Ordering::Acquire) => Ok(()),
                 // Another task has applied the registration, and logged why the engine cannot be followed.
                 None if !entries.followed.contains_key(&key) => Err(FollowError::TooMany),
                 None => Ok(()),
@@ -177,21 +204,32 @@ impl Routing {
     pub(crate) async fn follow_registrations(&self) {
         let follow = async {
             loop {
-                for (key, error) in self.apply_registrations(&mut *self.0.registry.entries.lock().await).await
-                {
-                    tracing::warn!(partition = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
-                }
+                self.refresh_registrations().await;
                 tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
             }
         };
         self.stop().run_until_cancelled(follow).await;
     }
 
+    async fn refresh_registrations(&self) {
+        for (key, error) in self.apply_registrations(&mut *self.0.registry.entries.lock().await).await {
+            tracing::warn!(partition = %key.0, worker = %key.1, %error, "cannot follow a registered publisher");
+        }
+    }
+
     /// Follows the publishers that were registered since the last call, and no longer those that were unregistered.
-    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed.
+    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed. An
+    /// inactive router records the registrations, but follows no publisher.
     async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
-        let changed = self.cluster().and_then(|cluster| cluster.engines(entries.revision));
-        let Some((revision, engines)) = changed else { return Vec::new() };
+        let (is_active, was_active) = (self.is_active(), self.0.registry.was_active.load(Ordering::Acquire));
+        if is_active != was_active {
+            entries.revision = 0;
+        }
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let Some((revision, engines)) = cluster.engines(entries.revision) else {
+            self.0.registry.was_active.store(is_active, Ordering::Release);
+            return Vec::new();
+        };
         entries.revision = revision;
         // A newer router may accept registrations that this one cannot read.
         let registrations =
@@ -201,9 +239,12 @@ impl Routing {
         let mut failures = Vec::new();
         for (registration, revision) in registrations {
             let key = (registration.partition.clone(), registration.worker.clone());
-            let known = removed.remove(&key).filter(|known| known.revision == revision);
-            let mut is_followed = known.is_some_and(|known| known.is_followed);
-            if !is_followed {
+            let known =
+                removed.remove(&key).filter(|known| known.revision == revision && is_active == was_active);
+            let mut is_followed = is_active && known.is_some_and(|known| known.is_followed);
+            if !is_active {
+                self.stop_publisher(entries, &key).await;
+            } else if !is_followed {
                 match self.follow_publisher(entries, registration).await {
                     Ok(()) => is_followed = true,
                     // Later failures of the same registration have the same cause.
@@ -214,13 +255,19 @@ impl Routing {
             entries.registered.insert(key, AppliedRegistration { revision, is_followed });
         }
         for key in removed.into_keys() {
-            let is_publisher =
-                |followed: &FollowedEngine| matches!(followed.source, EventSource::Publisher { .. });
-            if entries.followed.get(&key).is_some_and(is_publisher) {
-                self.stop_following(entries, &key).await;
-            }
+            self.stop_publisher(entries, &key).await;
         }
+        self.0.registry.was_active.store(is_active, Ordering::Release);
         failures
+    }
+
+    /// Stops following a worker, unless it sends its events as a stream.
+    async fn stop_publisher(&self, entries: &mut RegistryEntries, key: &EngineKey) {
+        let is_publisher =
+            |followed: &FollowedEngine| matches!(followed.source, EventSource::Publisher { .. });
+        if entries.followed.get(key).is_some_and(is_publisher) {
+            self.stop_following(entries, key).await;
+        }
     }
 
     /// Returns the numbers of connected and of disconnected publishers. `None` while registrations change.

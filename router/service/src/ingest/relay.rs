@@ -1,4 +1,5 @@
-//! Relay of events that a worker sends to this router alone, so that all routers know its blocks.
+//! Relay of events that a worker sends to this router alone, so that all active routers know its blocks. The events
+//! take the same path as the updates of [`crate::peers`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,9 +25,11 @@ const RELAY_RESYNC_MS: u64 = 5_000;
 /// Pause before the relay to a router restarts after a failure.
 const RELAY_RETRY_MS: u64 = 5_000;
 
-/// Relay of the events of one worker to all other routers. It ends when dropped.
+/// Relay of the events of one worker to other routers. It ends when dropped.
 pub(super) struct Relay {
     routing: Routing,
+    /// The router from which the events arrive. `None` if the worker sends them to this router.
+    relayed_by: Option<NodeId>,
     worker: EngineWorker,
     /// Sequence number of the last batch.
     seq: u64,
@@ -48,11 +51,24 @@ struct PeerRelay {
 
 impl Relay {
     /// Starts a relay with the worker's identity and first batch.
-    pub(super) fn start(routing: Routing, worker: EngineWorker, seq: u64, batch: &Bytes) -> Self {
+    pub(super) fn start(
+        routing: Routing,
+        relayed_by: Option<NodeId>,
+        worker: EngineWorker,
+        seq: u64,
+        batch: &Bytes,
+    ) -> Self {
         let last_resync_at = Instant::now();
-        let mut event_relay =
-            Self { routing, worker, seq, relays: BTreeMap::new(), is_resync_due: false, last_resync_at };
-        for peer in event_relay.routing.peers() {
+        let mut event_relay = Self {
+            routing,
+            relayed_by,
+            worker,
+            seq,
+            relays: BTreeMap::new(),
+            is_resync_due: false,
+            last_resync_at,
+        };
+        for peer in event_relay.routing.receivers(relayed_by) {
             if let Some(relay) = event_relay.connect(peer.channel, Some(batch)) {
                 event_relay.relays.insert(peer.node, relay);
             }
@@ -74,7 +90,7 @@ impl Relay {
     /// Connects to new and disconnected routers. Returns true if the worker should resend its state for one
     /// of them, which is limited to once in `RELAY_RESYNC_MS`.
     pub(super) fn refresh_connections(&mut self) -> bool {
-        let peers = self.routing.peers();
+        let peers = self.routing.receivers(self.relayed_by);
         self.relays.retain(|node, _| peers.iter().any(|peer| peer.node == *node));
         for peer in peers {
             let relay = self.relays.get(&peer.node);

@@ -1,5 +1,7 @@
 //! gRPC service through which the routers of a cluster exchange their state.
 
+use std::time::Instant;
+
 use futures::StreamExt;
 use hearth_proto::router_peers::change::Kind;
 use hearth_proto::router_peers::router_peers_server::RouterPeers;
@@ -13,7 +15,7 @@ use hearth_server_common::grpc::request::keys_of;
 use metrics::counter;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{PEER_UPDATES_PER_CALL_MAX, wire};
+use super::{PEER_UPDATES_PER_CALL_MAX, PeerUpdate, wire};
 use crate::ingest::EventResponses;
 use crate::{Routing, unix_ms};
 
@@ -51,7 +53,18 @@ impl RouterPeers for RouterPeersService {
                 "a call can have {PEER_UPDATES_PER_CALL_MAX} changes; split it"
             )));
         }
+        let sender = self.routing.sender(NodeId(request.node_id));
+        if request.changes.is_empty() && !sender.is_directory {
+            self.routing.subscribers().insert(sender.node, Instant::now());
+        }
+        let is_forwarded = !self.routing.receivers(Some(sender.node)).is_empty();
         for change in request.changes {
+            if is_forwarded {
+                self.routing
+                    .0
+                    .peer_updates
+                    .push(Some(sender), PeerUpdate::Forwarded(Box::new(change.clone())));
+            }
             self.routing.apply_peer_change(change).await;
         }
         Ok(Response::new(PushChangesResponse {}))

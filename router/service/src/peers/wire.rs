@@ -23,6 +23,7 @@ pub(super) fn encode_change(update: PeerUpdate) -> router_peers::Change {
             Kind::Complete(encode_request_id(request))
         }
         PeerUpdate::Reported(report) => Kind::Reported(*report),
+        PeerUpdate::Forwarded(change) => return *change,
     };
     router_peers::Change { kind: Some(kind) }
 }

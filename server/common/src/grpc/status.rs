@@ -19,7 +19,7 @@ pub fn status_of(error: &CommandError) -> Status {
         CommandError::Refused { reason, .. } => refused(*reason, detail),
         CommandError::NothingHeld => Status::failed_precondition(detail),
         CommandError::TooManyWaiters => refused(RefusalReason::Limit, detail),
-        CommandError::Unsettled => Status::aborted(detail),
+        CommandError::Unsettled | CommandError::Read(_) => Status::aborted(detail),
         CommandError::Uncommitted(ProposeError::NoLeader { .. }) => Status::unavailable(format!(
             "{detail}: the group has no majority; nothing was changed, retry later"
         )),

@@ -28,7 +28,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
-/// Maximum number of concurrent calls to other nodes.
+/// Maximum number of concurrent calls to other nodes, and of the connections that stay open between two rounds.
 const CALLS_MAX: usize = 64;
 /// Pause after a round for each node, which limits the calls to 100 per second in a large cluster.
 const PAUSE_PER_NODE: Duration = Duration::from_millis(10);
@@ -79,7 +79,6 @@ impl ClusterView {
         self.wants_answers.notify_one();
         self.wants_progress.notify_one();
         timeout(REPORT_WAIT, answered).await.ok();
-        let group = |group: v1::GroupStatus| json!({ "id": group.group_id, "leader": group.leader, "blocks": group.blocks });
         let certificate = self.cluster.tls().map(|tls| {
             let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
             json!({ "remaining_s": remaining.as_secs(), "problem": tls.problem() })
@@ -91,7 +90,7 @@ impl ClusterView {
             "node_id": self.cluster.node_id().0,
             "node_name": self.cluster.name(),
             "nodes": self.members().iter().map(|node| self.describe(node)).collect::<Value>(),
-            "groups": self.cluster.groups().into_iter().map(group).collect::<Value>(),
+            "groups": self.cluster.groups().into_iter().map(|group| self.describe_group(&group)).collect::<Value>(),
             "pool": pool,
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "certificate": certificate,
@@ -105,6 +104,18 @@ impl ClusterView {
         nodes
     }
 
+    fn describe_group(&self, group: &v1::GroupStatus) -> Value {
+        // A storage node takes the number of blocks from the answers of the directory nodes.
+        let blocks = if self.cluster.holds_directory() {
+            group.blocks
+        } else {
+            let answers = lock(&self.answers);
+            let copies = answers.values().flatten().flat_map(|status| &status.groups);
+            copies.filter(|copy| copy.group_id == group.group_id).map(|copy| copy.blocks).max().unwrap_or(0)
+        };
+        json!({ "id": group.group_id, "leader": group.leader, "blocks": blocks })
+    }
+
     fn describe(&self, node: &v1::Node) -> Value {
         let answers = lock(&self.answers);
         let answer = answers.get(&node.node_id);
@@ -115,6 +126,7 @@ impl ClusterView {
             "address": node.control_address,
             "state": node.state().as_str_name().trim_start_matches("NODE_STATE_").to_lowercase(),
             "is_voter": node.voter,
+            "is_directory": node.directory,
             "status": answer.and_then(|answer| answer.as_ref().ok()).map(describe_status),
             "error": answer.and_then(|answer| answer.as_ref().err()),
         })
@@ -136,7 +148,9 @@ impl ClusterView {
             for v1::Node { node_id, control_address: address, .. } in &nodes {
                 let open = || open_channel(&self.cluster, address, CALL_TIMEOUT);
                 let channel = previous.remove(address).unwrap_or_else(open);
-                channels.insert(address.clone(), channel.clone());
+                if channels.len() < CALLS_MAX {
+                    channels.insert(address.clone(), channel.clone());
+                }
                 calls.push(self.ask(*node_id, channel));
             }
             futures::stream::iter(calls).buffer_unordered(CALLS_MAX).count().await;
@@ -191,6 +205,7 @@ fn describe_status(status: &v1::ReadStatusResponse) -> Value {
         "version": status.version,
         "uptime_ms": status.uptime_ms,
         "stopped": status.groups.iter().map(|group| &group.stopped).find(|reason| !reason.is_empty()),
+        "is_directory_full": status.groups.iter().any(|group| group.is_full),
         "host": tier(store.host_capacity_bytes, store.host_used_bytes, store.host_blocks, store.gets_host),
         "nvme": tier(store.nvme_capacity_bytes, store.nvme_used_bytes, store.nvme_blocks, store.gets_nvme),
         "puts": store.puts,

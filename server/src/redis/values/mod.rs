@@ -25,7 +25,6 @@ use tokio::sync::Mutex;
 
 use self::remote::{RemoteValues, UnconfirmedRemoval};
 use super::limits::{ARENA_DIVISOR, REMOTE_VALUE_BYTES_MAX};
-use crate::peers::{AnnouncedBlocks, Announcer};
 use crate::replication::drain::PutAdmission;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_FAILURES, TransferMetrics};
 
@@ -42,7 +41,7 @@ pub(crate) struct Values {
     store: Store,
     admission: PutAdmission,
     cluster: Cluster,
-    announcer: Announcer,
+    announce_timeout: Duration,
     remote: RemoteValues,
     /// Arena bytes of values that clients are reading.
     send_budget: MemoryBudget,
@@ -114,8 +113,7 @@ impl Values {
         store: Store,
         admission: PutAdmission,
         cluster: Cluster,
-        announcer: Announcer,
-        announced: AnnouncedBlocks,
+        announce_timeout: Duration,
         timeout: Duration,
     ) -> Self {
         let share = store.stats().host_capacity_bytes / ARENA_DIVISOR;
@@ -124,11 +122,11 @@ impl Values {
             send_budget: MemoryBudget::new(share),
             remote_budget: MemoryBudget::new(REMOTE_VALUE_BYTES_MAX),
             waiters: Arc::default(),
-            remote: RemoteValues::new(cluster.clone(), announced),
+            remote: RemoteValues::new(cluster.clone()),
             store,
             admission,
             cluster,
-            announcer,
+            announce_timeout,
             timeout,
             metrics: TransferMetrics::new("resp"),
         }
@@ -169,12 +167,13 @@ impl Values {
                 return Some(self.build_value(ValueBytes::Local(lease), permit, started_at));
             }
         }
-        if !self.remote.has_replica(key) {
+        let replicas = self.remote.replicas(key, deadline).await.unwrap_or_default();
+        if replicas.is_empty() {
             GET_MISSES.record(BlockStatus::Miss);
             return None;
         }
         let mut permit = self.acquire(&self.remote_budget, BLOCK_BYTES_MAX, turn, deadline).await?;
-        let buffer = self.remote.get(key, deadline).await?;
+        let buffer = self.remote.get(key, &replicas, deadline).await?;
         permit.shrink(buffer.len());
         Some(self.build_value(ValueBytes::Remote(buffer), permit, started_at))
     }
@@ -297,10 +296,7 @@ impl Values {
     /// Announces a value that was stored on this node. Returns when the other nodes have confirmed it, or
     /// after a timeout.
     pub(super) async fn announce(&self, key: BlockKey) {
-        // A single node needs no announcement, which would cost two thread switches.
-        if self.cluster.nodes().len() > 1 {
-            self.announcer.announce(block_id(key)).await;
-        }
+        self.cluster.announce(block_id(key), self.announce_timeout).await;
     }
 
     /// Removes a value from all nodes that are known to hold it. Returns whether any of them did.

@@ -51,8 +51,7 @@ impl PutAdmission {
     }
 
     fn should_refuse_puts(&self) -> bool {
-        let (nodes, own) = (self.cluster.nodes(), self.cluster.node_id().0);
-        nodes.iter().any(|node| node.node_id == own && node.state() == NodeState::Draining)
-            && nodes.iter().any(|node| node.state() == NodeState::Up)
+        self.cluster.node(self.cluster.node_id()).is_some_and(|own| own.state() == NodeState::Draining)
+            && self.cluster.nodes().iter().any(|node| node.state() == NodeState::Up)
     }
 }

@@ -9,6 +9,7 @@ use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::{BlockId, NodeId, v1};
 use hearth_server_common::peers::open_channel;
 use hearth_store::Store;
+use tokio::runtime::Handle;
 use tonic::Request;
 
 use super::{BlockTotals, PutAdmission};
@@ -81,7 +82,8 @@ impl HandoffCheck {
             .await
             .map_err(|_| HandoffError::Busy)?;
         let (cluster, store) = (self.cluster.clone(), self.store.clone());
-        Ok(tokio::task::spawn_blocking(move || count_unreported_in_store(&cluster, &store)).await?)
+        Ok(tokio::task::spawn_blocking(move || count_unreported_in_store(&cluster, &store, deadline))
+            .await??)
     }
 }
 
@@ -92,21 +94,29 @@ struct LocalBlock {
     is_durable: bool,
 }
 
-fn count_unreported_in_store(cluster: &Cluster, store: &Store) -> BlockTotals {
+fn count_unreported_in_store(
+    cluster: &Cluster,
+    store: &Store,
+    deadline: Instant,
+) -> Result<BlockTotals, ReadError> {
     let own: NodeId = cluster.node_id();
     let mut totals = BlockTotals::default();
     let mut count_missing = |batch: &mut Vec<LocalBlock>| {
         let ids: Vec<BlockId> = batch.iter().map(|block| block.id).collect();
-        cluster.for_each_block_copies(&ids, |at, copies| {
+        for (at, copies) in
+            Handle::current().block_on(cluster.block_copies(&ids, deadline))?.iter().enumerate()
+        {
             let LocalBlock { payload_len, is_durable, .. } = batch[at];
             // The directory must list a durable block as durable. Otherwise a replica in the memory of
             // another node would count as equivalent.
             if !copies.iter().any(|copy| copy.node == own && (copy.nvme || !is_durable)) {
                 totals.add(payload_len, 1);
             }
-        });
+        }
         batch.clear();
+        Ok(())
     };
+    let mut counted = Ok(());
     let mut batch: Vec<LocalBlock> = Vec::with_capacity(BATCH_BLOCKS);
     let _all = store.for_each_replica(|delta| {
         let is_durable = delta.tier.is_durable();
@@ -115,13 +125,16 @@ fn count_unreported_in_store(cluster: &Cluster, store: &Store) -> BlockTotals {
             Some(block) => block.is_durable |= is_durable,
             None => {
                 if batch.len() == BATCH_BLOCKS {
-                    count_missing(&mut batch);
+                    counted = count_missing(&mut batch);
+                }
+                if counted.is_err() {
+                    return ControlFlow::Break(());
                 }
                 batch.push(LocalBlock { id: delta.id, payload_len: delta.payload_len, is_durable });
             }
         }
         ControlFlow::Continue(())
     });
-    count_missing(&mut batch);
-    totals
+    counted.and_then(|()| count_missing(&mut batch))?;
+    Ok(totals)
 }

@@ -1,4 +1,4 @@
-//! Progress of drains and repairs, computed from this node's copy of the directory.
+//! Progress of drains and repairs, computed from the directory.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,8 +32,6 @@ struct ProgressInner {
     handoff: HandoffCheck,
     counters: Arc<ReplicationCounters>,
     cache: tokio::sync::Mutex<ProgressCache>,
-    /// Held during a scan of the directory.
-    scan_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Default)]
@@ -59,9 +57,6 @@ pub(crate) enum ProgressError {
     /// The directory could not be refreshed.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The scan failed.
-    #[error("the scan of the directory failed: {0}")]
-    Failed(#[from] tokio::task::JoinError),
     /// Another request is still waiting for its scan.
     #[error("another scan of the directory is in progress; retry later")]
     Busy,
@@ -77,13 +72,7 @@ struct DrainRates(FxHashMap<NodeId, VecDeque<(Instant, u64)>>);
 impl ProgressTracker {
     pub(crate) fn new(handoff: HandoffCheck, counters: Arc<ReplicationCounters>) -> Self {
         let (cluster, cache) = (handoff.cluster.clone(), tokio::sync::Mutex::default());
-        Self(Arc::new(ProgressInner {
-            cluster,
-            handoff,
-            counters,
-            cache,
-            scan_lock: tokio::sync::Mutex::default(),
-        }))
+        Self(Arc::new(ProgressInner { cluster, handoff, counters, cache }))
     }
 
     /// Counts the blocks whose replicas are all on draining nodes, among them `node`. The result is not older
@@ -173,7 +162,7 @@ impl ProgressInner {
         draining: &[v1::Node],
         deadline: Instant,
     ) -> Result<DirectoryTotals, ProgressError> {
-        let totals = self.scan_directory().await?;
+        let totals = self.scan_directory(deadline).await?;
         let is_clear = |node: &&v1::Node| !totals.only_on_draining.contains_key(&NodeId(node.node_id));
         let ask = async |node: &v1::Node| {
             (NodeId(node.node_id), self.handoff.count_unreported(node, deadline).await)
@@ -184,7 +173,7 @@ impl ProgressInner {
         }
         // The nodes have reported blocks in the meantime, so scan the refreshed directory.
         let refreshed = self.cluster.refresh(deadline).await;
-        let mut totals = self.scan_directory().await?;
+        let mut totals = self.scan_directory(deadline).await?;
         for (node, held) in answers {
             match held.and_then(|held| refreshed.clone().map(|()| held).map_err(HandoffError::Read)) {
                 Ok(held) if held.blocks > 0 => totals.only_on_draining.entry(node).or_default().merge(held),
@@ -195,35 +184,19 @@ impl ProgressInner {
         Ok(totals)
     }
 
-    async fn scan_directory(&self) -> Result<DirectoryTotals, ProgressError> {
-        let _guard = self.scan_lock.lock().await;
-        let cluster = self.cluster.clone();
-        // The directory may have millions of blocks.
-        Ok(tokio::task::spawn_blocking(move || compute_directory_totals(&cluster)).await?)
+    async fn scan_directory(&self, deadline: Instant) -> Result<DirectoryTotals, ProgressError> {
+        let found = self.cluster.replica_totals(deadline).await?;
+        let totals = |of: &v1::NodeTotals| BlockTotals { blocks: of.blocks, bytes: of.bytes };
+        Ok(DirectoryTotals {
+            missing: totals(&found.missing),
+            only_on_draining: found
+                .only_on_draining
+                .iter()
+                .map(|of| (NodeId(of.node_id), totals(of)))
+                .collect(),
+            unconfirmed: FxHashMap::default(),
+        })
     }
-}
-
-/// Adds up the missing replicas of all blocks.
-fn compute_directory_totals(cluster: &Cluster) -> DirectoryTotals {
-    let (assignment, policy) = (cluster.assignment(), cluster.replication_policy());
-    let mut totals = DirectoryTotals::default();
-    for position in 0..cluster.directory_groups().count() as usize {
-        for range in 0..=u8::MAX {
-            cluster.for_each_in_range(position, range, |name, payload_len, copies| {
-                let replicas = policy.replicas_of(name.namespace);
-                if let Some(shortage) = assignment.find_shortage(name, copies, replicas) {
-                    totals.missing.add(payload_len, shortage.missing as u64);
-                }
-                // This also counts blocks for which no other node has space.
-                if assignment.is_only_on_draining(copies) {
-                    for copy in copies.iter().filter(|copy| !assignment.keeps_blocks(copy.node)) {
-                        totals.only_on_draining.entry(copy.node).or_default().add(payload_len, 1);
-                    }
-                }
-            });
-        }
-    }
-    totals
 }
 
 impl DrainRates {

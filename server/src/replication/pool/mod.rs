@@ -60,6 +60,8 @@ pub(crate) struct Pool {
     has_pins: AtomicBool,
     /// The rank of the next victim when the store was last asked. Lookups use it, so that they never wait for an eviction.
     known_lowest: Mutex<Option<v1::BlockRank>>,
+    /// A revision of the list of nodes, and the capacity in bytes of its largest node.
+    largest_node: Mutex<(u64, u64)>,
     /// Targets that did not answer, with the time of the failure.
     unreachable: Mutex<BTreeMap<u64, Instant>>,
     incoming: Mutex<IncomingMoves>,
@@ -98,6 +100,7 @@ impl Pool {
             limits: Mutex::default(),
             has_pins: AtomicBool::new(false),
             known_lowest: Mutex::default(),
+            largest_node: Mutex::default(),
             unreachable: Mutex::default(),
             incoming: Mutex::default(),
             popular: PopularCopies::new(),
@@ -166,6 +169,12 @@ impl Pool {
         decide(member, space, now)
     }
 
+    /// The replicas of each block, for callers on a thread that may block. Empty if no directory node answers.
+    fn block_copies(&self, ids: &[BlockId]) -> Vec<Vec<hearth_cluster::assignment::NodeReplica>> {
+        let copies = self.cluster.block_copies(ids, Instant::now() + super::DIRECTORY_TIMEOUT);
+        Handle::current().block_on(copies).unwrap_or_default()
+    }
+
     fn lowest_rank(&self) -> Option<v1::BlockRank> {
         let lowest = self.store.coldest(0).first().map(|block| block.rank);
         *lock(&self.known_lowest) = lowest;
@@ -174,16 +183,13 @@ impl Pool {
 
     /// Describes this node to others.
     fn node_space(&self) -> v1::NodeSpace {
-        let (nodes, node_id) = (self.cluster.nodes(), self.cluster.node_id().0);
-        let serving = || nodes.iter().filter(|node| node.state() == v1::NodeState::Up);
-        let largest_bytes =
-            serving().map(|node| node.host_capacity_bytes.saturating_add(node.nvme_capacity_bytes)).max();
-        let accepts_blocks = |node: &&v1::Node| {
-            node.node_id == node_id
+        let node_id = self.cluster.node_id().0;
+        let accepts_blocks = |own: &v1::Node| {
+            own.state() == v1::NodeState::Up
                 && self.is_enabled
-                && !is_only_voter(node, largest_bytes.unwrap_or_default())
+                && !is_only_voter(own, self.largest_node_bytes())
         };
-        let Some(own) = serving().find(accepts_blocks) else {
+        let Some(own) = self.cluster.node(self.cluster.node_id()).filter(accepts_blocks) else {
             return v1::NodeSpace { node_id, ..Default::default() };
         };
         let (capacity_bytes, free_bytes, turnover) = self.with_member(|member, space, now| {
@@ -201,6 +207,18 @@ impl Pool {
             lowest: self.lowest_rank(),
             turnover,
         }
+    }
+
+    /// Memory and disks of the largest node that is up.
+    fn largest_node_bytes(&self) -> u64 {
+        let (revision, mut known) = (self.cluster.nodes_revision(), lock(&self.largest_node));
+        if known.0 != revision {
+            let up = self.cluster.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
+            let largest =
+                up.map(|node| node.host_capacity_bytes.saturating_add(node.nvme_capacity_bytes)).max();
+            *known = (revision, largest.unwrap_or_default());
+        }
+        known.1
     }
 
     /// Waits until the rate limit allows a transfer, and counts its bytes.

@@ -3,7 +3,6 @@
 //! Reads have priority: the disk serves the reads of a move last, and a move pauses after each transfer during which
 //! clients have read from this node over the network.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -86,15 +85,13 @@ impl Pool {
     fn release_surplus(&self, piece: &mut Vec<ColdBlock>, policy: &ReplicationPolicy) {
         // Only nodes with lower ids count. Otherwise two nodes could each rely on the copy of the other.
         let own = self.cluster.node_id().0;
-        let nodes = self.cluster.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
-        let counted: BTreeSet<u64> = nodes.map(|node| node.node_id).filter(|id| *id < own).collect();
-        let is_equivalent =
-            |copy: &&NodeReplica| counted.contains(&copy.node.0) && (copy.nvme || !self.store.has_nvme());
-        let mut counts = Vec::new();
-        self.cluster.for_each_block_copies(&ids_of(piece), |_, copies| {
-            counts.push(copies.iter().filter(is_equivalent).count());
-        });
-        let mut counts = counts.into_iter();
+        let is_equivalent = |copy: &&NodeReplica| {
+            copy.node.0 < own
+                && (copy.nvme || !self.store.has_nvme())
+                && self.cluster.node(copy.node).is_some_and(|node| node.state() == v1::NodeState::Up)
+        };
+        let copies = self.block_copies(&ids_of(piece));
+        let mut counts = copies.iter().map(|copies| copies.iter().filter(is_equivalent).count());
         piece.retain(|block| {
             let is_surplus = counts.next() >= Some(policy.replicas_of(block.id.namespace))
                 && !self.is_moving_in(&block.id);
@@ -191,10 +188,11 @@ impl MoveSource for OutgoingMove<'_> {
         let is_on_target =
             |copy: &NodeReplica| copy.node.0 == self.target.node_id && (copy.nvme || !self.target.is_durable);
         loop {
-            let mut is_listed = Vec::with_capacity(ids.len());
-            self.pool
-                .cluster
-                .for_each_block_copies(&ids, |_, copies| is_listed.push(copies.iter().any(is_on_target)));
+            let copies =
+                self.pool.cluster.block_copies(&ids, until.max(Instant::now() + LISTING_GRACE)).await;
+            let mut is_listed: Vec<bool> =
+                copies.iter().flatten().map(|copies| copies.iter().any(is_on_target)).collect();
+            is_listed.resize(ids.len(), false);
             if !is_listed.contains(&false) || Instant::now() >= until {
                 tokio::time::sleep(LISTING_GRACE).await;
                 return is_listed;

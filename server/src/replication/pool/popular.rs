@@ -160,7 +160,7 @@ impl Pool {
     }
 
     async fn send_request(&self, source: NodeId, ids: &[BlockId], bytes_max: u64, timeout: Duration) {
-        let Some(source) = self.cluster.nodes().into_iter().find(|node| node.node_id == source.0) else {
+        let Some(source) = self.cluster.node(source) else {
             return;
         };
         let request = v1::CopyPopularBlocksRequest {
@@ -236,7 +236,7 @@ impl Pool {
         let (own, policy) = (self.cluster.node_id(), self.cluster.replication_policy());
         let mut used: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
         let mut ordinary = Vec::new();
-        self.cluster.for_each_block_copies(&ids, |at, copies| {
+        self.block_copies(&ids).iter().enumerate().for_each(|(at, copies)| {
             let (id, here) = (&ids[at], self.store.contains(&ids[at]));
             let others = || copies.iter().filter(|copy| copy.node != own);
             // In a cluster without disks, the copy may count as a replica.

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearth_pool::REPORT_INTERVAL;
-use hearth_proto::{GroupId, NamespaceId, v1};
+use hearth_proto::{NamespaceId, v1};
 use hearth_server_common::run_blocking;
 use hearth_store::NamespaceLimits;
 
@@ -62,11 +62,11 @@ impl Pool {
     }
 
     async fn send_report(&self, report: v1::ReportSpaceRequest) -> Option<v1::ReportSpaceResponse> {
-        let leader = self.cluster.groups().iter().find(|group| group.group_id == GroupId::CONTROL.0)?.leader;
-        if leader == self.cluster.node_id().0 {
+        let leader = self.cluster.control_leader()?;
+        if leader == self.cluster.node_id() {
             return Some(self.coordinate(report));
         }
-        let address = self.cluster.nodes().into_iter().find(|node| node.node_id == leader)?.control_address;
+        let address = self.cluster.node(leader)?.control_address;
         self.call(&address, report, CALL_TIMEOUT, async |mut client, request| {
             client.report_space(request).await
         })

@@ -24,14 +24,10 @@ impl PoolService {
                 "the call has {blocks} blocks; send at most {CALL_BLOCKS_MAX}"
             )));
         }
-        let is_caller = |node: &v1::Node| node.node_id == node_id && node.state() != v1::NodeState::Removed;
-        let node = self
-            .0
-            .cluster
-            .nodes()
-            .into_iter()
-            .find(is_caller)
-            .filter(|_| *cluster_id == self.0.cluster.cluster_id().0);
+        let is_member = |node: &v1::Node| {
+            node.state() != v1::NodeState::Removed && *cluster_id == self.0.cluster.cluster_id().0
+        };
+        let node = self.0.cluster.node(NodeId(node_id)).filter(is_member);
         node.ok_or_else(|| {
             Status::failed_precondition(format!("node {node_id} is no member of this node's cluster"))
         })

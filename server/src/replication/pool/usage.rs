@@ -53,10 +53,12 @@ impl Pool {
         recent.misses.add(misses as u64, now);
     }
 
-    /// Records the nodes that a client finds slow. `members` are the nodes of the cluster; other ids are ignored.
-    pub(crate) fn record_slow_nodes(&self, node_ids: &[u64], members: &[v1::Node]) {
-        for id in
-            node_ids.iter().take(SLOW_NODES_MAX).filter(|id| members.iter().any(|node| node.node_id == **id))
+    /// Records the nodes that a client finds slow. Ids of unknown nodes are ignored.
+    pub(crate) fn record_slow_nodes(&self, node_ids: &[u64]) {
+        for id in node_ids
+            .iter()
+            .take(SLOW_NODES_MAX)
+            .filter(|id| self.cluster.node(hearth_proto::NodeId(**id)).is_some())
         {
             lock(&self.usage.slow_nodes).insert(*id, Instant::now());
         }
@@ -113,7 +115,7 @@ impl Pool {
         gauge!("hearth_eviction_age_seconds")
             .set(PoolSummary::of([&status]).eviction_age_s.unwrap_or_default());
         let ever_slow: Vec<u64> = lock(&self.usage.slow_nodes).keys().copied().collect();
-        for node in self.cluster.nodes().into_iter().filter(|node| ever_slow.contains(&node.node_id)) {
+        for node in ever_slow.into_iter().filter_map(|id| self.cluster.node(hearth_proto::NodeId(id))) {
             gauge!("hearth_peer_slow", "peer" => node.name)
                 .set(u8::from(status.slow_node_ids.contains(&node.node_id)));
         }

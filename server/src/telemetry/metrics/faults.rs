@@ -6,7 +6,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::BlockStatus;
-use hearth_proto::v1::NodeState;
 use hearth_store::StoreStats;
 use metrics::gauge;
 
@@ -35,6 +34,7 @@ impl FaultHistory {
         stats: &StoreStats,
         cluster: &Cluster,
         replication: &ReplicationCounters,
+        is_node_down: bool,
     ) {
         let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
         for (kind, count) in [
@@ -59,7 +59,8 @@ impl FaultHistory {
         self.was_ready |= is_ready;
         for (kind, is_present) in [
             ("not_ready", !is_ready),
-            ("node_down", cluster.nodes().iter().any(|node| node.state() == NodeState::Down)),
+            ("node_down", is_node_down),
+            ("directory_full", cluster.groups().iter().any(|group| group.is_full)),
         ] {
             let fault = self.faults.entry(kind).or_default();
             if is_present && self.was_ready {

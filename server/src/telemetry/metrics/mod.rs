@@ -9,6 +9,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use hearth_cluster::Cluster;
+use hearth_proto::v1::NodeState;
 use hearth_server_common::MemoryBudget;
 use hearth_server_common::metrics::{latency, set_budget};
 use hearth_store::Store;
@@ -26,6 +27,17 @@ pub(crate) struct NodeMetrics {
     pool: Arc<Pool>,
     budgets: Mutex<Vec<(&'static str, MemoryBudget)>>,
     faults: Mutex<FaultHistory>,
+    /// The latest counts, with the revision of the list of nodes that they reflect.
+    node_counts: Mutex<Option<(u64, NodeCounts)>>,
+}
+
+/// Numbers of the nodes of the cluster, by state.
+#[derive(Clone, Copy)]
+struct NodeCounts {
+    up: usize,
+    down: usize,
+    draining: usize,
+    removed: usize,
 }
 
 impl NodeMetrics {
@@ -35,7 +47,15 @@ impl NodeMetrics {
         replication: Arc<ReplicationCounters>,
         pool: Arc<Pool>,
     ) -> Self {
-        Self { store, cluster, replication, pool, budgets: Mutex::default(), faults: Mutex::default() }
+        Self {
+            store,
+            cluster,
+            replication,
+            pool,
+            budgets: Mutex::default(),
+            faults: Mutex::default(),
+            node_counts: Mutex::default(),
+        }
     }
 
     /// Exports the usage of budgets under their names.
@@ -46,7 +66,7 @@ impl NodeMetrics {
     /// Records the time of the faults that occurred since the previous call.
     pub(crate) fn observe_faults(&self) {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        faults.observe(&self.store.stats(), &self.cluster, &self.replication);
+        faults.observe(&self.store.stats(), &self.cluster, &self.replication, self.node_counts().down > 0);
     }
 
     /// Copies the current counters into the exporter.
@@ -59,21 +79,47 @@ impl NodeMetrics {
         transfers::GET_MISSES.refresh();
         transfers::PUT_FAILURES.refresh();
         transfers::refresh_process_counters();
-        for group in self.cluster.groups() {
+        self.refresh_groups();
+        let NodeCounts { up, down, draining, removed } = self.node_counts();
+        for (state, count) in [("up", up), ("down", down), ("draining", draining), ("removed", removed)] {
+            gauge!("hearth_nodes", "state" => state).set(count as f64);
+        }
+    }
+
+    /// Counts the nodes only after a change, because the list grows with the cluster.
+    fn node_counts(&self) -> NodeCounts {
+        let mut latest = self.node_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let revision = self.cluster.nodes_revision();
+        if let Some((_, counts)) = latest.filter(|(counted, _)| *counted == revision) {
+            return counts;
+        }
+        let nodes = self.cluster.nodes();
+        let [up, down, draining, removed] =
+            [NodeState::Up, NodeState::Down, NodeState::Draining, NodeState::Removed]
+                .map(|state| nodes.iter().filter(|node| node.state() == state).count());
+        latest.insert((revision, NodeCounts { up, down, draining, removed })).1
+    }
+
+    /// Exports the groups. The series of a retired group expire in the exporter, because they are no longer set.
+    fn refresh_groups(&self) {
+        let (groups, holds_directory) = (self.cluster.groups(), self.cluster.holds_directory());
+        gauge!("hearth_directory_node").set(u8::from(holds_directory));
+        gauge!("hearth_directory_memory_bytes")
+            .set(groups.iter().map(|group| group.memory_bytes).sum::<u64>() as f64);
+        for group in groups {
             let label = [("group", group.group_id.to_string())];
-            gauge!("hearth_raft_term", &label).set(group.term as f64);
             gauge!("hearth_raft_leader_node_id", &label).set(group.leader as f64);
+            // A storage node has no logs, and zeros would look like a member that lags.
+            if !holds_directory {
+                continue;
+            }
+            gauge!("hearth_raft_term", &label).set(group.term as f64);
             gauge!("hearth_raft_applied_index", &label).set(group.applied_index as f64);
             gauge!("hearth_raft_pending_entries", &label)
                 .set(group.last_log_index.saturating_sub(group.applied_index) as f64);
             if group.group_id != 0 {
                 gauge!("hearth_directory_blocks", &label).set(group.blocks as f64);
             }
-        }
-        let nodes = self.cluster.nodes();
-        for (state, label) in [(1, "up"), (2, "down"), (3, "draining"), (4, "removed")] {
-            let count = nodes.iter().filter(|node| node.state == state).count();
-            gauge!("hearth_nodes", "state" => label).set(count as f64);
         }
     }
 
@@ -225,6 +271,11 @@ fn describe_cluster() {
     describe_gauge!(
         "hearth_raft_applied_index",
         "Index of the last log entry of a Raft group that this node applied"
+    );
+    describe_gauge!("hearth_directory_node", "1 on a directory node, 0 on a storage node");
+    describe_gauge!(
+        "hearth_directory_memory_bytes",
+        "Memory used by this node's copy of the directory, in bytes; --directory-memory limits it"
     );
     describe_gauge!("hearth_directory_blocks", "Blocks with at least one replica in a directory group");
     describe_gauge!(

@@ -88,7 +88,9 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let clock = Clock::real();
     let seed = random_seed()?;
     let Some(nvme) = &config.nvme else {
-        arena.prefault();
+        if config.is_arena_prefaulted {
+            arena.prefault();
+        }
         let core = Arc::new(new_core(config, arena, clock, seed));
         return Ok((core, None, RecoveryReport::default()));
     };
@@ -101,7 +103,9 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.
-    arena.prefault();
+    if config.is_arena_prefaulted {
+        arena.prefault();
+    }
     let started = start(config, nvme, slabs)?;
     let devices: Vec<_> = started.iter().map(|(_, device)| Arc::clone(device)).collect();
     let slabs = volume_slabs(config, nvme, &started);

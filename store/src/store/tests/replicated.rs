@@ -11,8 +11,8 @@ use crate::{PutMeta, RemoteReplicas, Store, StoreConfig};
 struct EverySecond;
 
 impl RemoteReplicas for EverySecond {
-    fn is_durable_elsewhere(&self, block: &BlockId) -> bool {
-        block.key.0[0].is_multiple_of(2)
+    fn is_durable_elsewhere(&self, block: &BlockId) -> Option<bool> {
+        Some(block.key.0[0].is_multiple_of(2))
     }
 }
 

@@ -200,7 +200,7 @@ fn part_of(name: &Fingerprint, parts: usize) -> usize {
 }
 
 fn digest(name: &Fingerprint) -> u64 {
-    let mixed = (name.words[0] ^ hash(name).rotate_left(32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
+    let mixed = hash(name).rotate_left(32).wrapping_mul(0xd6e8_feb8_6659_fd93);
     let mixed = (mixed ^ (mixed >> 29)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     mixed ^ (mixed >> 32)
 }

@@ -28,7 +28,7 @@ pub(in crate::invariants) struct LogMatching {
 
 impl LogMatching {
     pub(in crate::invariants) fn check(&mut self, world: &World) -> Result<(), String> {
-        for machine in &world.machines {
+        for machine in world.directory_machines() {
             for group in GROUPS {
                 let applied =
                     machine.cluster().and_then(|cluster| cluster.records_applied(group)).unwrap_or(0);

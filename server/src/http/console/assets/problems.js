@@ -151,6 +151,15 @@ function nodeProblems({ nodes, pool }) {
       }),
     ),
     rule(
+      ({ status }) => status?.is_directory_full,
+      (subject) => ({
+        isError: true,
+        title: subject("has no memory left for the directory", "have no memory left for the directory"),
+        detail: "While such a node leads, new blocks are stored, but other nodes do not find them.",
+        fix: "Raise `--directory-memory` on the directory nodes, and restart them one after the other.",
+      }),
+    ),
+    rule(
       ({ status }) => status?.failed_extents > 0,
       (subject) => ({
         title: subject("has disk errors", "have disk errors"),

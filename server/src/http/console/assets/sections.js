@@ -172,7 +172,8 @@ function nodeState({ state, error }) {
 
 function nodes({ nodes, node_id, groups }, rates) {
   const isHealthy = (node) => nodeState(node) === "Up";
-  const role = ({ id, is_voter }) => (groups[0]?.leader === id ? "Leader" : is_voter ? "Voter" : "Storage");
+  const role = ({ id, is_voter, is_directory }) =>
+    groups[0]?.leader === id ? "Leader" : is_voter ? "Voter" : is_directory ? "Directory" : "Storage";
   const tier =
     (key) =>
     ({ status }) => {

@@ -1,4 +1,6 @@
-//! `status` and `nodes`.
+//! `status`, `nodes` and `directory`.
+
+mod directory;
 
 use std::collections::BTreeMap;
 
@@ -7,10 +9,23 @@ use hearth_client::Client;
 use hearth_pool::PoolSummary;
 use hearth_proto::{ClusterId, v1};
 use serde_json::json;
+use tokio::sync::Semaphore;
 
+pub(crate) use self::directory::directory;
 use crate::args::OutputFormat;
 use crate::exit::ExitStatus;
 use crate::output;
+
+/// Maximum number of nodes that `status` asks concurrently. Each takes a connection, and a shell often allows 1,024 files.
+const NODES_IN_FLIGHT_MAX: usize = 128;
+
+fn role_name(node: &v1::Node) -> &'static str {
+    match (node.voter, node.directory) {
+        (true, _) => "voter",
+        (false, true) => "directory",
+        (false, false) => "storage",
+    }
+}
 
 fn state_name(node: &v1::Node) -> &'static str {
     match node.state() {
@@ -38,45 +53,52 @@ pub(crate) async fn nodes(client: &Client, format: OutputFormat) -> anyhow::Resu
         }))?;
     } else {
         output::print_line(format_args!("cluster {}", format_cluster_id(&answer.cluster_id)));
-        let header = [
-            "NODE",
-            "NAME",
-            "STATE",
-            "VOTER",
-            "ZONE",
-            "INCARNATION",
-            "CONTROL ADDRESS",
-            "DATA ADDRESS",
-            "HOST",
-            "NVME",
-        ];
-        output::print_table(
-            &header,
-            answer.nodes.iter().map(|node| {
-                vec![
-                    node.node_id.to_string(),
-                    node.name.clone(),
-                    state_name(node).into(),
-                    if node.voter { "yes" } else { "no" }.into(),
-                    node.zone.clone(),
-                    node.incarnation.to_string(),
-                    node.control_address.clone(),
-                    node.data_address.clone(),
-                    output::format_bytes(node.host_capacity_bytes),
-                    output::format_bytes(node.nvme_capacity_bytes),
-                ]
-            }),
-        );
+        print_nodes(&answer.nodes);
     }
     Ok(ExitStatus::Done)
 }
 
-fn node_json(node: &v1::Node) -> serde_json::Value {
+/// Prints one row for each node. The scripts of the Helm chart read the first three columns.
+pub(super) fn print_nodes(nodes: &[v1::Node]) {
+    let header = [
+        "NODE",
+        "NAME",
+        "STATE",
+        "ROLE",
+        "ZONE",
+        "INCARNATION",
+        "CONTROL ADDRESS",
+        "DATA ADDRESS",
+        "HOST",
+        "NVME",
+    ];
+    output::print_table(
+        &header,
+        nodes.iter().map(|node| {
+            vec![
+                node.node_id.to_string(),
+                node.name.clone(),
+                state_name(node).into(),
+                role_name(node).into(),
+                node.zone.clone(),
+                node.incarnation.to_string(),
+                node.control_address.clone(),
+                node.data_address.clone(),
+                output::format_bytes(node.host_capacity_bytes),
+                output::format_bytes(node.nvme_capacity_bytes),
+            ]
+        }),
+    );
+}
+
+pub(super) fn node_json(node: &v1::Node) -> serde_json::Value {
     json!({
         "node_id": node.node_id,
         "name": node.name,
         "state": state_name(node),
+        "role": role_name(node),
         "voter": node.voter,
+        "storage_only": node.storage_only,
         "zone": node.zone,
         "command_version": node.command_version,
         "incarnation": node.incarnation,
@@ -91,7 +113,12 @@ fn node_json(node: &v1::Node) -> serde_json::Value {
 /// makes the command exit with "failed".
 pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Result<ExitStatus> {
     let listed = client.nodes().await?;
-    let answers = join_all(listed.nodes.iter().map(|node| client.status(&node.control_address))).await;
+    let permits = Semaphore::new(NODES_IN_FLIGHT_MAX);
+    let ask = async |node: &v1::Node| {
+        let _permit = permits.acquire().await;
+        client.status(&node.control_address).await
+    };
+    let answers = join_all(listed.nodes.iter().map(ask)).await;
     let has_failures = listed
         .nodes
         .iter()
@@ -159,6 +186,7 @@ fn status_tables(
     let header = [
         "NODE",
         "STATE",
+        "ROLE",
         "UPTIME",
         "HOST USED",
         "HOST BLOCKS",
@@ -173,12 +201,13 @@ fn status_tables(
         listed.nodes.iter().zip(answers).map(|(node, answer)| {
             let name = format!("{} {}", node.node_id, node.name);
             let Ok(status) = answer else {
-                return vec![name, state_name(node).into(), "no answer".into()];
+                return vec![name, state_name(node).into(), role_name(node).into(), "no answer".into()];
             };
             let s = status.store.unwrap_or_default();
             vec![
                 name,
                 state_name(node).into(),
+                role_name(node).into(),
                 format!("{} s", status.uptime_ms / 1_000),
                 format!(
                     "{} of {}",
@@ -198,13 +227,14 @@ fn status_tables(
             ]
         }),
     );
-    // Each group is shown as the node with its latest state knows it.
+    // Each group is shown as the directory node with its latest state knows it. Storage nodes have no log that could lag.
+    let members = listed.nodes.iter().zip(answers).filter(|(node, _)| node.directory);
     let mut groups: BTreeMap<u32, Vec<&v1::GroupStatus>> = BTreeMap::new();
-    for group in answers.iter().flatten().flat_map(|status| &status.groups) {
+    for group in members.flat_map(|(_, answer)| answer).flat_map(|status| &status.groups) {
         groups.entry(group.group_id).or_default().push(group);
     }
     output::print_table(
-        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNER COUNT", "BLOCKS"],
+        &["GROUP", "LEADER", "TERM", "APPLIED", "LARGEST LAG", "VOTERS", "LEARNERS", "BLOCKS", "MEMORY"],
         groups.values().filter_map(|views| {
             let group = views
                 .iter()
@@ -218,8 +248,9 @@ fn status_tables(
                 group.applied_index.to_string(),
                 lag.to_string(),
                 format!("{:?}", group.voters),
-                group.learners.len().to_string(),
+                format!("{:?}", group.learners),
                 if group.group_id == 0 { "-".into() } else { group.blocks.to_string() },
+                format_memory(group, views.iter().any(|view| view.is_full)),
             ])
         }),
     );
@@ -242,6 +273,14 @@ fn status_tables(
     }
 }
 
+fn format_memory(group: &v1::GroupStatus, is_full: bool) -> String {
+    match output::format_bytes(group.memory_bytes) {
+        _ if group.group_id == 0 => "-".into(),
+        size if is_full => format!("{size} (full)"),
+        size => size,
+    }
+}
+
 fn format_leader(group: &v1::GroupStatus) -> String {
     match group.leader {
         _ if !group.stopped.is_empty() => "stopped".into(),
@@ -255,7 +294,7 @@ fn groups_json(status: &v1::ReadStatusResponse) -> Vec<serde_json::Value> {
         json!({
             "group_id": g.group_id, "leader": g.leader, "term": g.term, "last_log_index": g.last_log_index,
             "applied_index": g.applied_index, "voters": g.voters, "learners": g.learners, "blocks": g.blocks,
-            "stopped": g.stopped,
+            "stopped": g.stopped, "memory_bytes": g.memory_bytes, "is_full": g.is_full,
         })
     };
     status.groups.iter().map(group).collect()

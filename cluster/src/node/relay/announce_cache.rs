@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockId, Incarnation, NodeId};
+use hearth_proto::{Fingerprint, Incarnation, NodeId};
 use rustc_hash::FxHashMap;
 
 /// Largest number of announced blocks in the cache.
@@ -25,14 +25,14 @@ pub(crate) struct AnnouncedReplica {
 #[derive(Debug, Default)]
 pub(crate) struct AnnounceCache {
     /// The latest announcement of each block.
-    replicas: FxHashMap<BlockId, Entry>,
+    replicas: FxHashMap<Fingerprint, CachedAnnouncement>,
     /// Announcements in the order in which they expire. A block that was announced again appears twice.
-    order: VecDeque<(BlockId, Entry)>,
+    order: VecDeque<(Fingerprint, CachedAnnouncement)>,
     last_sequence: u64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Entry {
+struct CachedAnnouncement {
     replica: AnnouncedReplica,
     expires_at: Instant,
     /// Distinguishes announcements of the same block.
@@ -44,12 +44,12 @@ impl AnnounceCache {
         &mut self,
         now: Instant,
         replica: AnnouncedReplica,
-        blocks: impl Iterator<Item = BlockId>,
+        blocks: impl Iterator<Item = Fingerprint>,
     ) {
         let expires_at = now + REPLICA_LIFETIME;
         for id in blocks {
             self.last_sequence += 1;
-            let entry = Entry { replica, expires_at, sequence: self.last_sequence };
+            let entry = CachedAnnouncement { replica, expires_at, sequence: self.last_sequence };
             self.replicas.insert(id, entry);
             self.order.push_back((id, entry));
             if self.order.len() > ANNOUNCED_BLOCKS_MAX {
@@ -61,8 +61,13 @@ impl AnnounceCache {
         }
     }
 
-    pub(crate) fn find(&self, now: Instant, id: &BlockId) -> Option<AnnouncedReplica> {
+    pub(crate) fn find(&self, now: Instant, id: &Fingerprint) -> Option<AnnouncedReplica> {
         self.replicas.get(id).filter(|entry| now < entry.expires_at).map(|entry| entry.replica)
+    }
+
+    /// Whether all announcements have expired.
+    pub(crate) fn is_empty(&self, now: Instant) -> bool {
+        self.order.back().is_none_or(|(_, entry)| entry.expires_at <= now)
     }
 
     fn drop_oldest(&mut self) {
@@ -76,14 +81,12 @@ impl AnnounceCache {
 
 #[cfg(test)]
 mod tests {
-    use hearth_proto::{BlockKey, NamespaceId};
+    use hearth_proto::NamespaceId;
 
     use super::*;
 
-    fn block(number: u32) -> BlockId {
-        let mut key = [0; 32];
-        key[..4].copy_from_slice(&number.to_le_bytes());
-        BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) }
+    fn block(number: u32) -> Fingerprint {
+        Fingerprint { namespace: NamespaceId::DEFAULT, words: [number.into(); 2] }
     }
 
     fn replica(node: u64) -> AnnouncedReplica {

@@ -14,6 +14,8 @@ use rustc_hash::FxHashMap;
 const PEER_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
 /// Pause between two attempts to connect to the RDMA devices of a node that have no connection.
 const RAIL_PAUSE: Duration = Duration::from_secs(5);
+/// Nodes to which connections stay open. Beyond that number, those without a call in flight are closed.
+const PEERS_MAX: usize = 128;
 
 /// The RDMA devices of this node, which have registered its arena for other nodes to read.
 #[derive(Clone)]
@@ -67,6 +69,9 @@ impl BlockPeers {
     /// Returns the peer for a node at an address.
     pub(crate) fn get(&self, node: NodeId, address: &str) -> Arc<BlockPeer> {
         let mut peers = self.lock();
+        if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
+            peers.retain(|_, peer| Arc::strong_count(peer) > 1);
+        }
         let new = || Arc::new(BlockPeer::new(node, address, self.own_rails.clone()));
         let peer = peers.entry(node).or_insert_with(new);
         if peer.address != address {
@@ -138,7 +143,7 @@ impl BlockPeer {
     }
 
     async fn connect_rails(self: Arc<Self>, own_rails: OwnRails, cluster: Cluster, deadline: Instant) {
-        let node = cluster.nodes().into_iter().find(|node| node.node_id == self.node.0).unwrap_or_default();
+        let node = cluster.node(self.node).unwrap_or_default();
         let options = ConnectionOptions {
             cluster: Some(cluster.cluster_id()),
             memory: own_rails.memory,

@@ -11,8 +11,8 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::{NodeId, v1};
 use v1::RefusalReason;
 
-use super::{Freshness, LocalNode};
 use crate::error::{OperateError, ReadError};
+use crate::node::{Freshness, LocalNode};
 use crate::state::{Control, command};
 
 impl LocalNode {

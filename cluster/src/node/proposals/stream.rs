@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tonic::{Status, Streaming};
 use v1::propose_command_response::Result as ProposeReply;
 
-use super::LocalNode;
-use super::proposals::peer_response;
+use super::peer_response;
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
+use crate::node::LocalNode;
 use crate::raft::{Group, PendingProposal, ProposalResult, check_epoch};
 use crate::state::command::COMMAND_BYTES_MAX;
 
@@ -121,8 +121,8 @@ impl LocalNode {
     async fn begin_ordered(&self, proposal: v1::OrderedProposal) -> Result<PendingProposal, Status> {
         check_epoch(self.epoch(), &proposal.epoch)?;
         let group = self.group(GroupId(proposal.group_id));
-        let group = group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
-        let command = read_command(&proposal.command)?;
+        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let mut command = read_command(&proposal.command)?;
         // Streams carry only block reports. Other commands, such as admissions, have limits that are enforced for
         // single proposals only.
         if !matches!(command.body, Some(v1::command::Body::BlockReport(_))) {
@@ -134,6 +134,12 @@ impl LocalNode {
             Err(error) => return Err(Status::unavailable(error.to_string())),
         }
         self.check_peer_command(group, &command).await?;
+        if let Some(v1::command::Body::BlockReport(report)) = &mut command.body
+            && self.is_directory_full()
+        {
+            report.skips_added = true;
+            return Ok(group.begin_propose(command.encode_to_vec().into()).await);
+        }
         Ok(group.begin_propose(proposal.command).await)
     }
 }

@@ -1,5 +1,7 @@
 //! Sends a command to the leader of its group and returns the outcome.
 
+mod stream;
+
 use std::time::{Duration, Instant};
 
 use hearth_proto::{GroupId, Incarnation, LogIndex, NodeId, v1};
@@ -8,6 +10,7 @@ use v1::command::Body;
 use v1::outcome::Kind;
 use v1::propose_command_response::Result as ProposeReply;
 
+pub(crate) use self::stream::ProposalStream;
 use super::{Freshness, LocalNode};
 use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
 use crate::discovery::{Answer, introduce_to};
@@ -51,7 +54,7 @@ impl LocalNode {
         command: v1::Command,
         deadline: Instant,
     ) -> Result<(LogIndex, Kind), ProposeError> {
-        let Some(group) = self.group(group_id) else {
+        let Some(group) = &self.group(group_id) else {
             return Err(ProposeError::NoLeader {
                 group: group_id,
                 unreachable: UnreachableVoters::default(),
@@ -110,7 +113,7 @@ impl LocalNode {
     /// cannot observe it, and the timeout of the attempt applies.
     pub(crate) async fn leader_changed(&self, group: &Group, leader: NodeId) {
         if group.leader() == Some(leader) {
-            group.leader_changed(leader).await;
+            group.leader_changed(Some(leader)).await;
         } else {
             std::future::pending::<()>().await;
         }
@@ -211,6 +214,10 @@ impl LocalNode {
             Ok(Some(refused)) => return refuse(refused),
             Err(_) => return ProposalResult::NotLeader(None),
         }
+        let command = &match self.complete_operation(command) {
+            Ok(command) => command,
+            Err(refused) => return refuse(refused),
+        };
         let propose = async {
             let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
             let _permit = self.admission.acquire().await;

@@ -1,0 +1,123 @@
+//! `hearth-bench-scale`, which `hearth-bench scale` executes: a thousand real cluster members in one process.
+//!
+//! It is a separate program, because the simulation replaces the clock of the whole process. Figures marked
+//! `measured` come from the simulated cluster, in which work costs its real processor time. Figures marked `scaled`
+//! are extrapolated linearly. The exit status is that of the other benchmarks.
+
+mod host;
+mod load;
+mod network;
+#[allow(dead_code, reason = "the cluster simulation uses the other methods")]
+#[path = "../cluster_simulation/world/rng.rs"]
+mod rng;
+mod scenarios;
+mod scheduler;
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use anyhow::{Context, ensure};
+use clap::{Args, Parser, value_parser};
+use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
+use hearth_workload::BenchReport;
+use rand_010::SeedableRng;
+
+use self::scenarios::Scenarios;
+
+/// Runs the metadata plane of a large cluster on a simulated network and clock, under load and failures.
+#[derive(Debug, Parser)]
+#[command(name = "hearth-bench scale", bin_name = "hearth-bench scale", version)]
+struct Arguments {
+    #[command(flatten)]
+    options: Options,
+    /// Writes the report as JSON.
+    #[arg(long, value_name = "FILE")]
+    json: Option<PathBuf>,
+    /// Ends within 60 seconds, with 25 nodes and 250,000 blocks.
+    #[arg(long)]
+    quick: bool,
+    /// Exits with status 5 if a goal is missed.
+    #[arg(long)]
+    check: bool,
+}
+
+#[derive(Clone, Copy, Debug, Args)]
+struct Options {
+    /// Number of nodes, five of which are directory nodes. A fifth as many join later.
+    #[arg(long, default_value_t = 1_000, default_value_if("quick", "true", "25"))]
+    nodes: usize,
+    /// Number of blocks with which the cluster is filled; at least 500 for each node.
+    #[arg(long, default_value_t = 10_000_000, default_value_if("quick", "true", "250000"))]
+    blocks: u64,
+    /// Number of directory groups before they are doubled.
+    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
+    groups: u32,
+    /// Cores that each node has for metadata.
+    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..))]
+    cores: u32,
+    /// Blocks that each node stores and evicts per second, as one chain. 100 blocks of 10 MiB are 1 GB/s.
+    #[arg(long, default_value_t = 100, value_parser = value_parser!(u64).range(1..))]
+    writes_per_s: u64,
+    /// Prompts of 500 blocks that each storage node looks up per second.
+    #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..))]
+    lookups_per_s: u64,
+    /// The election timeout of all nodes.
+    #[arg(long, default_value_t = RAFT_ELECTION_MS_MAX)]
+    election_timeout_ms: u64,
+}
+
+impl Options {
+    /// Returns the number of nodes in a rack: 40, or fewer in a small cluster.
+    fn rack_nodes(self) -> usize {
+        (self.nodes / 5).min(40)
+    }
+}
+
+fn main() -> ExitCode {
+    if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG") {
+        tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
+    }
+    match run(&Arguments::parse()) {
+        Ok(true) => ExitCode::SUCCESS,
+        Ok(false) => ExitCode::from(5),
+        Err(error) => {
+            eprintln!("hearth-bench: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+/// Runs the benchmark. Returns false if an answer was wrong or, with `--check`, a goal was missed.
+#[allow(clippy::print_stdout)]
+fn run(arguments: &Arguments) -> anyhow::Result<bool> {
+    let options = arguments.options;
+    let Options { nodes, blocks, groups, cores, writes_per_s, lookups_per_s, election_timeout_ms } = options;
+    ensure!(nodes >= 10, "--nodes is {nodes}; use at least 10");
+    // A simulated node cannot wait during the scan of its inventory, so the scan must fit one batch of reports.
+    ensure!(
+        blocks / nodes as u64 / u64::from(groups) <= 30_000,
+        "more than 30,000 blocks per node and group; raise --groups"
+    );
+    // Snapshots are real files. They are kept in memory, because the syncs of all nodes would share one disk.
+    let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir())?;
+    mad_turmoil::rand::set_rng(rand_010::rngs::StdRng::seed_from_u64(1));
+    let clocks = mad_turmoil::time::SimClocksGuard::init();
+    host::install(nodes + nodes / 5, folder.path());
+    let mut scenarios = Scenarios::new(options);
+    let outcome = scenarios.run();
+    let figures = std::mem::take(&mut scenarios.figures);
+    // Dropping a thousand members would only take time.
+    std::mem::forget(scenarios);
+    drop(clocks);
+    let command = format!(
+        "hearth-bench scale --nodes {nodes} --blocks {blocks} --groups {groups} --cores {cores} --writes-per-s \
+         {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms}"
+    );
+    let report = BenchReport::new(command, figures, load::load().wrong);
+    println!("{}\nwrong answers: {}", report.table(), report.wrong);
+    outcome?;
+    if let Some(file) = &arguments.json {
+        report.write_json(file).with_context(|| format!("cannot write {}", file.display()))?;
+    }
+    Ok(report.wrong == 0 && (!arguments.check || report.passes()))
+}

@@ -1,0 +1,79 @@
+//! Communication between storage nodes and directory nodes.
+//!
+//! A storage node is no member of any group. It follows one directory node, which relays the control state, the leaders
+//! and the retentions of the node's blocks, and answers its queries. What it sends and receives while idle therefore
+//! does not depend on the number of nodes.
+
+mod announce_cache;
+mod announcements;
+mod follower;
+mod hints;
+mod queries;
+mod sender;
+
+use std::sync::{Mutex, Weak};
+use std::time::Duration;
+
+use hearth_proto::{NodeId, v1};
+use rustc_hash::FxHashMap;
+use tokio::sync::{Semaphore, mpsc, watch};
+
+pub(crate) use self::announcements::Announcements;
+pub(crate) use self::hints::DirectoryHints;
+use super::LocalNode;
+use crate::raft::RetentionQueue;
+
+/// Lookups that a storage node has in flight. The queue on a directory node is at most this long for each storage node,
+/// so its answers stay in time however many lookups the clients send. Further lookups wait on their own node.
+const LOOKUPS_IN_FLIGHT_MAX: usize = 4;
+/// Calls of a storage node that wait for claims. They leave half of the streams of a connection to other calls.
+const CLAIM_WATCHES_MAX: usize = 512;
+/// Messages with retentions that may wait for the store.
+const RETENTION_MESSAGES_MAX: usize = 64;
+
+/// The state of both ends of the relay on this node.
+#[derive(Debug)]
+pub(crate) struct Relay {
+    /// The directory node that this storage node follows, or tries next. `None` after none of them has answered.
+    followed: watch::Sender<Option<NodeId>>,
+    pub(crate) lookups: Semaphore,
+    pub(crate) claim_watches: Semaphore,
+    /// Held during a scan of the whole directory.
+    pub(crate) scan: Semaphore,
+    retention_sender: mpsc::Sender<Vec<v1::SetRetention>>,
+    /// Retentions that this storage node has received for its blocks.
+    pub(crate) retentions: tokio::sync::Mutex<mpsc::Receiver<Vec<v1::SetRetention>>>,
+    /// The storage nodes that follow this directory node, each with the blocks whose retentions it has not received.
+    followers: Mutex<FxHashMap<NodeId, Weak<RetentionQueue>>>,
+    /// Signals that a group has another leader.
+    leaders_changed: watch::Sender<()>,
+}
+
+impl Default for Relay {
+    fn default() -> Self {
+        let (retention_sender, retentions) = mpsc::channel(RETENTION_MESSAGES_MAX);
+        Self {
+            followed: watch::Sender::new(None),
+            lookups: Semaphore::new(LOOKUPS_IN_FLIGHT_MAX),
+            claim_watches: Semaphore::new(CLAIM_WATCHES_MAX),
+            scan: Semaphore::new(1),
+            retention_sender,
+            retentions: tokio::sync::Mutex::new(retentions),
+            followers: Mutex::default(),
+            leaders_changed: watch::Sender::default(),
+        }
+    }
+}
+
+impl LocalNode {
+    /// Longest pause between two messages of a directory node to a storage node.
+    fn relay_interval(&self) -> Duration {
+        Duration::from_millis(self.tuning.election_ms.end / 2)
+    }
+
+    /// Silence after which a storage node follows another directory node. It is shorter than an election, so the storage
+    /// node learns of a new leader at once even if it has followed the old one.
+    fn relay_timeout(&self) -> Duration {
+        self.relay_interval() * 5 / 2
+    }
+}

@@ -1,0 +1,73 @@
+//! Tests of storage nodes, which hold no directory and ask the directory nodes.
+
+use hearth_proto::{AckLevel, v1};
+use hearth_tests::blocks::{chain, get_all, put_all};
+use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, http_get};
+
+use crate::support::{hearth, hearth_ok, is_visible, wait_until, wait_visible};
+
+const BLOCK: usize = 32 << 10;
+
+/// Starts three nodes that hold the directory, then two storage nodes.
+async fn start() -> TestCluster {
+    let node = |is_storage: bool| {
+        let extra = ["--announce-timeout-ms=60000".into(), format!("--storage-only={is_storage}")];
+        NodeOptions { extra: extra.into(), ..NodeOptions::default() }
+    };
+    let options = ClusterOptions { nodes: 5, ..ClusterOptions::default() };
+    TestCluster::start_each(options, |index| node(index >= 3)).await.expect("the nodes start")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
+    let cluster = start().await;
+    let writer = cluster.client(3).await.expect("a storage node answers");
+    let reader = cluster.client(4).await.expect("a storage node answers");
+    let prompt = chain(1, 16);
+    cluster.put_on(3, &prompt, BLOCK, AckLevel::Durable).await.expect("stored");
+    assert!(is_visible(&reader, &prompt).await, "the put has announced its blocks");
+    wait_until("the blocks are reported", async || {
+        cluster.committed_blocks(0).await.is_ok_and(|count| count == 16)
+    })
+    .await;
+    let groups = cluster.status(4).await.expect("the node answers").groups;
+    assert!(groups.iter().all(|group| group.last_log_index == 0 && group.leader != 0), "{groups:?}");
+
+    let address = cluster.nodes[4].control_address();
+    hearth_ok(&address, &["directory", "resize", "--groups", "2"]);
+    assert_eq!(writer.directory().await.expect("the node answers").groups, 2);
+    hearth(&address, &["directory", "resize", "--nodes", "4"]).assert_refused("--storage-only");
+
+    // The blocks of a storage node are copied, and another storage node confirms that.
+    reader.drain_node(4).await.expect("the node is drained");
+    wait_until("the drained node is removed", async || reader.remove_node(4, false).await.is_ok()).await;
+    wait_until("the reader knows of the removal", async || {
+        let nodes = reader.nodes().await.expect("the node answers").nodes;
+        nodes.iter().any(|node| node.node_id == 4 && node.state() == v1::NodeState::Removed)
+    })
+    .await;
+    wait_visible(&reader, &prompt).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
+    let mut cluster = start().await;
+    let client = cluster.client(4).await.expect("a storage node answers");
+    let prompt = chain(2, 16);
+    cluster.nodes[..4].iter_mut().for_each(|node| node.kill().expect("the node runs"));
+    let port = cluster.nodes[4].http_port;
+    wait_until("the node reports that it is cut off", async || {
+        let answer = http_get(port, "/readyz", TIMEOUT).await;
+        matches!(answer, Ok((503, reason)) if reason.contains("reaches no directory node"))
+    })
+    .await;
+    put_all(&client, &prompt, BLOCK, AckLevel::Host).await.expect("stored");
+    let got = get_all(&client, &prompt, BLOCK, TIMEOUT).await.expect("all bytes are correct");
+    assert_eq!(got.hits.len(), prompt.len(), "INV-HARMLESS: {:?}", got.misses);
+
+    cluster.nodes[..4].iter_mut().for_each(|node| node.launch().expect("the node starts"));
+    for node in &mut cluster.nodes {
+        node.wait_ready(TIMEOUT).await.expect("INV-RECOVER");
+    }
+    wait_visible(&cluster.client(3).await.expect("a storage node answers"), &prompt).await;
+}
