@@ -310,7 +310,8 @@ impl Scenarios {
     /// Counts the blocks that the directory node `reader` lists on `node`. If `node` runs, only replicas of its current
     /// incarnation count.
     fn count_listed(&self, reader: usize, node: usize, numbers: impl Iterator<Item = u64>) -> usize {
-        let (id, incarnation) = (hosts()[node].lock().node_id, self.read(node, Cluster::incarnation));
+        let id = hosts()[node].lock().node_id;
+        let incarnation = self.read(node, Cluster::incarnation);
         let is_own = |replica: &ReplicaLocation| {
             Some(replica.node) == id && incarnation.is_none_or(|current| current == Some(replica.incarnation))
         };
