@@ -129,7 +129,9 @@ impl LocalNode {
             drop(known);
             tokio::select! {
                 _ = sets.changed() => {}
-                Some(Some(result)) = running.next() => return result,
+                Some(ended) = running.next() => if let Some(result) = ended {
+                    return result;
+                },
             }
         }
     }

@@ -136,6 +136,8 @@ fn blocks_and_claims_survive_a_change_of_groups_whose_leader_dies() {
         "INV-LINEAR"
     );
     assert!(matches!(claim(&storage, "first"), ClaimState::Granted(again) if again.token == grant.token));
+    storage.source.add(block(202), Tier::Host);
+    eventually("a block that is stored after the switch", || replica_nodes(&storage, 202) == [4]);
     members.iter_mut().for_each(Member::crash);
     members.iter_mut().for_each(|member| member.start(3, true));
     eventually("every block after a restart", || sees_all(&members[2], &[1, 2, 3]));

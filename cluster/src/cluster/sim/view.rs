@@ -169,7 +169,7 @@ impl Cluster {
 
     /// The incarnation of every node in this member's copy of the control state.
     pub fn incarnations(&self) -> Vec<(NodeId, u64)> {
-        let replicated = self.0.control.replicated();
+        let replicated = self.0.control_state();
         let State::Control(control) = &replicated.state else { return Vec::new() };
         control.nodes().map(|node| (NodeId(node.node_id), node.incarnation)).collect()
     }
