@@ -86,7 +86,8 @@ impl PinLifetimes {
 
     /// Compares the pins on a node with those that follow from the log.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
-        let Some((applied, _)) = node.group(GroupId::CONTROL).applied else { return Ok(()) };
+        // The node may answer from a relayed copy of the control state, which is ahead of its own log.
+        let applied = node.cluster.nodes_revision();
         let boot = (node.machine.index, node.machine.boot_number());
         let Some(expected) = namespaces.state_after(applied) else { return Ok(()) };
         if self.checked.insert(boot, applied) == Some(applied) {
