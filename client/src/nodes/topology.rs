@@ -137,9 +137,11 @@ impl Topology {
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let mut control_peers = self.seeds.clone();
+        let mut addresses: std::collections::HashSet<_> =
+            self.seeds.iter().map(|seed| &seed.address).collect();
         for node in known.nodes.values().filter(|node| node.is_up) {
             if let Some(control_peer) = &node.control_peer
-                && !control_peers.iter().any(|r| r.address == control_peer.address)
+                && addresses.insert(&control_peer.address)
             {
                 control_peers.push(control_peer.clone());
             }

@@ -128,6 +128,11 @@ impl Machine {
         self.lock().boot_count
     }
 
+    /// Returns how often a node has started with the current data folder, according to that folder.
+    pub(crate) fn start_count(&self) -> u64 {
+        self.lock().identity.start_count
+    }
+
     /// Returns the number of data folders until now, which identifies the logs on the disk.
     pub(crate) fn folder_number(&self) -> u8 {
         self.lock().folder_count

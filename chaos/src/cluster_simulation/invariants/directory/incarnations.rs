@@ -13,6 +13,8 @@ pub(in crate::invariants) struct IncarnationsGrow {
     known: BTreeMap<(usize, u8, NodeId), u64>,
     /// The boot that was registered with each incarnation of each node.
     boots: BTreeMap<(NodeId, u64), u8>,
+    /// The last registered boot of each node, with the start count of its folder.
+    starts: BTreeMap<NodeId, (u8, u64)>,
 }
 
 impl IncarnationsGrow {
@@ -30,6 +32,12 @@ impl IncarnationsGrow {
                 *known = incarnation;
             }
             let Some(incarnation) = node.cluster.incarnation() else { continue };
+            let start_count = node.machine.start_count();
+            let before = self.starts.insert(node.cluster.node_id(), (boot, start_count));
+            if before.is_some_and(|(other, count)| other != boot && count >= start_count) {
+                let name = &node.machine.name;
+                return Err(format!("INV-MEMBER: {name} is registered with an older copy of its folder"));
+            }
             let first = *self.boots.entry((node.cluster.node_id(), incarnation.0)).or_insert(boot);
             if first != boot {
                 let name = &node.machine.name;

@@ -21,6 +21,7 @@ pub(in crate::invariants) struct VoteQuorum {
 
 impl VoteQuorum {
     pub(in crate::invariants) fn check(&mut self, world: &World, nodes: &[NodeView]) -> Result<(), String> {
+        let mut new_leaders = Vec::new();
         for node in nodes {
             for view in &node.groups {
                 let Some(leadership) = view.leads else { continue };
@@ -29,6 +30,7 @@ impl VoteQuorum {
                         "group {}: {} is the leader in term {}",
                         view.group, node.machine.name, leadership.0
                     ));
+                    new_leaders.push(view.group);
                     view.voters.clone()
                 });
             }
@@ -43,8 +45,12 @@ impl VoteQuorum {
                     .machines
                     .iter()
                     .find(|machine| machine.node_id() == Some(*node) && machine.may_vote());
-                machine
-                    .is_none_or(|machine| machine.disk.vote_of(group).is_some_and(|vote| vote >= *leadership))
+                machine.is_none_or(|machine| {
+                    // The votes for a new leader must be synced already, and a copy has only what is synced.
+                    let disk =
+                        if new_leaders.contains(&group) { machine.disk.copy() } else { machine.disk.clone() };
+                    disk.vote_of(group).is_some_and(|vote| vote >= *leadership)
+                })
             };
             let lasting = voters.iter().filter(|node| votes(node)).count();
             if lasting <= voters.len() / 2 {
