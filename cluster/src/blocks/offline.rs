@@ -37,6 +37,10 @@ impl LocalNode {
         {
             return Vec::new();
         }
+        // Most lookups end with a miss and lead to this query, so it shares their limit.
+        let Ok(_permit) = tokio::time::timeout_at(deadline.into(), self.relay.lookups.acquire()).await else {
+            return Vec::new();
+        };
         let details = self.block_details(namespace, &[key], deadline).await.unwrap_or_default();
         let replicas = details.iter().flat_map(|block| &block.offline).filter_map(location_of);
         let offline = |ReplicaLocation { node, tier, .. }| {

@@ -13,9 +13,9 @@ use crate::state::command;
 
 /// Proposals of one stream that may be in flight at a time. Each may be a full report to a directory group.
 pub(crate) const PROPOSALS_IN_FLIGHT_MAX: usize = 4;
-/// Number of hash ranges, of the 256 of a directory group, that one command compares when a node returns. It is small,
-/// because lookups wait while the command drops replicas.
-const RESYNC_RANGES: usize = 4;
+/// Nodes that may report their inventories to one group at a time. Their reports keep the group busy, and delay other
+/// commands by some milliseconds at most.
+pub(crate) const RESYNCS_MAX: usize = 8;
 /// Flow-control window of a gRPC connection.
 pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Flow-control window of a gRPC call.
@@ -127,8 +127,6 @@ pub(crate) struct Tuning {
     pub(crate) remove_down_after_ms: u64,
     /// Interval at which the states of a group's members are compared.
     pub(crate) state_check_ms: u64,
-    /// Hash ranges that one command compares when a node registers.
-    pub(crate) resync_ranges: usize,
     /// The newest command version that the node reports to know.
     pub(crate) command_version: u32,
 }
@@ -160,7 +158,6 @@ impl Default for Tuning {
             voter_lost_after_ms: VOTER_LOST_AFTER_MS,
             remove_down_after_ms: u64::MAX,
             state_check_ms: STATE_CHECK_MS,
-            resync_ranges: RESYNC_RANGES,
             command_version: command::VERSION,
         }
     }

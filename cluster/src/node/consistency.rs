@@ -11,7 +11,7 @@ use v1::freshness::Kind;
 use v1::read_index_response::Result as ReadIndexReply;
 
 use super::LocalNode;
-use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
+use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, QUERY_LEADER_AFTER_MS};
 use crate::error::{ReadError, UnreachableVoters};
 use crate::planted_bugs::PlantedBug;
 use crate::raft::{ApplyWaitResult, Group, ReadIndexResult};
@@ -150,6 +150,7 @@ impl LocalNode {
                 });
             }
             let limit = remaining.min(Duration::from_millis(PROPOSE_ATTEMPT_MS));
+            let known = group.leader();
             let attempt = match hint.take().or_else(|| self.known_leader(group)) {
                 Some((leader, _)) if leader == self.node_id() => match group.read_index(limit).await {
                     ReadIndexResult::Index(index) => ReadIndexAttempt::Index(index),
@@ -178,8 +179,7 @@ impl LocalNode {
             if hint.is_none() && started.elapsed() > Duration::from_millis(QUERY_LEADER_AFTER_MS) {
                 hint = self.query_leader(group_id, &mut member_position, remaining).await;
             }
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(remaining.min(Duration::from_millis(PROPOSE_RETRY_MS))).await;
+            tokio::time::timeout_at(deadline.into(), self.back_off(group, known)).await.ok();
         }
     }
 

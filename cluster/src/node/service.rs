@@ -24,7 +24,7 @@ use super::operations::versions::outdated_build;
 use super::proposals::not_leader;
 use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES, PROPOSE_ATTEMPT_MS};
 use crate::error::ProposeError;
-use crate::raft::{RaftService, ReadIndexResult, check_epoch};
+use crate::raft::{Group, RaftService, ReadIndexResult, check_epoch};
 use crate::state::command::COMMAND_BYTES_MAX;
 use crate::state::{State, command};
 
@@ -90,9 +90,7 @@ impl ClusterRpc for ClusterService {
         request: Request<v1::ProposeCommandRequest>,
     ) -> Result<Response<v1::ProposeCommandResponse>, Status> {
         let request = request.into_inner();
-        check_epoch(self.node.epoch(), &request.epoch)?;
-        let group = self.node.group(GroupId(request.group_id));
-        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let group = &self.node.called_group(&request.epoch, request.group_id)?;
         let command =
             request.command.ok_or_else(|| Status::invalid_argument("the request has no command"))?;
         let size = command.encoded_len();
@@ -118,9 +116,7 @@ impl ClusterRpc for ClusterService {
         request: Request<v1::ReadIndexRequest>,
     ) -> Result<Response<v1::ReadIndexResponse>, Status> {
         let request = request.into_inner();
-        check_epoch(self.node.epoch(), &request.epoch)?;
-        let group = self.node.group(GroupId(request.group_id));
-        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let group = &self.node.called_group(&request.epoch, request.group_id)?;
         let result = match group.read_index(Duration::from_millis(PROPOSE_ATTEMPT_MS)).await {
             ReadIndexResult::Index(index) => ReadIndexReply::LogIndex(index.0),
             ReadIndexResult::NotLeader(leader) => ReadIndexReply::NotLeader(not_leader(leader)),
@@ -157,6 +153,17 @@ impl ClusterRpc for ClusterService {
         answer.await.unwrap_or_else(|| Err(Status::unavailable("the node is stopping"))).map(Response::new)
     }
 
+    type AdmitResyncStream = BoxStream<'static, Result<v1::AdmitResyncResponse, Status>>;
+
+    async fn admit_resync(
+        &self,
+        request: Request<v1::AdmitResyncRequest>,
+    ) -> Result<Response<Self::AdmitResyncStream>, Status> {
+        let request = request.into_inner();
+        let group = self.node.called_group(&request.epoch, request.group_id)?;
+        Ok(Response::new(self.node.admit_resync(&group)))
+    }
+
     async fn send_heartbeat(
         &self,
         request: Request<v1::SendHeartbeatRequest>,
@@ -181,6 +188,12 @@ impl LocalNode {
             .add_service(cluster)
             .add_service(announce)
             .add_service(DiscoveryServer::new(service))
+    }
+
+    /// The group that a call of another member names.
+    pub(super) fn called_group(&self, epoch: &[u8], group_id: u32) -> Result<Arc<Group>, Status> {
+        check_epoch(self.epoch(), epoch)?;
+        self.group(GroupId(group_id)).ok_or_else(|| Status::not_found("this node does not have the group"))
     }
 
     /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.

@@ -64,11 +64,11 @@ pub(super) fn purged(replicas: u64, more: bool) -> v1::Outcome {
 }
 
 /// `differing` has the differing ranges of each tier, by the tier's index.
-pub(super) fn resynced(next_sequence: u64, differing: Vec<Vec<u32>>) -> v1::Outcome {
+pub(super) fn resynced(next_sequence: u64, differing: Vec<Vec<u32>>, replicas: u64) -> v1::Outcome {
     let tiers = Tier::ALL.into_iter().zip(differing).filter(|(_, ranges)| !ranges.is_empty());
     let differing =
         tiers.map(|(tier, ranges)| v1::TierRanges { tier: i32::from(tier as u8), ranges }).collect();
-    outcome(Kind::NodeResynced(v1::NodeResynced { next_sequence, differing }))
+    outcome(Kind::NodeResynced(v1::NodeResynced { next_sequence, differing, replicas }))
 }
 
 pub(super) fn pinned(expires_at_ms: u64, pinned_bytes: u64) -> v1::Outcome {

@@ -8,6 +8,7 @@ use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
     start_split_cluster, steady,
 };
+use crate::config::RESYNCS_MAX;
 use crate::{ClaimState, Cluster};
 
 const BLOCKS: u8 = 120;
@@ -198,4 +199,22 @@ fn a_full_directory_keeps_its_blocks_and_lists_new_ones_later() {
     member.directory_memory_bytes = u64::MAX;
     member.start(3, true);
     eventually("all blocks", || [2, 3].iter().all(|number| sees(&member, *number, &[(1, Tier::Nvme)])));
+}
+
+#[test]
+fn a_leader_admits_few_inventories_at_a_time() {
+    let member = start_alone(steady(), DirectoryGroups::ONE);
+    eventually("a leader", || member.cluster().is_ready());
+    member.block_on(async |cluster| {
+        let group = cluster.0.group(GroupId::DIRECTORY).unwrap();
+        let request = || cluster.0.request_resync_permit(&group);
+        let mut permits = futures::future::join_all((0..RESYNCS_MAX).map(|_| request())).await;
+        assert!(permits.iter().all(Option::is_some));
+        let mut waiting = Box::pin(request());
+        assert!(tokio::time::timeout(Duration::from_millis(200), &mut waiting).await.is_err());
+        permits.pop();
+        let admitted = waiting.await;
+        assert!(admitted.is_some());
+        assert_eq!(group.resync_permits.available_permits(), 0, "no lease has expired meanwhile");
+    });
 }

@@ -43,9 +43,8 @@ pub(super) fn steady() -> Tuning {
 
 /// Like [`steady`], for tests that stop a leader. Elections take as long as in production, and may happen at any time.
 pub(super) fn electing() -> Tuning {
-    // Bootstrapping and registration need fewer and faster steps than in production.
-    let (leader_tick_ms, resync_ranges) = (50, 64);
-    Tuning { leader_tick_ms, resync_ranges, node_down_after_ms: 3_600_000, ..Tuning::default() }
+    // Bootstrapping takes faster steps than in production.
+    Tuning { leader_tick_ms: 50, node_down_after_ms: 3_600_000, ..Tuning::default() }
 }
 
 /// Polls until `done`, and fails after [`LIMIT`].

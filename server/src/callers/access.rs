@@ -33,13 +33,14 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 85] = [
+pub(crate) const CALLS: [(&str, CallGroup); 86] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
     ("/hearth.v1.Claims/ReleaseClaim", Blocks),
     ("/hearth.v1.Claims/RenewClaim", Blocks),
     ("/hearth.v1.Claims/WatchClaim", Blocks),
+    ("/hearth.v1.Cluster/AdmitResync", Membership),
     ("/hearth.v1.Cluster/FollowControl", Membership),
     ("/hearth.v1.Cluster/JoinCluster", Membership),
     ("/hearth.v1.Cluster/ProposeCommand", Membership),

@@ -26,12 +26,18 @@ use crate::state::{InventoryDigests, State, command};
 
 /// Shortest interval between two reports to a directory group, unless the second one is full. Under load, the fixed
 /// cost of a log entry exceeds the cost of the changes in it.
-const REPORT_LINGER_MS: u64 = 5;
+const REPORT_LINGER_MIN: Duration = Duration::from_millis(5);
+/// Longest such interval. Announcements make new blocks visible for longer than this.
+const REPORT_LINGER_MAX: Duration = Duration::from_secs(1);
+/// Reports that are not full, which all nodes together may send to all groups per second.
+const REPORTS_PER_SECOND: u32 = 10_000;
 /// Pauses before a node offers a full directory its unlisted blocks again. Each pause is twice as long as the previous one.
 pub(super) const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
-/// Ranges in one command of a resync with a group that has no blocks of this node, and so drops none.
-const FIRST_RESYNC_RANGES: usize = 64;
+/// Ranges in the first command of a resync, when the node does not know yet how many replicas the group lists for it.
+const RESYNC_RANGES_MIN: usize = 4;
+/// Replicas that each further command compares. Lookups wait while a command drops replicas, at worst all of these.
+const RESYNC_REPLICAS: u64 = 65_536;
 
 /// The directory's answer to a report.
 pub(super) enum ReportOutcome {
@@ -71,19 +77,16 @@ impl GroupReporter<'_> {
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
-        let is_current = self.node.current_set().is_some_and(|current| current.range == self.set.range);
-        let is_first = self.set.report_sequences[self.position].load(Ordering::Relaxed) == 0
-            && (self.incarnation.0 == 1 || !is_current);
-        let count = if is_first { FIRST_RESYNC_RANGES } else { self.node.tuning.resync_ranges };
-        for first in (0..InventoryDigests::RANGES).step_by(count) {
-            let ranges = first..(first + count).min(InventoryDigests::RANGES);
+        let _permit = self.node.await_resync_permit(&self.set.groups[self.position]).await;
+        let mut ranges = 0..RESYNC_RANGES_MIN;
+        while !ranges.is_empty() {
             let resync = v1::ResyncNode {
                 node_id: self.node.node_id().0,
                 incarnation: self.incarnation.0,
                 sequence: self.next_sequence(),
                 first_range: ranges.start as u32,
                 ranges: ranges.len() as u32,
-                tiers: digests.tiers(ranges),
+                tiers: digests.tiers(ranges.clone()),
                 parts: parts as u32,
             };
             match self.propose(command::new(Body::ResyncNode(resync))).await? {
@@ -91,6 +94,10 @@ impl GroupReporter<'_> {
                     if let ReportOutcome::Gap = self.continue_from(resynced.next_sequence) {
                         return Ok(ReportOutcome::Gap);
                     }
+                    let replicas = resynced.replicas.max(digests.replica_count()).max(RESYNC_REPLICAS);
+                    let count = (InventoryDigests::RANGES as u64 * RESYNC_REPLICAS / replicas) as usize;
+                    ranges =
+                        ranges.end..(ranges.end + count.max(RESYNC_RANGES_MIN)).min(InventoryDigests::RANGES);
                     let tiers = resynced.differing.into_iter();
                     differing
                         .extend(tiers.flat_map(|tier| tier.ranges.into_iter().map(move |r| (tier.tier, r))));
@@ -146,7 +153,8 @@ impl GroupReporter<'_> {
         include_new: bool,
     ) -> Result<ReportOutcome, MemberError> {
         let group = &self.set.groups[self.position];
-        let linger = Duration::from_millis(REPORT_LINGER_MS);
+        let linger = self.node.paced_interval(REPORTS_PER_SECOND) * self.set.range.groups.count();
+        let linger = linger.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX);
         let mut deltas = VecDeque::from(deltas);
         // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence
         // numbers make that safe (INV-IDEMPOTENT).
@@ -189,7 +197,7 @@ impl GroupReporter<'_> {
                 }
                 let leader = group.leader();
                 match self.node.open_proposal_stream(group).await {
-                    None => pause_before_retry().await,
+                    None => self.node.back_off(group, leader).await,
                     Some(mut stream) => {
                         for report in &unanswered {
                             stream.send(report.clone()).await;
@@ -222,7 +230,7 @@ impl GroupReporter<'_> {
                     Ok(Some(ProposalResult::Stopped(detail))) => return Err(MemberError::Stopped { detail }),
                     Ok(Some(ProposalResult::NotLeader(_) | ProposalResult::Unknown) | None) | Err(_) => {
                         self.stream = None;
-                        pause_before_retry().await;
+                        self.node.back_off(group, leader).await;
                     }
                 },
                 // A stopped leader does not answer, but its connection stays open.

@@ -1,5 +1,6 @@
 //! Sends a command to the leader of its group and returns the outcome.
 
+mod admission;
 mod stream;
 
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use v1::propose_command_response::Result as ProposeReply;
 
 pub(crate) use self::stream::ProposalStream;
 use super::{Freshness, LocalNode};
-use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS, QUERY_LEADER_AFTER_MS};
+use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, QUERY_LEADER_AFTER_MS};
 use crate::discovery::{Answer, introduce_to};
 use crate::error::{ProposeError, UnreachableVoters};
 use crate::raft::{Group, ProposalResult};
@@ -73,6 +74,7 @@ impl LocalNode {
                 });
             }
             let limit = remaining.min(Duration::from_millis(PROPOSE_ATTEMPT_MS));
+            let known = group.leader();
             let attempt = match hint.take().or_else(|| self.known_leader(group)) {
                 Some((leader, _)) if leader == self.node_id() => {
                     self.propose_locally(group, &command, limit).await
@@ -104,8 +106,7 @@ impl LocalNode {
             if hint.is_none() && started.elapsed() > Duration::from_millis(QUERY_LEADER_AFTER_MS) {
                 hint = self.query_leader(group_id, &mut member_position, remaining).await;
             }
-            let remaining = deadline.saturating_duration_since(Instant::now());
-            tokio::time::sleep(remaining.min(Duration::from_millis(PROPOSE_RETRY_MS))).await;
+            tokio::time::timeout_at(deadline.into(), self.back_off(group, known)).await.ok();
         }
     }
 

@@ -16,7 +16,7 @@ use v1::propose_command_response::Result as ProposeReply;
 use super::peer_response;
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
 use crate::node::LocalNode;
-use crate::raft::{Group, PendingProposal, ProposalResult, check_epoch};
+use crate::raft::{Group, PendingProposal, ProposalResult};
 use crate::state::command::COMMAND_BYTES_MAX;
 
 type Outcomes = FuturesOrdered<futures::future::BoxFuture<'static, ProposalResult>>;
@@ -93,7 +93,11 @@ impl LocalNode {
         let queue = futures::stream::unfold(queue, async |mut queue| Some((queue.recv().await?, queue)));
         let opened = client.propose_commands_in_order(queue);
         let limit = Duration::from_millis(PROPOSE_ATTEMPT_MS);
-        let responses = tokio::time::timeout(limit, opened).await.ok()?.ok()?.into_inner();
+        let responses = tokio::select! {
+            opened = tokio::time::timeout(limit, opened) => opened.ok()?.ok()?.into_inner(),
+            // A stopped leader does not answer, but its connection stays open.
+            () = group.leader_changed(Some(leader)) => return None,
+        };
         let target = ProposalTarget { epoch: self.epoch().0.to_vec().into(), group: group.id() };
         Some(ProposalStream::Remote { proposals, responses: Box::new(responses), target })
     }
@@ -119,9 +123,7 @@ impl LocalNode {
     }
 
     async fn begin_ordered(&self, proposal: v1::OrderedProposal) -> Result<PendingProposal, Status> {
-        check_epoch(self.epoch(), &proposal.epoch)?;
-        let group = self.group(GroupId(proposal.group_id));
-        let group = &group.ok_or_else(|| Status::not_found("this node does not have the group"))?;
+        let group = &self.called_group(&proposal.epoch, proposal.group_id)?;
         let mut command = read_command(&proposal.command)?;
         // Streams carry only block reports. Other commands, such as admissions, have limits that are enforced for
         // single proposals only.

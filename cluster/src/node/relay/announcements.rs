@@ -29,6 +29,10 @@ const ANNOUNCE_BLOCKS_MAX: usize = 8_192;
 const ANNOUNCE_QUEUE_MAX: usize = 65_536;
 /// Time during which a node that did not answer receives no announcements.
 const PEER_PAUSE: Duration = Duration::from_secs(1);
+/// Announcements that all nodes together may send to a directory node per second.
+const ANNOUNCEMENTS_PER_SECOND: u32 = 20_000;
+/// Longest pause between two announcements of a node. It bounds the time until a block is visible in any cluster.
+const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_millis(80);
 /// Size of a block in an announcement: 4 bytes of namespace and 32 of key.
 const BLOCK_BYTES: usize = 36;
 
@@ -95,6 +99,11 @@ impl LocalNode {
             self.send_announcement(&batch, &mut paused_until).await;
             // The receiver is gone if the caller's timeout has passed.
             batch.drain(..).for_each(|announcement| announcement.ack.send(()).unwrap_or_default());
+            // A timer would extend a shorter pause to a millisecond.
+            let pause = self.paced_interval(ANNOUNCEMENTS_PER_SECOND).min(ANNOUNCE_PAUSE_MAX);
+            if pause.as_millis() > 0 {
+                tokio::time::sleep(pause).await;
+            }
         }
     }
 

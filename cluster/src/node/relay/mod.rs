@@ -38,8 +38,10 @@ pub(crate) struct Relay {
     followed: watch::Sender<Option<NodeId>>,
     pub(crate) lookups: Semaphore,
     pub(crate) claim_watches: Semaphore,
-    /// Held during a scan of the whole directory.
+    /// Held during a scan of the directory.
     pub(crate) scan: Semaphore,
+    /// Held during the search for the retained blocks of a storage node.
+    retention_search: Semaphore,
     retention_sender: mpsc::Sender<Vec<v1::SetRetention>>,
     /// Retentions that this storage node has received for its blocks.
     pub(crate) retentions: tokio::sync::Mutex<mpsc::Receiver<Vec<v1::SetRetention>>>,
@@ -57,6 +59,7 @@ impl Default for Relay {
             lookups: Semaphore::new(LOOKUPS_IN_FLIGHT_MAX),
             claim_watches: Semaphore::new(CLAIM_WATCHES_MAX),
             scan: Semaphore::new(1),
+            retention_search: Semaphore::new(1),
             retention_sender,
             retentions: tokio::sync::Mutex::new(retentions),
             followers: Mutex::default(),

@@ -5,11 +5,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::join_all;
+use futures::future::{OptionFuture, join_all};
 use futures::stream::BoxStream;
 use hearth_proto::{BlockId, Fingerprint, NodeId, v1};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 
 use crate::node::LocalNode;
@@ -20,8 +21,12 @@ use crate::state::State;
 const STATE_PART_BYTES: usize = 1 << 20;
 /// Retentions in one message.
 const MESSAGE_RETENTIONS_MAX: usize = 4_096;
+/// Retained blocks that are looked up without a pause.
+const SEARCH_BATCH_BLOCKS: usize = 1_024;
 /// Shortest pause after a message with entries. When many nodes register at once, a message then has several entries.
 const ENTRY_LINGER: Duration = Duration::from_millis(5);
+/// Messages with entries that all storage nodes together receive per second.
+const ENTRY_MESSAGES_PER_SECOND: u32 = 20_000;
 
 /// The stream to one storage node.
 struct UpdateStream {
@@ -34,6 +39,8 @@ struct UpdateStream {
     retention_queue: Arc<RetentionQueue>,
     /// Blocks whose retentions are still to be sent.
     retained_blocks: Vec<BlockId>,
+    /// The search for all retained blocks of the follower, while it runs.
+    search: Option<AbortOnDropHandle<Vec<BlockId>>>,
     control_changed: watch::Receiver<()>,
     leaders_changed: watch::Receiver<()>,
     has_sent_entries: bool,
@@ -57,6 +64,7 @@ impl LocalNode {
             state: Bytes::new(),
             retention_queue: Arc::default(),
             retained_blocks: Vec::new(),
+            search: None,
             control_changed: self.control.apply_events().changed.subscribe(),
             leaders_changed: self.relay.leaders_changed.subscribe(),
             has_sent_entries: false,
@@ -80,6 +88,28 @@ impl LocalNode {
         };
         let directories = self.for_each_set(async |set| drop(join_all(set.groups.iter().map(watch)).await));
         tokio::join!(watch(&self.control), directories);
+    }
+
+    /// The blocks of a node that have a retention. The search yields often and runs for one node at a time, because
+    /// hundreds of storage nodes arrive at once when another directory node fails.
+    async fn retained_blocks_of(self: Arc<Self>, node: NodeId) -> Vec<BlockId> {
+        let _permit = self.relay.retention_search.acquire().await;
+        let mut found = Vec::new();
+        for group in self.serving_groups() {
+            let retained: Vec<BlockId> = match &group.replicated().state {
+                State::Directory(directory) => directory.expiring().retentions().blocks().copied().collect(),
+                State::Control(_) => continue,
+            };
+            for batch in retained.chunks(SEARCH_BATCH_BLOCKS) {
+                tokio::task::yield_now().await;
+                let State::Directory(directory) = &group.replicated().state else { continue };
+                let fingerprints: Vec<Fingerprint> = batch.iter().map(Fingerprint::of).collect();
+                directory.visit_replicas(&fingerprints, |at, replica| {
+                    found.extend((replica.node == node).then_some(batch[at]))
+                });
+            }
+        }
+        found
     }
 
     /// Queues changed retentions of a directory group for the followers that have the blocks.
@@ -126,7 +156,8 @@ impl UpdateStream {
     /// Waits until a message is due, and returns it.
     async fn next(&mut self) -> Result<v1::ControlUpdate, Status> {
         if std::mem::take(&mut self.has_sent_entries) {
-            tokio::time::sleep(ENTRY_LINGER).await;
+            let linger = self.node.paced_interval(ENTRY_MESSAGES_PER_SECOND);
+            tokio::time::sleep(linger.clamp(ENTRY_LINGER, self.node.relay_interval())).await;
         }
         self.control_changed.mark_unchanged();
         let is_behind = self.index < self.node.control_state().applied_index();
@@ -165,29 +196,19 @@ impl UpdateStream {
         tokio::select! {
             biased;
             _ = self.leaders_changed.changed() => {}
-            changes = self.retention_queue.take(), if is_current => {
-                self.retained_blocks = match changes {
-                    RetentionChanges::Blocks(blocks) => blocks,
-                    RetentionChanges::All => self.all_retained_blocks(),
-                };
+            Some(found) = OptionFuture::from(self.search.as_mut()) => {
+                (self.retained_blocks, self.search) = (found.unwrap_or_default(), None);
             }
+            changes = self.retention_queue.take(), if is_current => match changes {
+                RetentionChanges::Blocks(blocks) => self.retained_blocks = blocks,
+                RetentionChanges::All => {
+                    let search = Arc::clone(&self.node).retained_blocks_of(self.follower);
+                    self.search = Some(AbortOnDropHandle::new(tokio::spawn(search)));
+                }
+            },
             _ = self.control_changed.changed() => {}
             () = tokio::time::sleep(self.node.relay_interval()) => {}
         }
-    }
-
-    /// The blocks of the follower that have a retention.
-    fn all_retained_blocks(&self) -> Vec<BlockId> {
-        let mut blocks = Vec::new();
-        for group in self.node.serving_groups() {
-            if let State::Directory(directory) = &group.replicated().state {
-                let is_held = |id: &&BlockId| {
-                    directory.replicas(id).iter().any(|replica| replica.node == self.follower)
-                };
-                blocks.extend(directory.expiring().retentions().blocks().filter(is_held));
-            }
-        }
-        blocks
     }
 
     /// The current retentions of the next blocks.

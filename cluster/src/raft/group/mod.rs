@@ -21,7 +21,7 @@ use openraft::impls::BasicNode;
 use openraft::raft::{AppendEntriesResponse, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use prost::Message;
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, watch};
 
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
 pub(super) use self::staleness::CommitReport;
@@ -33,7 +33,7 @@ use super::replicated_state::{ReplicatedState, read_state};
 use super::snapshot::SnapshotReceiver;
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
 use super::types::{CommandBytes, LogId, Proposal, TypeConfig, Vote};
-use crate::config::Tuning;
+use crate::config::{RESYNCS_MAX, Tuning};
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
 use crate::state::State;
@@ -169,6 +169,8 @@ pub(crate) struct Group {
     may_vote: AtomicBool,
     /// Replaces what openraft knows about the leader while this node is no member.
     relayed_leader: watch::Sender<Option<RelayedLeader>>,
+    /// One permit for each node that reports its inventory to this leader.
+    pub(crate) resync_permits: Arc<Semaphore>,
 }
 
 /// The leader of a group according to a directory node.
@@ -251,6 +253,7 @@ impl Group {
             staleness: Mutex::default(),
             may_vote: AtomicBool::new(true),
             relayed_leader: watch::Sender::new(None),
+            resync_permits: Arc::new(Semaphore::new(RESYNCS_MAX)),
         })
     }
 

@@ -69,6 +69,11 @@ impl Control {
         self.nodes.len()
     }
 
+    /// Number of nodes that are up or draining.
+    pub(crate) fn serving_count(&self) -> usize {
+        self.serving.len()
+    }
+
     /// Whether a node may be down. Removed nodes count too, so that the answer needs no search.
     pub(crate) fn has_down_node(&self) -> bool {
         self.serving.len() < self.nodes.len()

@@ -56,17 +56,18 @@ impl Directory {
                 differing.extend(wanted.map(|part| (range * reported.parts + part) as u32));
             }
         }
-        if is_repeated {
-            return outcome::resynced(next, differing);
-        }
         let replica_node = self.replica_nodes.get_mut(number);
+        let replicas = replica_node.replica_count();
+        if is_repeated {
+            return outcome::resynced(next, differing, replicas);
+        }
         replica_node.incarnation = incarnation;
         replica_node.next_sequence = resync.sequence + 1;
         replica_node.synced_ranges = ranges.end as u16;
         if ranges.end == RANGES {
             self.confirm_replicas_of(node);
         }
-        outcome::resynced(resync.sequence + 1, differing)
+        outcome::resynced(resync.sequence + 1, differing, replicas)
     }
 
     /// Returns, for each part of the reported ranges, the tiers on which the directory differs from the node. If the
@@ -209,6 +210,11 @@ impl InventoryDigests {
             }
         }
         self
+    }
+
+    /// Number of replicas in the inventory, each on one tier.
+    pub(crate) fn replica_count(&self) -> u64 {
+        self.blocks
     }
 
     /// Parts of each range.
