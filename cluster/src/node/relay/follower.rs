@@ -1,5 +1,6 @@
 //! The storage node's end of the relay: it follows one directory node, and changes to another one if that fails.
 
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::time::{Duration, Instant};
 
@@ -13,6 +14,9 @@ use crate::raft::RelayedLeader;
 /// Shortest interval at which the control state is saved. A restarted node begins with the saved state, so that it knows
 /// the directory nodes, the namespaces and the pins even if it reaches no other node.
 const SAVE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a storage node returns to its preferred directory node. Otherwise a rolling restart would leave all
+/// lookups with a few directory nodes, and new ones would receive none.
+const REBALANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// Largest control state that a node accepts (INV-BOUND).
 const STATE_BYTES_MAX: usize = 1 << 30;
 /// Multiple of the relay's timeout after which a node without contact with a leader counts as cut off.
@@ -23,16 +27,18 @@ const STALE_FACTOR: u32 = 3;
 struct FollowerState {
     /// Index of the control state that was saved last, and when.
     saved: Option<(u64, Instant)>,
-    /// Directory nodes that were tried since the last message.
+    /// Number of attempts since the last message.
     failures: usize,
+    /// Directory nodes that are skipped until all have been tried.
+    tried: Vec<NodeId>,
+    /// Whether the last stream has ended only because another directory node is preferred.
+    is_rebalancing: bool,
 }
 
 impl LocalNode {
     /// Follows a directory node whenever this node lacks the directory. Never returns.
     pub(in crate::node) async fn follow_control(&self) {
         let mut state = FollowerState::default();
-        // Different starting positions spread the storage nodes over the directory nodes.
-        let mut position = self.node_id().0 as usize;
         loop {
             if self.local_directory().is_some() {
                 self.all_groups().for_each(|group| group.set_relayed_leader(None));
@@ -45,8 +51,15 @@ impl LocalNode {
                 self.introduce_to_all().await;
             }
             let candidates = self.other_directory_nodes().len();
-            if let Some((node, address)) = self.next_member(&mut position) {
-                self.set_followed((state.failures < candidates).then_some(node));
+            if self.preferred_directory_node(&state.tried).is_none() {
+                state.tried.clear();
+            }
+            if let Some((node, address)) = self.preferred_directory_node(&state.tried) {
+                // After a voluntary change, lookups use the previous directory node until the new one answers.
+                if !std::mem::take(&mut state.is_rebalancing) {
+                    self.set_followed((state.failures < candidates).then_some(node));
+                }
+                state.tried.push(node);
                 state.failures += 1;
                 if let Err(error) = self.follow(node, &address, &mut state).await {
                     tracing::debug!(%node, %error, "this node no longer follows a directory node");
@@ -59,11 +72,26 @@ impl LocalNode {
         }
     }
 
+    /// The directory node to follow, and its address. Rendezvous hashing spreads the storage nodes evenly, also those
+    /// of a directory node that has failed.
+    fn preferred_directory_node(&self, tried: &[NodeId]) -> Option<(NodeId, String)> {
+        let untried = self.other_directory_nodes().into_iter().filter(|node| !tried.contains(node));
+        let rank = |member: &v1::MemberAddress| {
+            let serving =
+                self.read_local_control(|control| control.serving_incarnation(NodeId(member.node_id)));
+            let draw =
+                BuildHasherDefault::<DefaultHasher>::new().hash_one((self.node_id().0, member.node_id));
+            (serving.flatten().is_some(), draw)
+        };
+        let preferred = self.peers.addresses(untried, true).into_iter().max_by_key(rank)?;
+        Some((NodeId(preferred.node_id), preferred.control_address))
+    }
+
     fn set_followed(&self, node: Option<NodeId>) {
         self.relay.followed.send_if_modified(|followed| std::mem::replace(followed, node) != node);
     }
 
-    /// Applies the messages of one directory node, until it fails or this node has the directory itself.
+    /// Applies the messages of one directory node, until it fails, another one is preferred, or this node has the directory itself.
     async fn follow(&self, node: NodeId, address: &str, state: &mut FollowerState) -> io::Result<()> {
         let request = v1::FollowControlRequest {
             epoch: self.epoch().0.to_vec().into(),
@@ -79,6 +107,7 @@ impl LocalNode {
         );
         let mut updates = opened?.map_err(io::Error::other)?.into_inner();
         let (opened_at, mut state_parts) = (Instant::now(), Vec::new());
+        let mut rebalance_at = opened_at + REBALANCE_INTERVAL;
         loop {
             let update = tokio::time::timeout(self.relay_timeout(), updates.message()).await?;
             let update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -92,6 +121,16 @@ impl LocalNode {
             }
             if staleness.min(opened_at.elapsed()) > self.relay_timeout() * STALE_FACTOR {
                 return Err(io::Error::other("it has no contact with a leader"));
+            }
+            if staleness < self.relay_timeout() {
+                state.tried.retain(|tried| *tried == node);
+            }
+            if Instant::now() >= rebalance_at {
+                if self.preferred_directory_node(&[]).is_some_and(|(preferred, _)| preferred != node) {
+                    (state.tried, state.is_rebalancing) = (Vec::new(), true);
+                    return Ok(());
+                }
+                rebalance_at += REBALANCE_INTERVAL;
             }
         }
     }
