@@ -27,8 +27,9 @@ pub(crate) const RAFT_HEARTBEAT_MS: u64 = 60;
 /// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
 /// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
 pub(crate) const RAFT_ELECTION_MS_MIN: u64 = 250;
-/// Log entries after which a group takes a snapshot, whatever their size.
-const SNAPSHOT_EVERY_ENTRIES: u64 = 500_000;
+/// Log entries after which a group takes a snapshot, whatever their size. Only tests reach their limit: the bytes of the
+/// log decide earlier, in proportion to the size of a snapshot.
+const SNAPSHOT_EVERY_ENTRIES: u64 = 1 << 32;
 /// Log entries before a snapshot that a group keeps, so that followers with a small lag do not need the snapshot.
 const SNAPSHOT_KEEP_ENTRIES: u64 = 200;
 /// Interval at which the states of a group's members are compared. Each comparison is one log entry.

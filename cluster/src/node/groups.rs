@@ -10,6 +10,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hearth_proto::{Fingerprint, GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::{LocalNode, identity_of};
 use crate::config::ClusterConfig;
@@ -225,15 +226,27 @@ impl LocalNode {
         storage: &MetadataStorage,
         range: GroupRange,
     ) -> Result<Arc<GroupSet>, StartError> {
-        let MetadataStorage { database, sync } = storage.clone();
-        let prepare = move || range.ids().map(|id| Ok(Group::prepare(id, &database, &sync)?)).collect();
-        let prepared: Vec<_> = run_blocking(prepare).await?;
-        let mut groups = Vec::new();
-        for group in prepared {
-            let group = Group::run(group, self.node_id(), self.peers.clone(), &self.tuning).await?;
-            group.allow_votes(self.control.may_vote());
-            groups.push(Arc::new(group));
+        // Each group has a task of its own, because restoring a large directory takes minutes of processor time.
+        let start = |id| {
+            let MetadataStorage { database, sync } = storage.clone();
+            let (node, peers, tuning) = (self.node_id(), self.peers.clone(), self.tuning.clone());
+            AbortOnDropHandle::new(tokio::spawn(async move {
+                let prepared = run_blocking(move || Ok(Group::prepare(id, &database, &sync)?)).await?;
+                Ok::<_, StartError>(Arc::new(Group::run(prepared, node, peers, &tuning).await?))
+            }))
+        };
+        let (mut groups, mut failure) = (Vec::new(), None);
+        for started in futures::future::join_all(range.ids().map(start)).await {
+            match started.unwrap_or_else(|error| Err(StartError::Io(std::io::Error::other(error)))) {
+                Ok(group) => groups.push(group),
+                Err(error) => failure = Some(error),
+            }
         }
+        if let Some(error) = failure {
+            futures::future::join_all(groups.iter().map(|group| group.shutdown())).await;
+            return Err(error);
+        }
+        groups.iter().for_each(|group| group.allow_votes(self.control.may_vote()));
         let report_sequences = groups.iter().map(|_| AtomicU64::new(0)).collect();
         Ok(Arc::new(GroupSet { range, groups, report_sequences, retired: CancellationToken::new() }))
     }

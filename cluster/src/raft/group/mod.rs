@@ -45,7 +45,7 @@ const QUORUM_LOST_MS: u64 = 10_000;
 const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
 /// Log entries in one append message.
 const RAFT_APPEND_ENTRIES_MAX: u64 = 256;
-/// Timeout of sending and installing one snapshot.
+/// Timeout of one attempt to transfer a snapshot. The next attempt continues where it has ended.
 pub(in crate::raft) const SNAPSHOT_SEND_MS: u64 = 120_000;
 /// Largest number of log entries by which a learner may lag behind the leader and still become a voter.
 const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;

@@ -32,6 +32,9 @@ use crate::raft::types::{LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode
 const RAFT_APPEND_MS: u64 = 1_200;
 /// Highest rate at which a snapshot is sent, so that the log is still replicated meanwhile.
 const SNAPSHOT_BYTES_PER_SECOND: u64 = 256 << 20;
+/// Lowest expected rate at which a member restores a snapshot. The timeout grows accordingly, because a restore that
+/// times out begins again with the transfer.
+const RESTORE_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
 type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -342,6 +345,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             checksum,
             offset: 0,
         };
+        let limit = option.soft_ttl() + Duration::from_secs(file.size_bytes / RESTORE_BYTES_PER_SECOND_MIN);
         let install = |mut client: v1::raft_client::RaftClient<_>| async move {
             // If an earlier transfer of this snapshot was interrupted, this one continues at the offset that the
             // receiver reports.
@@ -352,7 +356,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             let chunks = futures::stream::iter([first]).chain(chunks(file, offset));
             client.install_snapshot(chunks).await
         };
-        let send = self.call(RPCTypes::InstallSnapshot, option.soft_ttl(), &vote, install);
+        let send = self.call(RPCTypes::InstallSnapshot, limit, &vote, install);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             sent = send => sent.map_err(|error| match error {
