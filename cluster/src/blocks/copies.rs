@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use hearth_proto::v1::query_directory_request::Query;
 use hearth_proto::{BlockId, Fingerprint, GroupId, Incarnation, NamespaceId, NodeId, Tier, v1};
 use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
 use v1::NodeState;
 
 use super::assignment::{NodeReplica, ReplicaAssignment, StorageNode};
@@ -14,15 +15,19 @@ use super::lookup::{ReplicaLocation, ReplicaQuery};
 use crate::environment::spawn_blocking;
 use crate::error::ReadError;
 use crate::node::{Freshness, GroupSet, LocalNode};
-use crate::state::{Control, Replica, State, tier_bit};
+use crate::raft::Group;
+use crate::state::{Control, Directory, ListedRun, Replica, State, tier_bit};
 
 /// How long a storage node waits for the answer to a request for hints.
 const HINT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Pages of a group in which missing replicas are counted: 4 million blocks. The result for a larger group is extrapolated.
+const SAMPLE_PAGES: usize = 16_384;
 
-/// The result of a scan of the whole directory.
+/// The result of a scan of the directory.
 #[derive(Clone, Debug, Default)]
 pub struct ReplicaTotals {
-    /// The blocks with too few replicas, and the payload bytes of the missing replicas.
+    /// The blocks with too few replicas, and the payload bytes of the missing replicas. Both are estimates if a
+    /// group has more than 4 million blocks.
     pub missing: v1::NodeTotals,
     /// For each draining node that has some, its blocks without a replica on a node that stays.
     pub only_on_draining: Vec<v1::NodeTotals>,
@@ -191,9 +196,14 @@ impl LocalNode {
         let failed = |detail: String| ReadError::NoDirectory { detail };
         let set = self.current_set().ok_or_else(|| failed("this node has no groups".into()))?;
         let _permit = self.relay.scan.acquire().await;
-        let (assignment, policy, serving) = (self.assignment(), self.replication_policy(), self.serving());
-        let scan = spawn_blocking(move || add_up_replicas(&set, &assignment, &policy, &serving));
-        scan.await.map_err(|error| failed(error.to_string()))
+        let scan = DirectoryScan {
+            assignment: self.assignment(),
+            policy: self.replication_policy(),
+            serving: self.serving(),
+        };
+        let totals =
+            spawn_blocking(move || scan.totals(&set)).await.map_err(|error| failed(error.to_string()))?;
+        totals.ok_or_else(|| failed("a snapshot has replaced the directory during the scan".into()))
     }
 
     fn serving(&self) -> FxHashMap<NodeId, Incarnation> {
@@ -204,40 +214,88 @@ impl LocalNode {
     }
 }
 
-/// Adds up the missing replicas of all blocks. A group is locked for one of its 256 ranges at a time.
-fn add_up_replicas(
-    set: &GroupSet,
-    assignment: &ReplicaAssignment,
-    policy: &ReplicationPolicy,
-    serving: &FxHashMap<NodeId, Incarnation>,
-) -> ReplicaTotals {
-    let (mut missing, mut on_draining) =
-        (v1::NodeTotals::default(), FxHashMap::<NodeId, v1::NodeTotals>::default());
-    let mut copies = Vec::new();
-    for (group, range) in set.groups.iter().flat_map(|group| (0..=u8::MAX).map(move |range| (group, range))) {
-        let State::Directory(directory) = &group.replicated().state else { continue };
-        directory.for_each_in_range(range, |name, payload_len, replicas| {
-            let is_valid = |replica: &&Replica| serving.get(&replica.node) == Some(&replica.incarnation);
-            copies.clear();
-            copies.extend(replicas.iter().filter(is_valid).map(node_replica));
-            if let Some(shortage) =
-                assignment.find_shortage(name, &copies, policy.replicas_of(name.namespace))
-            {
-                missing.blocks += 1;
-                missing.bytes += u64::from(payload_len) * shortage.missing as u64;
-            }
-            // This also counts blocks for which no other node has space.
-            if assignment.is_only_on_draining(&copies) {
-                for copy in copies.iter().filter(|copy| !assignment.keeps_blocks(copy.node)) {
-                    let totals = on_draining.entry(copy.node).or_default();
-                    totals.node_id = copy.node.0;
-                    totals.blocks += 1;
-                    totals.bytes += u64::from(payload_len);
-                }
-            }
-        });
+/// What a scan of the directory knows about the cluster.
+struct DirectoryScan {
+    assignment: ReplicaAssignment,
+    policy: ReplicationPolicy,
+    serving: FxHashMap<NodeId, Incarnation>,
+}
+
+impl DirectoryScan {
+    /// Returns `None` if a snapshot has replaced the copy of a group meanwhile.
+    fn totals(&self, set: &GroupSet) -> Option<ReplicaTotals> {
+        let draining = self.serving.keys().filter(|node| !self.assignment.keeps_blocks(**node));
+        let only_on_draining =
+            draining.map(|node| v1::NodeTotals { node_id: node.0, ..Default::default() }).collect();
+        let mut totals = ReplicaTotals { only_on_draining, ..Default::default() };
+        for group in &set.groups {
+            self.add_missing(group, &mut totals.missing)?;
+            totals
+                .only_on_draining
+                .iter_mut()
+                .try_for_each(|remaining| self.add_remaining(group, remaining))?;
+        }
+        totals.only_on_draining.retain(|remaining| remaining.blocks > 0);
+        Some(totals)
     }
-    ReplicaTotals { missing, only_on_draining: on_draining.into_values().collect() }
+
+    fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Option<()> {
+        let (mut stride, mut blocks, mut bytes) = (1, 0, 0);
+        let sample = |directory: &Directory| {
+            stride = directory.page_count().div_ceil(SAMPLE_PAGES).max(1);
+            (0..directory.page_count()).step_by(stride).collect()
+        };
+        self.visit_pages(group, sample, |run, copies| {
+            let replicas = self.policy.replicas_of(run.first.namespace);
+            if let Some(shortage) = self.assignment.find_shortage(&run.first, copies, replicas) {
+                blocks += run.blocks;
+                bytes += run.blocks * u64::from(run.payload_len) * shortage.missing as u64;
+            }
+        })?;
+        missing.blocks += blocks * stride as u64;
+        missing.bytes += bytes * stride as u64;
+        Some(())
+    }
+
+    /// Counts the blocks that would be lost with a draining node, including those for which no other node has space.
+    fn add_remaining(&self, group: &Group, remaining: &mut v1::NodeTotals) -> Option<()> {
+        let node = NodeId(remaining.node_id);
+        let count = |run: &ListedRun, copies: &[NodeReplica]| {
+            if copies.iter().any(|copy| copy.node == node) && self.assignment.is_only_on_draining(copies) {
+                remaining.blocks += run.blocks;
+                remaining.bytes += run.blocks * u64::from(run.payload_len);
+            }
+        };
+        self.visit_pages(group, |directory| directory.pages_of(node), count)
+    }
+
+    /// Calls `visit` with each run of the selected pages and its valid replicas.
+    fn visit_pages(
+        &self,
+        group: &Group,
+        select: impl FnOnce(&Directory) -> Vec<usize>,
+        mut visit: impl FnMut(&ListedRun, &[NodeReplica]),
+    ) -> Option<()> {
+        let (pages, restored_index) = {
+            let replicated = group.replicated();
+            let State::Directory(directory) = &replicated.state else { return None };
+            (select(directory), replicated.restored_index)
+        };
+        let is_valid = |replica: &&Replica| self.serving.get(&replica.node) == Some(&replica.incarnation);
+        for page in pages {
+            let replicated = group.replicated();
+            let State::Directory(directory) = &replicated.state else { return None };
+            if replicated.restored_index != restored_index || page >= directory.page_count() {
+                return None;
+            }
+            directory.for_each_run(page, |run| {
+                let copies: SmallVec<[_; 4]> =
+                    run.replicas.iter().filter(is_valid).map(node_replica).collect();
+                visit(&run, &copies);
+            });
+        }
+        Some(())
+    }
 }
 
 /// Merges the replicas of one block to one entry per node.

@@ -306,7 +306,7 @@ impl Cluster {
         self.0.block_copies(ids, deadline).await
     }
 
-    /// Scans the whole directory for missing replicas, and for blocks that only draining nodes have. A directory node
+    /// Scans the directory for missing replicas, and for blocks that only draining nodes have. A directory node
     /// scans its copy as it is. For a storage node, a directory node refreshes its copy first.
     ///
     /// # Errors
@@ -543,7 +543,17 @@ impl Cluster {
 
     /// A number that changes whenever the result of [`Self::nodes`] may have changed.
     pub fn nodes_revision(&self) -> u64 {
+        self.0.control_state().nodes_revision()
+    }
+
+    /// The last log entry that this node's copy of the control state reflects.
+    pub fn control_index(&self) -> u64 {
         self.0.control_state().applied_index()
+    }
+
+    /// The interval at which each node may do something, so that all nodes that serve do it `per_second` times together.
+    pub fn paced_interval(&self, per_second: u32) -> Duration {
+        self.0.paced_interval(per_second)
     }
 
     /// The node with this id, according to this node's copy of the control state.

@@ -2,7 +2,8 @@
 
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-use hearth_proto::{GroupId, NodeId};
+use hearth_proto::v1::command::Body;
+use hearth_proto::{GroupId, NodeId, v1};
 
 use super::types::{LogId, StoredMembership};
 use crate::state::State;
@@ -37,6 +38,10 @@ pub(crate) struct ReplicatedState {
     pub(super) membership: StoredMembership,
     /// The newest command version that contributed to the state. An older build must not continue from it.
     pub(super) required_version: u32,
+    /// The applied index of the snapshot from which this copy was restored, or zero.
+    pub(crate) restored_index: u64,
+    /// The last entry since then that may have changed a node or the members.
+    nodes_changed_index: u64,
 }
 
 impl ReplicatedState {
@@ -46,7 +51,44 @@ impl ReplicatedState {
             applied: None,
             membership: StoredMembership::default(),
             required_version: 0,
+            restored_index: 0,
+            nodes_changed_index: 0,
         }
+    }
+
+    /// Creates the empty copy into which the records of a snapshot are restored.
+    pub(super) fn restoring(
+        group: GroupId,
+        applied: Option<LogId>,
+        membership: StoredMembership,
+        required_version: u32,
+    ) -> Self {
+        let restored_index = applied.map_or(0, |applied| applied.index);
+        Self { applied, membership, required_version, restored_index, ..Self::new(group) }
+    }
+
+    /// Records that an entry was applied. `command` is `None` for the entries of Raft itself.
+    pub(super) fn set_applied(&mut self, log_id: LogId, command: Option<&v1::Command>) {
+        self.applied = Some(log_id);
+        let body = command.and_then(|command| command.body.as_ref());
+        // Only these commands are frequent.
+        if !matches!(
+            body,
+            Some(
+                Body::PinBlocks(_)
+                    | Body::UnpinBlocks(_)
+                    | Body::AdvanceTime(_)
+                    | Body::PutEngine(_)
+                    | Body::RemoveEngine(_)
+            )
+        ) {
+            self.nodes_changed_index = log_id.index;
+        }
+    }
+
+    /// A number that changes whenever a node or the members of the control group change.
+    pub(crate) fn nodes_revision(&self) -> u64 {
+        self.nodes_changed_index.max(self.restored_index)
     }
 
     /// The members according to the applied entries, which no leader can revoke.

@@ -25,7 +25,7 @@ use crate::planted_bugs::PlantedBug;
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
 pub(crate) use control::{Control, GroupRange, is_serving};
 pub(crate) use directory::{
-    Directory, InventoryDigests, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
+    Directory, InventoryDigests, ListedRun, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };
 #[cfg(feature = "sim")]
 pub(crate) use expiry::ExpiringState;

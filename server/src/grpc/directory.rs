@@ -97,7 +97,7 @@ impl Directory for DirectoryService {
         Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             nodes: self.cluster.nodes(),
-            applied_index: self.cluster.nodes_revision(),
+            applied_index: self.cluster.control_index(),
             node_id: self.member.node_id.0,
         }))
     }

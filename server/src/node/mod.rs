@@ -51,7 +51,7 @@ use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
 const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Interval at which a running node advances the start counter in its folder. A copy of the folder is recognised as old
+/// Interval at which a directory node advances the start counter in its folder. A copy of the folder is recognised as old
 /// once the counter has advanced after it.
 const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two checks of the files with settings and certificates.
@@ -378,10 +378,7 @@ impl Node {
             tokio::select! {
                 () = self.stop.cancelled() => break Ok(()),
                 ended = self.tasks.join_next() => break self.result_of_ended_task(ended),
-                _ = counts.tick() => match self.data_dir.count_start() {
-                    Ok(count) => self.cluster.set_start_count(count),
-                    Err(error) => tracing::debug!(%error, "the start counter was not advanced"),
-                },
+                _ = counts.tick() => self.advance_start_count(),
             }
         };
         self.close().await;
@@ -401,6 +398,17 @@ impl Node {
                 Err(leave_cluster(&mut self.data_dir, &members, error))
             }
             result => result,
+        }
+    }
+
+    fn advance_start_count(&mut self) {
+        // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
+        if !self.cluster.node(self.cluster.node_id()).is_some_and(|own| own.directory) {
+            return;
+        }
+        match self.data_dir.count_start() {
+            Ok(count) => self.cluster.set_start_count(count),
+            Err(error) => tracing::debug!(%error, "the start counter was not advanced"),
         }
     }
 

@@ -85,6 +85,8 @@ const SEARCH_DELAY_MAX: Duration = Duration::from_millis(REPAIR_RESCAN_MS_MAX);
 /// Interval of periodic searches.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(REPAIR_SEARCH_INTERVAL_MS);
 const PLAN_AGE_MAX: Duration = Duration::from_millis(FREE_SPACE_AGE_MS_MAX);
+/// Plans that all nodes together create per second. A plan lists every node, so large clusters keep theirs for longer.
+const PLANS_PER_SECOND: u32 = 10;
 /// Burst allowance of the rate limit: after an idle period, the bytes for this much time may be sent at once.
 const RATE_BURST: Duration = Duration::from_millis(125);
 
@@ -104,9 +106,10 @@ pub(crate) struct Replicator {
     parts: ReplicatorParts,
     plan: Arc<ReplicationPlan>,
     addresses: Arc<Vec<(NodeId, String)>>,
-    /// The revision of the list of nodes that was observed last, and how many of them served.
+    /// The revision of the list of nodes that was observed last, and how many of them were up and draining.
     nodes_revision: u64,
-    serving_nodes: usize,
+    up_nodes: u64,
+    draining_nodes: u64,
     stabilization: StabilizationPeriod,
     queue: CopyQueue,
     recent_copies: RecentCopies,
@@ -138,7 +141,8 @@ impl Replicator {
             plan: Arc::default(),
             addresses: Arc::default(),
             nodes_revision: u64::MAX,
-            serving_nodes: 0,
+            up_nodes: 0,
+            draining_nodes: 0,
             stabilization: StabilizationPeriod::new(parts.grace),
             queue: CopyQueue::default(),
             recent_copies: RecentCopies::default(),
@@ -220,8 +224,8 @@ impl Replicator {
         let is_interval_over = now.saturating_duration_since(self.last_search_at) >= SEARCH_INTERVAL;
         if changed || has_policy_changed || drain_began {
             let nodes = cluster.nodes();
-            self.serving_nodes =
-                nodes.iter().filter(|node| hearth_server_common::peers::is_serving(node)).count();
+            let count = |state| nodes.iter().filter(|node| node.state() == state).count() as u64;
+            (self.up_nodes, self.draining_nodes) = (count(NodeState::Up), count(NodeState::Draining));
             self.peers.retain(&nodes);
             let address = |node: &v1::Node| (NodeId(node.node_id), node.data_address.clone());
             self.addresses = Arc::new(nodes.iter().map(address).collect());
@@ -232,7 +236,8 @@ impl Replicator {
             (self.search_delay, self.last_found_blocks, self.required_searches) =
                 (SEARCH_DELAY_MIN, u64::MAX, REPAIR_SEARCHES_MIN);
         }
-        let is_old = now.saturating_duration_since(self.plan_created_at) >= PLAN_AGE_MAX;
+        let plan_age_max = PLAN_AGE_MAX.max(cluster.paced_interval(PLANS_PER_SECOND));
+        let is_old = now.saturating_duration_since(self.plan_created_at) >= plan_age_max;
         if is_old || changed || has_policy_changed || drain_began {
             self.plan = Arc::new(ReplicationPlan { assignment: cluster.assignment(), policy });
             self.plan_created_at = now;
@@ -245,7 +250,12 @@ impl Replicator {
     fn rate_share(&self) -> u64 {
         let all = self.plan.policy.cluster.repair_bytes_per_second;
         let all = if all == 0 { REPAIR_BYTES_PER_SECOND_DEFAULT } else { all };
-        (all / self.serving_nodes.max(1) as u64).max(1)
+        // With one replica only draining nodes send copies.
+        let repairing_nodes = if self.plan.policy.replicas_max() > 1 { self.up_nodes } else { 0 };
+        match self.is_draining {
+            true => divide_rate(all, self.draining_nodes, repairing_nodes),
+            false => divide_rate(all, repairing_nodes, self.draining_nodes),
+        }
     }
 
     fn update_search(&mut self, now: Instant) {
@@ -405,6 +415,12 @@ impl Replicator {
     }
 }
 
+/// Returns the rate of one of `senders`, which all drain or all repair. If `other_senders` of the other kind exist, each
+/// kind has half of the rate. Equal shares would leave a draining node a thousandth in a large cluster.
+fn divide_rate(bytes_per_second: u64, senders: u64, other_senders: u64) -> u64 {
+    (bytes_per_second / (1 + other_senders.min(1)) / senders.max(1)).max(1)
+}
+
 /// Waits for the next step of a search. Without a search, it waits forever.
 async fn next_search_step(
     search: &mut Option<Search>,
@@ -421,5 +437,19 @@ async fn sleep_until(at: Option<Instant>) {
     match at {
         Some(at) => tokio::time::sleep_until(at.into()).await,
         None => std::future::pending().await,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_rate_of_a_drain_does_not_depend_on_the_size_of_the_cluster() {
+        assert_eq!(divide_rate(6_000, 1, 0), 6_000);
+        for repairing in [2, 1_000] {
+            assert_eq!(divide_rate(6_000, 1, repairing), 3_000);
+            assert_eq!(divide_rate(6_000, repairing, 1) * repairing, 3_000);
+        }
     }
 }

@@ -17,6 +17,9 @@ use super::drain::BlockTotals;
 
 /// Number of blocks that are checked at a time.
 const BATCH_BLOCKS: usize = 1_024;
+/// Batches that all nodes together check per second. All nodes search after the same event, and together they look up the
+/// whole directory.
+const BATCHES_PER_SECOND: u32 = 5_000;
 
 /// The policy and the state of the nodes that determine which replicas are missing.
 #[derive(Debug, Default)]
@@ -93,6 +96,9 @@ impl Search {
                 let (cluster, store, plan) = (cluster.clone(), store.clone(), Arc::clone(plan));
                 let scope = self.scope;
                 self.task.insert(tokio::task::spawn_blocking(move || {
+                    if plan.assignment.keeps_blocks(cluster.node_id()) {
+                        std::thread::sleep(cluster.paced_interval(BATCHES_PER_SECOND));
+                    }
                     find_missing(&cluster, &store, &plan, scope, &batch)
                 }))
             }

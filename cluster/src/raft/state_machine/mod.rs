@@ -1,4 +1,4 @@
-//! State machine of one group: the pure [`State`] in memory, and its snapshots.
+//! State machine of one group: the pure [`State`](crate::state::State) in memory, and its snapshots.
 //!
 //! Applied state is not written to disk separately. After a restart it is the last snapshot plus the log after it.
 
@@ -35,7 +35,7 @@ use super::types::{
 use crate::environment::sim_hooks;
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
-use crate::state::{RecordKey, SnapshotCursor, SnapshotSuperseded, State, command};
+use crate::state::{RecordKey, SnapshotCursor, SnapshotSuperseded, command};
 
 /// Number of applied log bytes after which a group takes a snapshot, or the size of its last snapshot if that is
 /// larger.
@@ -181,7 +181,7 @@ impl StateMachine {
         let version = command.as_ref().map_or(0, |command| command.version);
         replicated.required_version = replicated.required_version.max(version);
         let outcome = command.as_ref().map(|command| replicated.state.apply(command)).unwrap_or_default();
-        replicated.applied = Some(log_id);
+        replicated.set_applied(log_id, command.as_ref());
         if let Some(Body::CheckState(_)) = command.as_ref().and_then(|command| command.body.as_ref()) {
             let (log_index, digest) = (log_id.index, replicated.state.digest());
             self.state_check.record_own(v1::StateDigest { log_index, digest });
@@ -410,12 +410,16 @@ pub(super) fn verify(snapshot: &SnapshotFile, group: GroupId) -> io::Result<(Sna
 
 fn load(group: GroupId, meta: &SnapshotMeta, snapshot: &SnapshotFile) -> io::Result<ReplicatedState> {
     let mut reader = SnapshotReader::open(snapshot, group)?;
-    let mut state = State::new(group);
+    let mut loaded = ReplicatedState::restoring(
+        group,
+        meta.last_log_id,
+        meta.last_membership.clone(),
+        reader.required_version,
+    );
     while let Some((key, value)) = reader.next_record()? {
-        state.restore(&key, &value).map_err(invalid_data)?;
+        loaded.state.restore(&key, &value).map_err(invalid_data)?;
     }
-    let (membership, required_version) = (meta.last_membership.clone(), reader.required_version);
-    Ok(ReplicatedState { state, applied: meta.last_log_id, membership, required_version })
+    Ok(loaded)
 }
 
 fn invalid_data(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {

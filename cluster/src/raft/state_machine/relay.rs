@@ -112,12 +112,7 @@ impl ControlCopies {
     /// `InvalidData` if the bytes are damaged. The copy is unchanged then.
     pub(crate) fn install(&self, bytes: &[u8]) -> io::Result<()> {
         let (applied, membership, required_version, records): EncodedState = decode(bytes)?;
-        let mut copy = ReplicatedState {
-            applied,
-            membership,
-            required_version,
-            ..ReplicatedState::new(GroupId::CONTROL)
-        };
+        let mut copy = ReplicatedState::restoring(GroupId::CONTROL, applied, membership, required_version);
         records.iter().try_for_each(|(key, value)| copy.state.restore(key, value)).map_err(invalid_data)?;
         let index = copy.applied_index();
         *write_state(&self.relayed) = copy;
@@ -140,16 +135,17 @@ impl ControlCopies {
                 copy.applied_index()
             )));
         }
+        let mut command = None;
         match entry.payload {
             EntryPayload::Normal(proposal) => {
-                copy.state.apply(&decode_command(GroupId::CONTROL, &proposal)?);
+                copy.state.apply(command.insert(decode_command(GroupId::CONTROL, &proposal)?));
             }
             EntryPayload::Membership(members) => {
                 copy.membership = StoredMembership::new(Some(log_id), members);
             }
             EntryPayload::Blank => {}
         }
-        copy.applied = Some(log_id);
+        copy.set_applied(log_id, command.as_ref());
         self.relayed_index.store(log_id.index, Ordering::Release);
         Ok(copy.state.take_effects())
     }

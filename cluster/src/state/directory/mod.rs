@@ -28,7 +28,9 @@ use v1::command::Body;
 pub(crate) use self::block_array::ShadowCopy;
 use self::block_run::BlockRun;
 pub(super) use self::block_run::REPLICA_NODES_MAX;
-use self::block_table::{BlockTable, PREFETCH_BLOCKS, RANGES, TierChange, hash, stored_fingerprint};
+use self::block_table::{
+    BlockTable, PREFETCH_BLOCKS, RANGES, TierChange, hash, range_of, stored_fingerprint,
+};
 use self::replica_node::{ReplicaNode, TIER_COUNT, tier_index};
 pub(crate) use self::resync::InventoryDigests;
 use super::deltas::{FingerprintDelta, unpack_runs};
@@ -50,6 +52,17 @@ pub(crate) struct Replica {
     pub(crate) incarnation: Incarnation,
     /// A bit for each tier, as [`tier_bit`] returns it.
     pub(crate) tiers: u8,
+}
+
+/// Blocks with the same namespace, length and replicas.
+#[derive(Debug)]
+pub(crate) struct ListedRun {
+    /// The first of the blocks. The first word of its fingerprint is not stored, and zero.
+    pub(crate) first: Fingerprint,
+    pub(crate) blocks: u64,
+    /// Length of each payload in bytes.
+    pub(crate) payload_len: u32,
+    pub(crate) replicas: SmallVec<[Replica; 4]>,
 }
 
 /// The map from blocks to replicas.
@@ -184,23 +197,42 @@ impl Directory {
         (self.table.memory_bytes() + self.replica_nodes.numbers.len() * node_bytes) as u64
     }
 
-    /// Calls `visit` for every block in one of the 256 ranges, with the payload's length in bytes and the replicas.
-    /// Replicas of an earlier incarnation are skipped. The first word of the fingerprint is not stored, and zero.
-    pub(crate) fn for_each_in_range(&self, range: u8, mut visit: impl FnMut(&Fingerprint, u32, &[Replica])) {
-        let mut replicas = Vec::new();
-        self.table.for_each_in(usize::from(range), |_, hash, run| {
-            replicas.clear();
-            replicas.extend(run.replicas().iter().filter_map(|bits| {
-                let replica_node = &self.replica_nodes.by_number[usize::from(bits.node_number())];
-                let (node, incarnation, tiers) = (replica_node.node, replica_node.incarnation, bits.tiers());
-                (u16::from(range) < replica_node.synced_ranges).then_some(Replica {
-                    node,
-                    incarnation,
-                    tiers,
-                })
-            }));
-            visit(&stored_fingerprint(run.namespace, hash), run.payload_len, &replicas);
-        });
+    /// Number of pages, each with up to 256 blocks. Pages differ between the copies of a group.
+    pub(crate) fn page_count(&self) -> usize {
+        self.table.blocks.slots() / run_page::PAGE_SLOTS
+    }
+
+    /// The pages that may have replicas of a node.
+    pub(crate) fn pages_of(&self, node: NodeId) -> Vec<usize> {
+        self.replica_nodes
+            .number(node)
+            .into_iter()
+            .flat_map(|number| self.table.blocks.pages_of(number))
+            .collect()
+    }
+
+    /// Calls `visit` for each run of blocks in a page. Replicas of an earlier incarnation are skipped.
+    pub(crate) fn for_each_run(&self, page: usize, mut visit: impl FnMut(ListedRun)) {
+        for (_, hashes, run) in self.table.blocks.runs(page) {
+            let on_nodes = run
+                .replicas()
+                .iter()
+                .map(|bits| (&self.replica_nodes.by_number[usize::from(bits.node_number())], bits.tiers()));
+            // During a resync, the range of each block decides whether a replica is valid.
+            let is_uniform = on_nodes.clone().all(|(on, _)| usize::from(on.synced_ranges) == RANGES);
+            for hashes in hashes.chunks(if is_uniform { hashes.len() } else { 1 }) {
+                let valid =
+                    on_nodes.clone().filter(|(on, _)| range_of(hashes[0]) < usize::from(on.synced_ranges));
+                visit(ListedRun {
+                    first: stored_fingerprint(run.namespace, hashes[0]),
+                    blocks: hashes.len() as u64,
+                    payload_len: run.payload_len,
+                    replicas: valid
+                        .map(|(on, tiers)| Replica { node: on.node, incarnation: on.incarnation, tiers })
+                        .collect(),
+                });
+            }
+        }
     }
 
     pub(super) fn apply(&mut self, body: &Body) -> v1::Outcome {

@@ -22,7 +22,7 @@ const RATE_WINDOW: Duration = Duration::from_millis(PROGRESS_RATE_MS);
 /// Largest number of measurements that are kept for a drain.
 const SAMPLES_MAX: usize = (PROGRESS_RATE_MS / PROGRESS_CACHE_MS) as usize + 1;
 
-/// Computes the progress of drains and repairs. Each result requires a scan of the whole directory, so it is
+/// Computes the progress of drains and repairs. Each result requires a scan of the directory, so it is
 /// cached for a short time, and only one scan runs at a time.
 #[derive(Clone)]
 pub(crate) struct ProgressTracker(Arc<ProgressInner>);
