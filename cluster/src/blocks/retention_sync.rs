@@ -117,7 +117,7 @@ impl LocalNode {
                     blocks
                 }
             };
-            // A former directory node still has a copy, whose retentions are outdated.
+            // A former directory node may still have a copy, whose retentions are outdated.
             if !is_control && self.is_storage_node() {
                 continue;
             }

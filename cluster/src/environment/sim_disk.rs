@@ -6,21 +6,21 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-type Map = BTreeMap<Vec<u8>, Vec<u8>>;
-
 /// One change of the log or the votes.
 #[derive(Clone, Debug)]
 pub(crate) enum LogChange {
-    PutLog(Vec<u8>, Vec<u8>),
+    PutLog(Vec<u8>, Arc<[u8]>),
     PutVote(Vec<u8>, Vec<u8>),
+    DeleteVote(Vec<u8>),
     /// Deletes the entries from the first key up to the second one, exclusive.
     DeleteLog(Vec<u8>, Vec<u8>),
 }
 
 #[derive(Clone, Debug, Default)]
 struct SimColumnFamilies {
-    log: Map,
-    vote: Map,
+    /// The synced and the current log share their values.
+    log: BTreeMap<Vec<u8>, Arc<[u8]>>,
+    vote: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
 #[derive(Debug, Default)]
@@ -107,7 +107,7 @@ impl SimDisk {
     }
 
     pub(crate) fn last_log(&self, from: &[u8], to: &[u8]) -> Option<Vec<u8>> {
-        self.lock().now.log.range(from.to_vec()..=to.to_vec()).next_back().map(|(_, value)| value.clone())
+        self.lock().now.log.range(from.to_vec()..=to.to_vec()).next_back().map(|(_, value)| value.to_vec())
     }
 
     fn lock(&self) -> MutexGuard<'_, SimDiskState> {
@@ -129,6 +129,7 @@ impl SimColumnFamilies {
         match change {
             LogChange::PutLog(key, value) => drop(self.log.insert(key.clone(), value.clone())),
             LogChange::PutVote(key, value) => drop(self.vote.insert(key.clone(), value.clone())),
+            LogChange::DeleteVote(key) => drop(self.vote.remove(key)),
             LogChange::DeleteLog(from, to) => self.log.retain(|key, _| key < from || key >= to),
         }
     }
@@ -139,7 +140,7 @@ mod tests {
     use super::*;
 
     fn put(disk: &SimDisk, key: u8) {
-        disk.write(vec![LogChange::PutLog(vec![key], vec![key])]);
+        disk.write(vec![LogChange::PutLog(vec![key], [key].into())]);
     }
 
     fn keys(disk: &SimDisk) -> Vec<u8> {

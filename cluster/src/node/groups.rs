@@ -3,7 +3,7 @@
 //! A storage node runs the groups too, without being a member: they are empty and idle until a leader adds the node.
 
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, RwLockReadGuard};
+use std::sync::{Arc, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
 use futures::StreamExt;
@@ -144,7 +144,7 @@ impl LocalNode {
             if let Err(error) = self.update_groups().await {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "cannot start new directory groups yet"
+                    "cannot update the directory groups yet"
                 );
                 tokio::time::sleep(UPDATE_INTERVAL).await;
             }
@@ -171,6 +171,7 @@ impl LocalNode {
         if [&before.current, &before.next].map(|set| set.as_ref().map(|set| set.range)) != wanted {
             self.replace_groups(storage, &before, wanted).await?;
         }
+        self.discard_former_copies(storage).await?;
         let may_vote = self.control.may_vote();
         self.all_groups()
             .filter(|group| group.may_vote() != may_vote)
@@ -184,6 +185,32 @@ impl LocalNode {
                 range.ids().filter_map(|id| self.group(id)).filter(|group| group.members().0.is_empty())
             {
                 group.initialize(&voters).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Frees the directory on a node that has become a storage node. Its small copy of the control group remains.
+    async fn discard_former_copies(
+        &self,
+        MetadataStorage { database, sync }: &MetadataStorage,
+    ) -> Result<(), StartError> {
+        let left_groups =
+            std::mem::take(&mut *self.relay.left_groups.lock().unwrap_or_else(PoisonError::into_inner));
+        let Some(set) = self.current_set().filter(|_| self.is_storage_node()) else { return Ok(()) };
+        for group in set.groups.iter().filter(|group| group.stopped().is_none()) {
+            let left = left_groups.iter().find(|left| left.group_id == group.id().0);
+            if let Some(left) = left.filter(|left| group.is_former_copy(left.index)) {
+                tracing::info!(group = %group.id(), "this node is a storage node now, and discards its copy");
+                group
+                    .discard_copy(
+                        left.index,
+                        (database, sync),
+                        self.node_id(),
+                        self.peers.clone(),
+                        &self.tuning,
+                    )
+                    .await?;
             }
         }
         Ok(())

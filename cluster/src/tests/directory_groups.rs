@@ -170,13 +170,25 @@ fn directory_nodes_become_storage_nodes_and_return() {
     let mut members = start_filled_cluster();
     members.push(join(&members[0], 4, |_| ()));
     eventually("a fourth directory node", || members[3].cluster().holds_directory());
+    members[3].block_on(async |cluster| cluster.write_snapshots().await).unwrap();
     resize(&members[0], 0, 3);
-    let holders = || members.iter().filter(|member| member.cluster().holds_directory()).count();
-    eventually("three directory nodes", || holders() == 3);
-    members[0].source.add(block(201), Tier::Host);
-    members.iter().for_each(|member| eventually("a new block", || replica_nodes(member, 201) == [1]));
+    let copies = |member: &Member| member.cluster().0.current_set().unwrap().groups.clone();
+    let is_empty =
+        |member: &Member| copies(member).iter().all(|group| !group.has_log() && group.memory_bytes() == 0);
+    eventually("the end of the fourth copy", || is_empty(&members[3]));
+    members[3].source.add(block(201), Tier::Host);
+    members.iter().for_each(|member| eventually("a new block", || replica_nodes(member, 201) == [4]));
+    members[3].crash();
+    members[3].start(2, true);
+    assert!(is_empty(&members[3]));
+    eventually("a ready storage node", || members[3].cluster().is_ready());
+    assert!(copies(&members[3]).iter().all(|group| !group.may_vote()), "INV-MEMBER");
     resize(&members[3], 0, 4);
-    eventually("four directory nodes", || holders() == 4 && sees(&members[3], 201, &[(1, Tier::Host)]));
+    eventually("four directory nodes", || members.iter().all(|member| member.cluster().holds_directory()));
+    eventually("the whole directory", || {
+        sees_all(&members[3], &[1, 2, 3]) && sees(&members[3], 201, &[(4, Tier::Host)])
+    });
+    eventually("the right to vote", || copies(&members[3]).iter().all(|group| group.may_vote()));
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
+use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
@@ -98,6 +99,7 @@ impl LocalNode {
             node_id: self.node_id().0,
             applied_index: self.control_copies.relayed_index(),
             holds_directory: self.local_directory().is_some(),
+            may_have_logs: !self.config.storage_only || self.control.has_log(),
         };
         let mut client = self.peers.cluster_client(node, address).map_err(io::Error::other)?;
         let opened = tokio::time::timeout(self.relay_timeout(), client.follow_control(request)).await;
@@ -151,6 +153,7 @@ impl LocalNode {
         if !update.retentions.is_empty() && self.relay.retention_sender.try_send(update.retentions).is_err() {
             tracing::debug!("the store does not keep up with the retentions of its blocks");
         }
+        *self.relay.left_groups.lock().unwrap_or_else(PoisonError::into_inner) = update.left_groups;
         self.control.observe_time(update.time_ms);
         let is_known = update.staleness_ms != u64::MAX;
         let confirmed_at =

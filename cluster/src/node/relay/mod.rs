@@ -47,6 +47,8 @@ pub(crate) struct Relay {
     pub(crate) retentions: tokio::sync::Mutex<mpsc::Receiver<Vec<v1::SetRetention>>>,
     /// The storage nodes that follow this directory node, each with the blocks whose retentions it has not received.
     followers: Mutex<FxHashMap<NodeId, Weak<RetentionQueue>>>,
+    /// The groups that this node has left, each with a committed entry at which it was no member.
+    pub(super) left_groups: Mutex<Vec<v1::GroupIndex>>,
     /// Signals that a group has another leader.
     leaders_changed: watch::Sender<()>,
 }
@@ -63,6 +65,7 @@ impl Default for Relay {
             retention_sender,
             retentions: tokio::sync::Mutex::new(retentions),
             followers: Mutex::default(),
+            left_groups: Mutex::default(),
             leaders_changed: watch::Sender::default(),
         }
     }

@@ -32,6 +32,7 @@ const ENTRY_MESSAGES_PER_SECOND: u32 = 20_000;
 struct UpdateStream {
     node: Arc<LocalNode>,
     follower: NodeId,
+    may_have_logs: bool,
     /// The last entry that the follower has received, or will have with `state`.
     index: u64,
     /// The part of the control state that is still to be sent.
@@ -60,6 +61,7 @@ impl LocalNode {
         let mut stream = UpdateStream {
             node: self.clone(),
             follower,
+            may_have_logs: request.may_have_logs,
             index: request.applied_index,
             state: Bytes::new(),
             retention_queue: Arc::default(),
@@ -183,6 +185,14 @@ impl UpdateStream {
         let leader_of =
             |group: Arc<Group>| Some(v1::GroupLeader { group_id: group.id().0, node_id: group.leader()?.0 });
         update.leaders = node.all_groups().filter_map(leader_of).collect();
+        let left = |group: Arc<Group>| {
+            let replicated = group.replicated();
+            let at = v1::GroupIndex { group_id: group.id().0, index: replicated.applied_index() };
+            (!replicated.has_member(self.follower)).then_some(at)
+        };
+        if self.may_have_logs {
+            update.left_groups = node.serving_groups().filter_map(left).collect();
+        }
         update.staleness_ms = node.control.own_staleness().map_or(u64::MAX, |age| age.as_millis() as u64);
         update.time_ms = node.control.known_time_ms();
         update.retentions = self.take_retentions();

@@ -1,13 +1,26 @@
-//! Changes of a group's members, made by its leader.
+//! Changes of a group's members, made by its leader, and the end of a former member's copy.
 
 use std::collections::BTreeSet;
+use std::sync::{Arc, PoisonError};
 
 use hearth_proto::NodeId;
 use openraft::ChangeMembers;
 use openraft::async_runtime::watch::WatchReceiver;
 
-use super::{Group, GroupError};
+use super::{Group, GroupError, StopReason};
+use crate::config::Tuning;
+use crate::environment::spawn_blocking;
+use crate::raft::log::{Database, LogStore, WalSync};
+use crate::raft::network::Peers;
 use crate::raft::replicated_state::Members;
+
+/// Progress of [`Group::discard_copy`].
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Discard {
+    Idle,
+    InProgress,
+    Failed(StopReason),
+}
 
 impl Group {
     /// The members as this node knows them, including those of a change that is not committed yet.
@@ -54,6 +67,52 @@ impl Group {
     /// Transfers leadership to another voter, if its log is as long as this node's.
     pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), GroupError> {
         self.raft().trigger().transfer_leader(to.0).await.map_err(|error| self.raft_error(&error))
+    }
+
+    /// Whether this node has log entries or a snapshot of the group.
+    pub(crate) fn has_log(&self) -> bool {
+        self.log_state().1 > 0
+    }
+
+    /// Whether this node has a copy that ends by the committed entry `left_at`, at which the node was no member. A
+    /// longer log may belong to a later membership.
+    pub(crate) fn is_former_copy(&self, left_at: u64) -> bool {
+        (1..=left_at).contains(&self.log_state().1)
+    }
+
+    /// Frees the memory and the files of a [former copy](Self::is_former_copy). The group continues empty, and does not
+    /// count as stopped meanwhile.
+    ///
+    /// # Errors
+    /// As for [`Self::restart`]. The group has stopped then, until it is restarted.
+    pub(crate) async fn discard_copy(
+        &self,
+        left_at: u64,
+        (database, sync): (&Arc<Database>, &WalSync),
+        node: NodeId,
+        peers: Peers,
+        tuning: &Tuning,
+    ) -> Result<(), GroupError> {
+        let set_discard = |discard| *self.discard.write().unwrap_or_else(PoisonError::into_inner) = discard;
+        set_discard(Discard::InProgress);
+        self.allow_votes(false);
+        self.shutdown().await;
+        let delete = async {
+            if LogStore::new(self.id, database.clone(), sync.clone()).discard_until(left_at).await? {
+                let snapshots = self.machine.snapshots();
+                spawn_blocking(move || snapshots.discard()).await??;
+            }
+            Ok::<_, std::io::Error>(())
+        };
+        let result = match delete.await {
+            Ok(()) => self.restart(database, sync, node, peers, tuning).await,
+            Err(source) => Err(GroupError::Store { group: self.id, source }),
+        };
+        if let Err(error) = &result {
+            let cause = std::error::Error::source(error).unwrap_or(error).to_string();
+            set_discard(Discard::Failed(StopReason::of_storage_error(&cause)));
+        }
+        result
     }
 
     /// Begins a change of voters without finishing it, like a leader that stops during the change.

@@ -23,6 +23,7 @@ use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
+use self::membership::Discard;
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
 pub(super) use self::staleness::CommitReport;
 use self::staleness::StalenessTracker;
@@ -167,6 +168,10 @@ pub(crate) struct Group {
     staleness: Mutex<StalenessTracker>,
     /// False until the data folder is known to be current.
     may_vote: AtomicBool,
+    /// The index up to which this node has discarded its log. Until it has applied these entries again, its vote could
+    /// elect a leader that lacks them (INV-MEMBER).
+    discarded_index: AtomicU64,
+    discard: RwLock<Discard>,
     /// Replaces what openraft knows about the leader while this node is no member.
     relayed_leader: watch::Sender<Option<RelayedLeader>>,
     /// One permit for each node that reports its inventory to this leader.
@@ -235,6 +240,8 @@ impl Group {
         let state_check = machine.state_check();
         let network =
             Network { group: id, node, peers, time: time.clone(), state_check: state_check.clone() };
+        let discarded_index =
+            log.discarded_index().map_err(|source| GroupError::Store { group: id, source })?;
         let raft = run_raft(network, tuning, log, machine.clone()).await?;
         Ok(Self {
             id,
@@ -252,6 +259,8 @@ impl Group {
             )),
             staleness: Mutex::default(),
             may_vote: AtomicBool::new(true),
+            discarded_index: AtomicU64::new(discarded_index),
+            discard: RwLock::new(Discard::Idle),
             relayed_leader: watch::Sender::new(None),
             resync_permits: Arc::new(Semaphore::new(RESYNCS_MAX)),
         })
@@ -282,15 +291,18 @@ impl Group {
                 machine.reload()?;
             }
             stored.check(machine.applied())?;
-            Ok::<_, io::Error>(machine)
+            Ok::<_, io::Error>((machine, stored.discarded_index()?))
         };
         let prepared = spawn_blocking(prepare).await.map_err(io::Error::other).and_then(|prepared| prepared);
-        let machine = prepared.map_err(|source| GroupError::Store { group, source })?;
+        let (machine, discarded_index) = prepared.map_err(|source| GroupError::Store { group, source })?;
+        self.discarded_index.store(discarded_index, Ordering::Relaxed);
         let (time, state_check) = (self.time.clone(), self.state_check.clone());
         let network = Network { group, node, peers, time, state_check };
         let raft = run_raft(network, tuning, log, machine).await?;
+        self.allow_votes(self.may_vote());
         raft.runtime_config().elect(self.may_vote());
         *self.raft.write().unwrap_or_else(PoisonError::into_inner) = raft;
+        *self.discard.write().unwrap_or_else(PoisonError::into_inner) = Discard::Idle;
         Ok(())
     }
 
@@ -300,8 +312,10 @@ impl Group {
         self.raft().metrics().borrow_watched().to_string()
     }
 
-    /// Allows this node to vote and to start elections, or forbids both.
+    /// Allows this node to vote and to start elections, or forbids both. Both stay forbidden while discarded entries are missing.
     pub(crate) fn allow_votes(&self, allowed: bool) {
+        let allowed =
+            allowed && self.replicated().applied_index() >= self.discarded_index.load(Ordering::Relaxed);
         self.raft().runtime_config().elect(allowed);
         self.may_vote.store(allowed, Ordering::Relaxed);
     }
@@ -610,6 +624,12 @@ impl Group {
     /// Why the group no longer runs on this node, for other machines: without details such as file names. `None` if it
     /// runs.
     pub(crate) fn stopped(&self) -> Option<StopReason> {
+        let discard = self.discard.read().unwrap_or_else(PoisonError::into_inner);
+        match *discard {
+            Discard::Idle => {}
+            Discard::InProgress => return None,
+            Discard::Failed(reason) => return Some(reason),
+        }
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
         Some(match metrics.running_state.as_ref().err()? {
@@ -623,6 +643,7 @@ impl Group {
 
     /// Why the group no longer runs on this node, with all details, for the log. `None` if it runs.
     pub(crate) fn failure(&self) -> Option<String> {
+        self.stopped()?;
         self.raft().metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
     }
 

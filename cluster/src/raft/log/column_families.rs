@@ -28,7 +28,7 @@ impl LogBatch<'_> {
                 self.rocks.put_cf(self.database.log(), key, self.database.encrypt(key, value));
             }
             #[cfg(feature = "sim")]
-            LogBackend::Simulated(_) => self.simulated.push(LogChange::PutLog(key.to_vec(), value)),
+            LogBackend::Simulated(_) => self.simulated.push(LogChange::PutLog(key.to_vec(), value.into())),
         }
     }
 
@@ -39,6 +39,14 @@ impl LogBatch<'_> {
             }
             #[cfg(feature = "sim")]
             LogBackend::Simulated(_) => self.simulated.push(LogChange::PutVote(key.to_vec(), value)),
+        }
+    }
+
+    pub(super) fn delete_vote(&mut self, key: &[u8]) {
+        match &self.database.backend {
+            LogBackend::Rocks(_) => self.rocks.delete_cf(self.database.vote(), key),
+            #[cfg(feature = "sim")]
+            LogBackend::Simulated(_) => self.simulated.push(LogChange::DeleteVote(key.to_vec())),
         }
     }
 

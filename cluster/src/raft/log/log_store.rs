@@ -27,6 +27,7 @@ const RAFT_RECENT_BYTES_MAX: usize = 8 << 20;
 const VOTE: u8 = b'V';
 const COMMITTED: u8 = b'C';
 const PURGED: u8 = b'P';
+const DISCARDED: u8 = b'D';
 /// Approximate memory of a log entry in addition to its command.
 const RECENT_ENTRY_BYTES: usize = 128;
 /// Largest overhead of one entry in a write batch: its key, lengths and column family.
@@ -217,6 +218,26 @@ impl LogStore {
     pub(in crate::raft) fn reaches(&self, applied: Option<LogId>) -> io::Result<bool> {
         let purged = self.read_pointer::<LogId>(PURGED)?;
         Ok(self.last_entry_id()?.or(purged) >= applied)
+    }
+
+    /// The index up to which this node has discarded its log; zero if it never has.
+    pub(in crate::raft) fn discarded_index(&self) -> io::Result<u64> {
+        Ok(self.read_pointer(DISCARDED)?.unwrap_or(0))
+    }
+
+    /// Durably deletes all entries but keeps the vote, unless the log reaches beyond `index`. Returns whether it has
+    /// deleted them. The group must not run.
+    pub(in crate::raft) async fn discard_until(&self, index: u64) -> io::Result<bool> {
+        if self.last_entry_id()?.or(self.read_pointer(PURGED)?).is_some_and(|last| last.index > index) {
+            return Ok(false);
+        }
+        let mut batch = self.database.log_batch();
+        self.write_pointer(&mut batch, DISCARDED, &index.max(self.discarded_index()?))?;
+        batch.delete_vote(&self.pointer_key(COMMITTED));
+        batch.delete_vote(&self.pointer_key(PURGED));
+        batch.delete_log(&self.entry_key(0), &self.entry_key(u64::MAX));
+        self.database.write_unsynced(batch)?;
+        self.sync.wait().await.map(|()| true)
     }
 
     /// Flushes RocksDB's memory to table files.

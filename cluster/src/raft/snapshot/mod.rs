@@ -167,6 +167,14 @@ impl SnapshotFolder {
         Ok(file)
     }
 
+    /// Deletes the snapshot.
+    pub(super) fn discard(&self) -> io::Result<()> {
+        let _exclusive = self.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some((_, file)) = self.lock_current().take() else { return Ok(()) };
+        std::fs::remove_file(&file.path)?;
+        File::open(&self.dir)?.sync_all()
+    }
+
     fn lock_current(&self) -> MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }

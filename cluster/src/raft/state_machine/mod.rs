@@ -107,7 +107,10 @@ impl StateMachine {
     /// As for [`Self::open`].
     pub(super) fn reload(&self) -> io::Result<()> {
         let loaded = load_last(self.group, &self.snapshots)?;
-        *write_state(&self.replicated) = loaded;
+        let replaced = std::mem::replace(&mut *write_state(&self.replicated), loaded);
+        // Freeing millions of blocks takes long, so it happens after the lock is released.
+        drop(replaced);
+        self.unsnapshotted_bytes.store(0, Ordering::Relaxed);
         self.apply_events.state_replaced();
         Ok(())
     }
