@@ -130,7 +130,7 @@ impl ClientState {
                 .map(|control_peer| self.check_control_peer(control_peer, until)),
         )
         .await?;
-        let peers = topology.write_targets(0);
+        let peers = topology.write_targets(topology.next_rotation() as u64);
         any_healthy(peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_peer(peer, until))).await
     }
 

@@ -1,6 +1,7 @@
 //! The nodes that a client knows: the configured seeds, and those reported in responses.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +22,11 @@ const SMALL_NODE_DIVISOR: u64 = 16;
 const SLOW_NODES_MAX: usize = 8;
 /// Age after which the list of nodes is refreshed.
 const REFRESH_AFTER: Duration = Duration::from_secs(2);
+/// Lower limit of that age for each node in the list, so that the work per second does not grow with the cluster. The
+/// answers to lookups describe their nodes at once.
+const REFRESH_AFTER_PER_NODE: Duration = Duration::from_millis(20);
+/// Number of nodes besides the seeds that a client asks.
+const FALLBACK_NODES_MAX: usize = 16;
 
 /// The known nodes and their connections, at most [`NODES_MAX`].
 pub(crate) struct Topology {
@@ -52,6 +58,8 @@ struct KnownNode {
     is_draining: bool,
     /// Zone and capacities.
     description: v1::Node,
+    /// A random number. The client falls back to the nodes with the lowest ones.
+    fallback_rank: u64,
     control_peer: Option<Arc<ControlPeer>>,
     data_peer: Arc<DataPeer>,
 }
@@ -99,6 +107,7 @@ impl Topology {
                         is_up,
                         is_draining,
                         description: node.clone(),
+                        fallback_rank: RandomState::new().hash_one(id),
                         control_peer,
                         data_peer,
                     };
@@ -126,24 +135,28 @@ impl Topology {
     /// Whether to refresh the list of nodes. Returns true to one caller per period, which must refresh it.
     pub(crate) fn begin_refresh(&self, now: Instant) -> bool {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        let is_due = known.refreshed_at.is_none_or(|at| now.duration_since(at) >= REFRESH_AFTER);
+        let age_max = REFRESH_AFTER.max(REFRESH_AFTER_PER_NODE * known.nodes.len() as u32);
+        let is_due = known.refreshed_at.is_none_or(|at| now.duration_since(at) >= age_max);
         if is_due {
             known.refreshed_at = Some(now);
         }
         is_due
     }
 
-    /// The nodes to ask, in this order: the seeds, then every other node that is up.
+    /// The nodes to ask, in this order: the seeds, then other nodes that are up. In a large cluster each client has its
+    /// own few others, so that the clients of a failed seed do not all turn to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let mut others: Vec<&KnownNode> = known.nodes.values().filter(|node| node.is_up).collect();
+        if others.len() > FALLBACK_NODES_MAX {
+            others.select_nth_unstable_by_key(FALLBACK_NODES_MAX, |node| node.fallback_rank);
+            others.truncate(FALLBACK_NODES_MAX);
+            others.sort_unstable_by_key(|node| node.fallback_rank);
+        }
         let mut control_peers = self.seeds.clone();
-        let mut addresses: std::collections::HashSet<_> =
-            self.seeds.iter().map(|seed| &seed.address).collect();
-        for node in known.nodes.values().filter(|node| node.is_up) {
-            if let Some(control_peer) = &node.control_peer
-                && addresses.insert(&control_peer.address)
-            {
-                control_peers.push(control_peer.clone());
+        for other in others.iter().filter_map(|node| node.control_peer.as_ref()) {
+            if control_peers.iter().all(|listed| listed.address != other.address) {
+                control_peers.push(other.clone());
             }
         }
         control_peers
@@ -409,5 +422,18 @@ mod tests {
         assert!(topology.begin_refresh(now));
         assert!(!topology.begin_refresh(now + REFRESH_AFTER / 2));
         assert!(topology.begin_refresh(now + REFRESH_AFTER));
+    }
+
+    #[tokio::test]
+    async fn the_clients_of_a_large_cluster_fall_back_to_few_and_different_nodes() {
+        let nodes: Vec<_> = (4..200).map(|id| node(id, v1::NodeState::Up, 8_000 + 2 * id as u16)).collect();
+        let first_fallback = |_| {
+            let topology = topology();
+            topology.update_nodes(&nodes);
+            let peers = topology.control_peers();
+            assert!(peers.len() <= 1 + FALLBACK_NODES_MAX && peers[0].address == "127.0.0.1:7400");
+            peers[1].address.clone()
+        };
+        assert!((0..20).map(first_fallback).collect::<std::collections::BTreeSet<_>>().len() > 5);
     }
 }

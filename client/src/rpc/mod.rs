@@ -76,7 +76,7 @@ impl Classified for CallError {
 pub(crate) enum RetryPolicy {
     /// An equal share of the time for each of at most `CALL_ATTEMPTS_MAX` nodes.
     FewNodes,
-    /// An equal share of the time for each node of the cluster.
+    /// Every seed and fallback node, each with the share of the remaining time that it has with `FewNodes`.
     AllNodes,
     /// All the time that is left, because the call waits for an event; at most `CALL_ATTEMPTS_MAX` nodes.
     LongPoll,
@@ -203,9 +203,10 @@ impl ClientState {
                 continue;
             }
             let until = match policy {
-                RetryPolicy::FewNodes | RetryPolicy::AllNodes => {
-                    attempt_deadline(deadline, attempts.min(control_peers.len() - position))
-                }
+                RetryPolicy::FewNodes | RetryPolicy::AllNodes => attempt_deadline(
+                    deadline,
+                    attempts.min(control_peers.len() - position).min(CALL_ATTEMPTS_MAX as usize),
+                ),
                 RetryPolicy::LongPoll => deadline,
             };
             attempts -= 1;
