@@ -20,6 +20,16 @@ pub(crate) async fn start_nodes_with(count: usize, node: NodeOptions) -> TestClu
     TestCluster::start(options).await.expect("the nodes start")
 }
 
+/// Starts three nodes that hold the directory, then two storage nodes.
+pub(crate) async fn start_with_storage_nodes() -> TestCluster {
+    let node = |index: usize| {
+        let extra = ["--announce-timeout-ms=60000".into(), format!("--storage-only={}", index >= 3)];
+        NodeOptions { extra: extra.into(), ..NodeOptions::default() }
+    };
+    let options = ClusterOptions { nodes: 5, ..ClusterOptions::default() };
+    TestCluster::start_each(options, node).await.expect("the nodes start")
+}
+
 /// Polls `condition` until it is true. After [`TIMEOUT`] the test fails with the message `what`.
 pub(crate) async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool) {
     TestCluster::wait_until(what, TIMEOUT, condition).await.expect("the condition becomes true");

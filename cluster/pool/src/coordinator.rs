@@ -3,7 +3,7 @@
 //! Nothing here is replicated: a new coordinator has the complete view after one report of each node.
 
 use std::collections::BTreeMap;
-use std::hash::{DefaultHasher, Hash, Hasher};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
 use hearth_proto::v1::{self, NamespaceSpace, NodeSpace};
@@ -15,10 +15,12 @@ use crate::shares::divide_limits;
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time after which a node without a further report is left out.
 const REPORT_LIFETIME: Duration = Duration::from_secs(5);
-/// Up to this number of nodes, the shares of namespaces are computed for each report. Each further node lets them become
-/// older by [`SHARES_AGE_PER_NODE`], so that the work per second does not grow with the cluster.
+/// Up to this number of nodes, the ranking and the shares of namespaces are computed for each report. Each further node
+/// lets them become older by [`VIEW_AGE_PER_NODE`], so that the work per second does not grow with the cluster.
 const SMALL_CLUSTER_NODES: usize = 16;
-const SHARES_AGE_PER_NODE: Duration = Duration::from_millis(1);
+const VIEW_AGE_PER_NODE: Duration = Duration::from_millis(1);
+/// Number of nodes that an answer considers from each source: the best ones, the caller's zone, and the better half.
+const CANDIDATES_MAX: usize = 32;
 /// Number of targets in an answer, and thus of the nodes that one node calls.
 const TARGETS_MAX: usize = 8;
 
@@ -26,9 +28,14 @@ const TARGETS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct PoolCoordinator {
     reports: BTreeMap<u64, SpaceReport>,
-    /// The shares of each node in the limits of namespaces, and the time at which they were computed.
+    /// The shares of each node in the limits of namespaces.
     shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
-    divided_at: Duration,
+    /// The nodes that accept blocks, the best target first.
+    ranking: Vec<u64>,
+    /// The better half of the ranking, by zone.
+    zones: BTreeMap<String, Vec<u64>>,
+    /// When the shares and the ranking were computed.
+    computed_at: Duration,
 }
 
 #[derive(Debug)]
@@ -48,15 +55,19 @@ impl PoolCoordinator {
     ) -> v1::ReportSpaceResponse {
         let space = request.space.unwrap_or_default();
         let node_id = space.node_id;
-        self.reports.retain(|_, report| now.saturating_sub(report.at) < REPORT_LIFETIME);
-        let targets = self.targets(&space, &request.unreachable_node_ids, now);
         let namespaces = request.namespaces.into_iter().map(|space| (space.namespace_id, space)).collect();
-        self.reports.insert(node_id, SpaceReport { space, namespaces, at: now });
-        let age_max = SHARES_AGE_PER_NODE * self.reports.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
-        if now.saturating_sub(self.divided_at) >= age_max {
+        let is_new = self.reports.insert(node_id, SpaceReport { space, namespaces, at: now }).is_none();
+        let age_max = VIEW_AGE_PER_NODE * self.reports.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
+        let is_due = now.saturating_sub(self.computed_at) >= age_max;
+        if is_due {
+            self.reports.retain(|_, report| now.saturating_sub(report.at) < REPORT_LIFETIME);
             self.divide_limits(limits);
-            self.divided_at = now;
+            self.computed_at = now;
         }
+        if is_due || is_new {
+            self.rank_nodes();
+        }
+        let targets = self.targets(&self.reports[&node_id].space, &request.unreachable_node_ids, now);
         v1::ReportSpaceResponse { targets, shares: self.shares.get(&node_id).cloned().unwrap_or_default() }
     }
 
@@ -72,23 +83,46 @@ impl PoolCoordinator {
         }
     }
 
+    fn rank_nodes(&mut self) {
+        let spaces = self.reports.values().map(|report| &report.space);
+        let mut nodes: Vec<&NodeSpace> = spaces.filter(|node| node.capacity_bytes > 0).collect();
+        // The zone is left out here, or a large zone would hide the space of the others.
+        nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
+        self.ranking = nodes.iter().map(|node| node.node_id).collect();
+        self.zones.clear();
+        for node in &nodes[..nodes.len() / 2] {
+            self.zones.entry(node.zone.clone()).or_default().push(node.node_id);
+        }
+    }
+
     /// Draws the targets for a node from the better half of the others. If all nodes received the very best ones, they
     /// would overload those.
     fn targets(&self, caller: &NodeSpace, unreachable: &[u64], now: Duration) -> Vec<NodeSpace> {
         let accepts = |node: &&NodeSpace| {
             node.node_id != caller.node_id && node.capacity_bytes > 0 && !unreachable.contains(&node.node_id)
         };
-        let mut nodes: Vec<&NodeSpace> =
-            self.reports.values().map(|report| &report.space).filter(accepts).collect();
-        // The zone is left out here, or a large zone would hide the space of the others.
-        nodes.sort_by_cached_key(|node| target_order(node, &node.zone));
-        nodes.truncate(TARGETS_MAX.max(nodes.len() / 2));
+        let space_of = |id: &u64| Some(&self.reports[id].space).filter(accepts);
+        let draw = |node_id: u64| {
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((caller.node_id, node_id, now.as_secs()))
+        };
+        let better_half = &self.ranking[..self.ranking.len().saturating_sub(1) / 2];
+        let best = better_half.len().clamp(TARGETS_MAX, CANDIDATES_MAX);
+        let mut nodes: Vec<&NodeSpace> = self.ranking.iter().filter_map(space_of).take(best).collect();
+        if better_half.len() > CANDIDATES_MAX {
+            for source in [self.zones.get(&caller.zone).map_or(&[][..], Vec::as_slice), better_half] {
+                let stride = source.len().div_ceil(CANDIDATES_MAX).max(1);
+                for node in source.iter().skip(draw(0) as usize % stride).step_by(stride).filter_map(space_of)
+                {
+                    if nodes.iter().all(|known| known.node_id != node.node_id) {
+                        nodes.push(node);
+                    }
+                }
+            }
+        }
         if nodes.len() > TARGETS_MAX {
             // The best node is always included, so that a single node with old blocks is found.
             nodes[1..].sort_by_cached_key(|node| {
-                let mut draw = DefaultHasher::new();
-                (caller.node_id, node.node_id, now.as_secs()).hash(&mut draw);
-                (!has_free_space(node), node.zone != caller.zone, draw.finish())
+                (!has_free_space(node), node.zone != caller.zone, draw(node.node_id))
             });
         }
         nodes.into_iter().take(TARGETS_MAX).cloned().collect()

@@ -16,6 +16,7 @@ use hearth_proto::{
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
+use tonic::transport::Channel;
 
 use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
 use crate::blocks::{
@@ -191,6 +192,12 @@ impl Cluster {
     /// The leader of the control group, if this node knows one.
     pub fn control_leader(&self) -> Option<NodeId> {
         self.0.control.leader()
+    }
+
+    /// The connection to the leader of the control group, which all nodes call regularly. Services share it, because
+    /// the leader's connections limit the size of a cluster.
+    pub fn control_leader_channel(&self) -> Option<Channel> {
+        self.0.peers.channel(self.control_leader()?, "").ok()
     }
 
     /// The incarnation under which this process is registered. `None` before the first registration, and from the

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Priority, Retention, Tier, v1};
 
 use super::harness::{
-    LIMIT, Member, block, declare_down, electing, eventually, in_time, key, leader_of, sees, start_cluster,
-    steady,
+    LIMIT, Member, block, declare_down, electing, eventually, in_time, join, key, leader_of, sees,
+    start_cluster, steady,
 };
 use crate::config::Tuning;
 use crate::error::{CommandError, ProposeError};
@@ -318,6 +318,33 @@ fn pins_and_retentions_reach_every_store() {
     again.retentions.lock().unwrap().clear();
     members[gone].cluster().blocks_stored(&[block(5), block(6)]);
     eventually("the retention of the new block", || again.retentions.lock().unwrap().keys().eq([&block(5)]));
+}
+
+#[test]
+fn a_storage_node_receives_pins_and_retentions_across_a_change_of_groups() {
+    let members = start_cluster(electing());
+    let mut storage = join(&members[0], 4, |member| member.storage_only = true);
+    let target = attach_target(&storage);
+    storage.source.add(block(1), Tier::Nvme);
+    eventually("the block", || sees(&members[0], 1, &[(4, Tier::Nvme)]));
+    pin(&storage, 1, &[1], 600_000);
+    storage.block_on(async |cluster| {
+        let retention = Retention { priority: Priority::new(90).unwrap(), duration_ms: Some(600_000) };
+        cluster.set_retention(DEFAULT, &[1, 2, 3].map(key), retention, Instant::now() + LIMIT).await.unwrap();
+    });
+    eventually("the retention", || target.retentions.lock().unwrap().keys().eq([&block(1)]));
+    let resize = v1::ResizeDirectoryRequest { groups: 2, ..Default::default() };
+    storage.block_on(async |cluster| cluster.resize_directory(resize, Instant::now() + LIMIT).await).unwrap();
+    eventually("the new groups", || storage.cluster().directory_groups().count() == 2);
+    storage.source.add(block(2), Tier::Nvme);
+    eventually("the retention of a new block", || target.retentions.lock().unwrap().contains_key(&block(2)));
+    storage.kill();
+    storage.start(2, true);
+    let target = attach_target(&storage);
+    eventually("the pin and the retentions after a restart", || {
+        target.pinned_blocks() == [block(1)]
+            && target.retentions.lock().unwrap().keys().eq(&[1, 2].map(block))
+    });
 }
 
 #[test]

@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 86] = [
+pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -81,6 +81,8 @@ pub(crate) const CALLS: [(&str, CallGroup); 86] = [
     ("/hearth.v1.Retention/PrefetchBlocks", Blocks),
     ("/hearth.v1.Retention/SetRetention", Blocks),
     ("/hearth.v1.Retention/UnpinBlocks", Blocks),
+    ("/hearth.v1.StatusRelay/ListStatuses", Membership),
+    ("/hearth.v1.StatusRelay/ReportStatus", Membership),
     ("/hearth.router.v1.Router/ExplainMiss", Router),
     ("/hearth.router.v1.Router/LookupPrefix", Router),
     ("/hearth.router.v1.Router/PlacePrompt", Router),

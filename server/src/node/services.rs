@@ -58,7 +58,6 @@ impl Node {
         let grpc = DirectoryService {
             cluster: self.cluster.clone(),
             store: self.store.clone(),
-
             pool: Arc::clone(&self.replication.pool),
             member,
             started_at: Instant::now(),
@@ -69,7 +68,8 @@ impl Node {
             admission: self.admission.clone(),
         };
         let progress = ProgressTracker::new(handoff.clone(), Arc::clone(&self.replication.counters));
-        self.spawn_cluster_view(grpc.clone(), progress.clone());
+        let view = ClusterView::new(self.cluster.clone(), grpc.clone(), progress.clone());
+        self.spawn_cluster_view(Arc::clone(&view));
         let routes = self
             .cluster
             .services()
@@ -94,6 +94,7 @@ impl Node {
                 handoff,
             }))
             .add_service(PoolServer::new(PoolService(Arc::clone(&self.replication.pool))))
+            .add_service(view.reported.service())
             .add_service(AdminServer::new(grpc));
         let routes = self.routing.add_grpc_services(routes, member.cluster_id);
         let served =
@@ -123,8 +124,8 @@ impl Node {
     }
 
     /// Starts the task that collects the status of all nodes for the console.
-    fn spawn_cluster_view(&mut self, own_status: DirectoryService, progress: ProgressTracker) {
-        let (view, stop) = (ClusterView::new(self.cluster.clone(), own_status, progress), self.stop.clone());
+    fn spawn_cluster_view(&mut self, view: Arc<ClusterView>) {
+        let stop = self.stop.clone();
         self.console.set_cluster(Arc::clone(&view));
         let collect = async move {
             stop.run_until_cancelled(view.run()).await;

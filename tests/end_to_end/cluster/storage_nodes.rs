@@ -2,25 +2,15 @@
 
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster, http_get};
+use hearth_tests::{TIMEOUT, http_get};
 
-use crate::support::{hearth, hearth_ok, is_visible, wait_until, wait_visible};
+use crate::support::{hearth, hearth_ok, is_visible, start_with_storage_nodes, wait_until, wait_visible};
 
 const BLOCK: usize = 32 << 10;
 
-/// Starts three nodes that hold the directory, then two storage nodes.
-async fn start() -> TestCluster {
-    let node = |is_storage: bool| {
-        let extra = ["--announce-timeout-ms=60000".into(), format!("--storage-only={is_storage}")];
-        NodeOptions { extra: extra.into(), ..NodeOptions::default() }
-    };
-    let options = ClusterOptions { nodes: 5, ..ClusterOptions::default() };
-    TestCluster::start_each(options, |index| node(index >= 3)).await.expect("the nodes start")
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
-    let cluster = start().await;
+    let cluster = start_with_storage_nodes().await;
     let writer = cluster.client(3).await.expect("a storage node answers");
     let reader = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(1, 16);
@@ -32,6 +22,14 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
     .await;
     let groups = cluster.status(4).await.expect("the node answers").groups;
     assert!(groups.iter().all(|group| group.last_log_index == 0 && group.leader != 0), "{groups:?}");
+
+    wait_until("the console of one storage node shows the blocks of the other", async || {
+        let (_, page) =
+            http_get(cluster.nodes[4].http_port, "/console/status", TIMEOUT).await.expect("the node answers");
+        let page: serde_json::Value = serde_json::from_str(&page).expect("the status is JSON");
+        page["cluster"]["nodes"][3]["status"]["nvme"]["blocks"] == 16
+    })
+    .await;
 
     let address = cluster.nodes[4].control_address();
     hearth_ok(&address, &["directory", "resize", "--groups", "2"]);
@@ -51,7 +49,7 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
-    let mut cluster = start().await;
+    let mut cluster = start_with_storage_nodes().await;
     let client = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(2, 16);
     cluster.nodes[..4].iter_mut().for_each(|node| node.kill().expect("the node runs"));

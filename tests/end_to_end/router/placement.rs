@@ -15,7 +15,7 @@ use tonic::transport::Channel;
 
 use super::engine::{Engine, batch, stored};
 use super::{BLOCK, post, register, tokens};
-use crate::support::{start_nodes, wait_until};
+use crate::support::{start_nodes, start_with_storage_nodes, wait_until};
 
 async fn router(cluster: &TestCluster, node: usize) -> RouterClient<Channel> {
     let address = format!("http://{}", cluster.nodes[node].control_address());
@@ -192,6 +192,31 @@ async fn routers_of_a_cluster_share_workers_and_reservations() {
     // The engine can be registered again.
     register(ports[0], &engine, "e").await;
     wait_gpu(&there, &[("e", 2)]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routers_of_storage_nodes_share_reservations_through_directory_nodes() {
+    let cluster = start_with_storage_nodes().await;
+    let (mut here, mut there) = (router(&cluster, 3).await, router(&cluster, 4).await);
+    let mut engine = Engine::start().await;
+    register(cluster.nodes[3].http_port, &engine, "e").await;
+    engine.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
+    wait_gpu(&here, &[("e", 2)]).await;
+    wait_gpu(&there, &[("e", 2)]).await;
+    let placed = here.place_prompt(place(9)).await.expect("a worker is chosen").into_inner();
+    wait_until("the other router knows the reservation", async || {
+        queue_s(&explain(&mut there, 9).await, "e") > 0.0
+    })
+    .await;
+    let done =
+        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
+    assert!(there.report_completion(done).await.expect("the router answers").into_inner().changed);
+    wait_until("the first router knows the completion", async || {
+        queue_s(&explain(&mut here, 9).await, "e") == 0.0
+    })
+    .await;
+    let (_, peers) = http_get(cluster.nodes[3].http_port, "/peers", TIMEOUT).await.expect("the node answers");
+    assert!(!peers.contains(&cluster.nodes[4].control_address()), "{peers}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

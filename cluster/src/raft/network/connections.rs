@@ -257,7 +257,7 @@ impl Peers {
         self.0.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| is_kept(*node));
     }
 
-    fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
+    pub(crate) fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
         let address = self.known_address(node).unwrap_or_else(|| fallback.to_owned());
         let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((held, channel)) = channels.get(&node)

@@ -1,13 +1,13 @@
 //! Status of all nodes, and progress of drains and repairs.
 //!
 //! Both are collected in the background, and only while the console has viewers. A node that does not answer therefore never
-//! delays the page, and a cluster without viewers sends no calls.
+//! delays the page. Only the directory nodes are called; the status of storage nodes comes from `status_relay`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use futures::StreamExt;
+use futures::future::join_all;
 use hearth_cluster::Cluster;
 use hearth_pool::PoolSummary;
 use hearth_proto::v1::admin_client::AdminClient;
@@ -21,6 +21,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::lock;
+use super::status_relay::ReportedStatuses;
 use crate::replication::drain::ProgressTracker;
 
 /// Longest time for the answer of a node, and for the refresh of the directory before a scan.
@@ -28,10 +29,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time that a report waits for new answers from the nodes. After this time, the report uses their previous
 /// answers.
 const REPORT_WAIT: Duration = Duration::from_millis(200);
-/// Maximum number of concurrent calls to other nodes, and of the connections that stay open between two rounds.
-const CALLS_MAX: usize = 64;
-/// Pause after a round for each node, which limits the calls to 100 per second in a large cluster.
-const PAUSE_PER_NODE: Duration = Duration::from_millis(10);
+/// Pause after a round for each node, because the leader's answer grows with the cluster.
+const PAUSE_PER_NODE: Duration = Duration::from_millis(2);
 /// The pause after a scan of the directory lasts this many times as long as the scan, but at most `SCAN_PAUSE_MAX`.
 const SCAN_PAUSE_FACTOR: u32 = 20;
 const SCAN_PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -45,6 +44,7 @@ type NodeAnswer = Result<v1::ReadStatusResponse, String>;
 pub(crate) struct ClusterView {
     cluster: Cluster,
     own_status: Box<dyn Admin>,
+    pub(crate) reported: Arc<ReportedStatuses>,
     tracker: ProgressTracker,
     /// The latest answer of each node.
     answers: Mutex<BTreeMap<u64, NodeAnswer>>,
@@ -57,6 +57,7 @@ pub(crate) struct ClusterView {
 impl ClusterView {
     pub(crate) fn new(cluster: Cluster, own_status: impl Admin, tracker: ProgressTracker) -> Arc<Self> {
         Arc::new(Self {
+            reported: Arc::new(ReportedStatuses::new(cluster.clone())),
             cluster,
             own_status: Box::new(own_status),
             tracker,
@@ -70,7 +71,7 @@ impl ClusterView {
 
     /// Collects what reports need, until the future is dropped.
     pub(crate) async fn run(&self) {
-        tokio::join!(self.follow_nodes(), self.follow_progress());
+        tokio::join!(self.follow_nodes(), self.follow_progress(), self.reported.run(&*self.own_status));
     }
 
     /// Returns the current view, and requests a newer one.
@@ -142,20 +143,39 @@ impl ClusterView {
             }
             let mut nodes = self.members();
             nodes.retain(|node| node.state() != NodeState::Down || node.node_id == self.cluster.node_id().0);
-            lock(&self.answers).retain(|id, _| nodes.iter().any(|node| node.node_id == *id));
+            lock(&self.answers).retain(|id, _| nodes.binary_search_by_key(id, |node| node.node_id).is_ok());
+            let (called, relayed): (Vec<_>, Vec<_>) =
+                nodes.iter().partition(|node| node.directory || node.node_id == self.cluster.node_id().0);
             // Channels to addresses that are no longer in use close with `previous`.
             let (mut previous, mut calls) = (std::mem::take(&mut channels), Vec::new());
-            for v1::Node { node_id, control_address: address, .. } in &nodes {
+            for v1::Node { node_id, control_address: address, .. } in called {
                 let open = || open_channel(&self.cluster, address, CALL_TIMEOUT);
                 let channel = previous.remove(address).unwrap_or_else(open);
-                if channels.len() < CALLS_MAX {
-                    channels.insert(address.clone(), channel.clone());
-                }
+                channels.insert(address.clone(), channel.clone());
                 calls.push(self.ask(*node_id, channel));
             }
-            futures::stream::iter(calls).buffer_unordered(CALLS_MAX).count().await;
+            tokio::join!(join_all(calls), self.ask_leader(&relayed));
             self.has_answers.notify_waiters();
             sleep(PAUSE_PER_NODE * nodes.len() as u32).await;
+        }
+    }
+
+    async fn ask_leader(&self, storage_nodes: &[&v1::Node]) {
+        if storage_nodes.is_empty() {
+            return;
+        }
+        let fetched = self.reported.fetch().await;
+        let has_leader = fetched.is_some();
+        let by_id = |status: v1::ReadStatusResponse| Some((status.node.as_ref()?.node_id, status));
+        let mut statuses: BTreeMap<_, _> = fetched.into_iter().flatten().filter_map(by_id).collect();
+        let mut answers = lock(&self.answers);
+        for v1::Node { node_id, .. } in storage_nodes {
+            match statuses.remove(node_id) {
+                Some(status) => answers.insert(*node_id, Ok(status)),
+                // The node or the leader is new. A node that stays silent is declared down.
+                None if has_leader => answers.remove(node_id),
+                None => answers.insert(*node_id, Err("no leader relays its status".into())),
+            };
         }
     }
 

@@ -5,6 +5,7 @@
 
 mod cluster_view;
 mod history;
+mod status_relay;
 
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use hearth_pool::REPORT_INTERVAL;
+use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{NamespaceId, v1};
 use hearth_server_common::run_blocking;
 use hearth_store::NamespaceLimits;
@@ -66,11 +67,12 @@ impl Pool {
         if leader == self.cluster.node_id() {
             return Some(self.coordinate(report));
         }
-        let address = self.cluster.node(leader)?.control_address;
-        self.call(&address, report, CALL_TIMEOUT, async |mut client, request| {
-            client.report_space(request).await
-        })
-        .await
+        let mut client = PoolClient::new(self.cluster.control_leader_channel()?);
+        let answer = tokio::time::timeout(CALL_TIMEOUT, client.report_space(report)).await.ok()?;
+        answer
+            .inspect_err(|status| tracing::debug!(%status, "a report of the pool failed"))
+            .ok()
+            .map(tonic::Response::into_inner)
     }
 
     /// Gives the store its limits. A namespace without a share keeps its last one, or has the limits of the whole cluster.
