@@ -36,6 +36,7 @@ pub(crate) fn block_key(node: u64, number: u64) -> BlockKey {
 #[derive(Debug)]
 pub(crate) struct NumberedBlockSource {
     node: u64,
+    turn_blocks: u64,
     state: Mutex<SourceState>,
     changed: Notify,
 }
@@ -62,10 +63,12 @@ struct AddRate {
 }
 
 impl NumberedBlockSource {
-    pub(crate) fn new(node: u64) -> Self {
+    /// After each `turn_blocks` blocks the length changes. That ends a run in the directory, as the turn of another
+    /// session on another node does.
+    pub(crate) fn new(node: u64, turn_blocks: u64) -> Self {
         let state =
             SourceState { taken_blocks: 0, added_blocks: 0, probes: 0, taken_probes: 0, add_rate: None };
-        Self { node, state: Mutex::new(state), changed: Notify::new() }
+        Self { node, turn_blocks, state: Mutex::new(state), changed: Notify::new() }
     }
 
     /// Adds blocks that were reported before a restart.
@@ -107,7 +110,12 @@ impl NumberedBlockSource {
 
     fn delta(&self, number: u64) -> BlockDelta {
         let id = BlockId { namespace: NamespaceId::DEFAULT, key: block_key(self.node, number) };
-        BlockDelta { id, tier: Tier::Nvme, added: true, payload_len: PAYLOAD_BYTES }
+        BlockDelta {
+            id,
+            tier: Tier::Nvme,
+            added: true,
+            payload_len: PAYLOAD_BYTES + (number / self.turn_blocks % 2) as u32,
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, SourceState> {
@@ -187,7 +195,7 @@ mod tests {
 
     #[test]
     fn every_block_is_reported_once_and_probes_first() {
-        let source = NumberedBlockSource::new(2);
+        let source = NumberedBlockSource::new(2, 1);
         source.add_blocks(5);
         assert_eq!(take_keys(&source, 3), [0, 1, 2].map(|number| block_key(2, number)));
         let probe = source.add_probe();
@@ -204,7 +212,7 @@ mod tests {
 
     #[test]
     fn blocks_are_added_at_the_given_rate() {
-        let source = NumberedBlockSource::new(1);
+        let source = NumberedBlockSource::new(1, 1);
         let began = Instant::now();
         source.add_blocks_at_rate(1_000.0, 20);
         let mut count = 0;

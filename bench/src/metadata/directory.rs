@@ -22,6 +22,9 @@ pub(crate) struct DirectoryArgs {
     /// Number of blocks, each stored on all three nodes; 500000 with --quick.
     #[arg(long, default_value_t = 10_000_000)]
     blocks: u64,
+    /// Blocks that a turn of an agent stores together; 1 is like random keys.
+    #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..))]
+    turn_blocks: u64,
     #[command(flatten)]
     report: ReportArgs,
 }
@@ -40,6 +43,7 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
             directory_groups: 1,
             shared: true,
             held_blocks: 0,
+            turn_blocks: Some(args.turn_blocks),
         };
         nodes.push(MetadataNode::start(&start).await?);
         starts.push(start);

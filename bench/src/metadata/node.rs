@@ -46,6 +46,9 @@ pub(crate) struct MetadataNodeArgs {
     /// Number of blocks that it has from the start.
     #[arg(long, default_value_t = 0)]
     held_blocks: u64,
+    /// Number of consecutive blocks that have the same length.
+    #[arg(long, default_value_t = u64::MAX)]
+    turn_blocks: u64,
 }
 
 /// The identity of a node, stored next to its folder for a restart.
@@ -64,6 +67,7 @@ pub(crate) struct NodeStartOptions {
     pub(crate) directory_groups: u32,
     pub(crate) shared: bool,
     pub(crate) held_blocks: u64,
+    pub(crate) turn_blocks: Option<u64>,
 }
 
 /// A command to a node.
@@ -113,6 +117,7 @@ impl MetadataNode {
         command.arg(format!("--directory-groups={}", start.directory_groups.max(1)));
         command.arg(format!("--held-blocks={}", start.held_blocks));
         command.args(start.seed.iter().flat_map(|seed| ["--join", seed]));
+        command.args(start.turn_blocks.map(|blocks| format!("--turn-blocks={blocks}")));
         command.args(start.shared.then_some("--shared"));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().context("cannot start a node")?;
@@ -220,7 +225,10 @@ async fn start(
     if is_first && args.join.is_none() {
         cluster.bootstrap(node_uuid).await?;
     }
-    let source = Arc::new(NumberedBlockSource::new(if args.shared { SHARED_NODE } else { node_id.0 }));
+    let source = Arc::new(NumberedBlockSource::new(
+        if args.shared { SHARED_NODE } else { node_id.0 },
+        args.turn_blocks,
+    ));
     source.add_reported(args.held_blocks);
     let (member, reported) = (cluster.clone(), Arc::clone(&source));
     tokio::spawn(async move {

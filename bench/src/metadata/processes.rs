@@ -10,11 +10,16 @@ use anyhow::Context;
 use clap::Args;
 use hearth_client::{Client, ClientConfig};
 use hearth_proto::limits::{DIRECTORY_NODES_DEFAULT, RAFT_ELECTION_MS_MAX};
+use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_until_found};
 use hearth_tests::{ClusterOptions, NodeOptions, NodeProcess, TestCluster};
 use hearth_workload::{Figure, Goal};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tokio::task::JoinSet;
+use tonic::transport::Endpoint;
 
+use super::block_source::block_key;
 use crate::ReportArgs;
 use crate::measure::{process_cpu_s, process_resident_bytes};
 
@@ -25,6 +30,11 @@ const SMALL_NODES: usize = 10;
 /// Time after the start in which the nodes finish their reports, before they count as idle.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 const BLOCK_BYTES: usize = 16 << 10;
+/// Keys of a prompt with 128,000 tokens.
+const PROMPT_BLOCKS: u64 = 500;
+/// Timeout of a client's connection and of its lookup, and its longest pause between two attempts.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
+const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug, Args)]
 pub(crate) struct ProcessesArgs {
@@ -35,6 +45,9 @@ pub(crate) struct ProcessesArgs {
     /// Seconds without load in each cluster.
     #[arg(long, default_value_t = 60, default_value_if("quick", "true", "8"))]
     idle_seconds: u64,
+    /// Number of clients that connect at the same time.
+    #[arg(long, default_value_t = 10_000, default_value_if("quick", "true", "500"))]
+    clients: usize,
     /// The election timeout of all nodes.
     #[arg(long, default_value_t = RAFT_ELECTION_MS_MAX)]
     election_timeout_ms: u64,
@@ -57,6 +70,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
     let began = Instant::now();
     let mut cluster = start(nodes, &args).await?;
     let ready_s = began.elapsed().as_secs_f64();
+    eprintln!("processes: {nodes} nodes are ready after {ready_s:.1} s");
     let large = measure_idle(&cluster, idle_time).await?;
 
     // Every third node is killed, among them one directory node. The blocks are on a node that survives.
@@ -71,6 +85,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
     let began = Instant::now();
     launch(&mut cluster).await?;
     let healed_s = began.elapsed().as_secs_f64();
+    eprintln!("processes: a third of the nodes is back after {healed_s:.1} s");
     let mut lost = 0;
     for index in (0..nodes).filter(|index| is_killed(*index)) {
         lost += get_until_found(&cluster.client(index).await?, &blocks, BLOCK_BYTES).await?.misses.len();
@@ -81,7 +96,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
             .with_peer(format!("{SMALL_NODES} nodes"), cost(&small))
             .with_goal(Goal::RatioAtMost(1.1))
     };
-    let figures = vec![
+    let mut figures = vec![
         Figure::new(format!("{nodes} processes: all ready"), "s", ready_s).with_goal(Goal::AtMost(60.0)),
         Figure::new("elections while idle", "terms", large.elections as f64).with_goal(Goal::AtMost(0.0)),
         Figure::new("a third killed: declared down", "s", detected_s),
@@ -90,6 +105,20 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
         compare("open sockets", "sockets", |costs| costs.sockets),
         compare("processor time", "% of a core", |costs| costs.cpu_percent),
     ];
+    let leader = cluster.wait_leader(0).await?;
+    let addresses = cluster.seeds(leader);
+    for (name, addresses) in [("all nodes", &addresses[..]), ("the leader", &addresses[..1])] {
+        let name = format!("{} clients connect to {name}", args.clients);
+        let before = sum_terms(&cluster).await? + sum_incarnations(&cluster).await?;
+        let served_s = connect_clients(args.clients, addresses).await?.as_secs_f64();
+        tokio::time::sleep(SETTLE_TIME).await;
+        let disruptions = sum_terms(&cluster).await? + sum_incarnations(&cluster).await? - before;
+        figures.extend([
+            Figure::new(format!("{name}: all served"), "s", served_s),
+            Figure::new(format!("{name}: elections, and nodes declared down"), "events", disruptions as f64)
+                .with_goal(Goal::AtMost(0.0)),
+        ]);
+    }
     args.report.conclude(figures, lost as u64, None)
 }
 
@@ -134,6 +163,41 @@ async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()
         nodes.iter().filter(|node| node.state() == v1::NodeState::Up).count() == count
     };
     TestCluster::wait_until(&format!("{count} nodes are up"), TIMEOUT, has_count).await
+}
+
+/// Connects clients at once, and returns the time until the directory has answered a lookup of each. All stay connected.
+async fn connect_clients(count: usize, addresses: &[String]) -> anyhow::Result<Duration> {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+    let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
+    let request = v1::LookupBlocksRequest { keys, ..Default::default() };
+    let (began, mut clients) = (Instant::now(), JoinSet::new());
+    for address in addresses.iter().cycle().take(count) {
+        let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+            .connect_timeout(CLIENT_TIMEOUT)
+            .timeout(CLIENT_TIMEOUT);
+        let (mut client, request) = (DirectoryClient::new(endpoint.connect_lazy()), request.clone());
+        clients.spawn(async move {
+            let mut pause = CLIENT_TIMEOUT;
+            // A storage node that has refused to ask the directory answers with an unknown staleness.
+            while !client
+                .lookup_blocks(request.clone())
+                .await
+                .is_ok_and(|answer| answer.get_ref().staleness_ms != u64::MAX)
+            {
+                tokio::time::sleep(pause.mul_f64(rand::random())).await;
+                pause = (pause * 2).min(CLIENT_PAUSE_MAX);
+            }
+            client
+        });
+    }
+    let _connected =
+        tokio::time::timeout(TIMEOUT, clients.join_all()).await.context("a client was not served")?;
+    Ok(began.elapsed())
+}
+
+async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
+    Ok(cluster.client(0).await?.nodes().await?.nodes.iter().map(|node| node.incarnation).sum())
 }
 
 async fn measure_idle(cluster: &TestCluster, time: Duration) -> anyhow::Result<IdleCosts> {

@@ -37,6 +37,8 @@ const CLUSTER_ID: ClusterId = ClusterId([0x5c; 16]);
 const SYNC_DURATION: Duration = Duration::from_micros(500);
 /// Length of a block: a host with 30 TB has 3 million of them.
 const PAYLOAD_BYTES: u32 = 10 << 20;
+/// Blocks of one turn in the fill: 4,096 tokens in eight parts.
+const TURN_BLOCKS: u64 = 128;
 
 static HOSTS: OnceLock<Vec<Arc<Host>>> = OnceLock::new();
 
@@ -60,8 +62,10 @@ pub(crate) struct HostState {
     pub(crate) error: Option<String>,
     /// The stored blocks, oldest first.
     pub(crate) blocks: Vec<Range<u64>>,
+    /// The blocks that are in memory as well. A power cut destroys them, so that the directory differs in every range.
+    in_memory: Range<u64>,
     /// Blocks that were added (true) or removed and are not reported yet.
-    unreported: VecDeque<(Range<u64>, bool)>,
+    unreported: VecDeque<(Range<u64>, Tier, bool)>,
     start_count: u64,
 }
 
@@ -113,8 +117,15 @@ impl Host {
         let mut state = self.lock();
         state.blocks.retain(|stored| *stored != numbers);
         state.blocks.extend(added.then(|| numbers.clone()));
-        state.unreported.push_back((numbers, added));
+        state.unreported.push_back((numbers, Tier::Nvme, added));
         self.changed.notify_one();
+    }
+
+    /// Copies stored blocks to the host's empty memory.
+    pub(crate) fn promote_blocks(&self, numbers: Range<u64>) {
+        let mut state = self.lock();
+        state.in_memory = numbers.clone();
+        state.unreported.push_back((numbers, Tier::Host, true));
     }
 
     /// Starts the member in the host's new runtime.
@@ -131,7 +142,7 @@ impl Host {
     /// Discards everything that a power cut destroys.
     pub(crate) fn crash(&self) {
         let mut state = self.lock();
-        (state.cluster, state.listener) = (None, None);
+        (state.cluster, state.listener, state.in_memory) = (None, None, 0..0);
         state.unreported.clear();
         self.disk.crash(|_| 0);
     }
@@ -204,13 +215,14 @@ impl Host {
 impl BlockSource for Host {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
         let blocks = self.lock().blocks.clone();
-        blocks.into_iter().flatten().try_for_each(|number| visit(delta(number, true)))
+        blocks.into_iter().flatten().try_for_each(|number| visit(delta(number, Tier::Nvme, true)))?;
+        self.lock().in_memory.clone().try_for_each(|number| visit(delta(number, Tier::Host, true)))
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let (mut state, end) = (self.lock(), out.len() + max);
-        while let Some((numbers, added)) = state.unreported.front_mut() {
-            out.extend(numbers.by_ref().take(end - out.len()).map(|number| delta(number, *added)));
+        while let Some((numbers, tier, added)) = state.unreported.front_mut() {
+            out.extend(numbers.by_ref().take(end - out.len()).map(|number| delta(number, *tier, *added)));
             if !Range::is_empty(numbers) {
                 return DeltaStatus::More;
             }
@@ -228,8 +240,11 @@ impl BlockSource for Host {
     }
 }
 
-fn delta(number: u64, added: bool) -> BlockDelta {
-    BlockDelta { id: block_id(number), tier: Tier::Nvme, added, payload_len: PAYLOAD_BYTES }
+fn delta(number: u64, tier: Tier, added: bool) -> BlockDelta {
+    // The fill reports all blocks of a host at once. Alternating lengths split them into the runs that the interleaved
+    // turns of many hosts leave in the directory.
+    let payload_len = PAYLOAD_BYTES + (number / TURN_BLOCKS % 2) as u32;
+    BlockDelta { id: block_id(number), tier, added, payload_len }
 }
 
 /// Returns a channel that connects on first use.

@@ -7,6 +7,7 @@ use std::ops::Range;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use futures::future::join_all;
 use hearth_cluster::{Cluster, Freshness, ReplicaLocation};
 use hearth_proto::{BlockKey, NamespaceId};
 
@@ -15,14 +16,17 @@ use crate::host::{Host, block_id, block_key, hosts};
 use crate::rng::Rng;
 use crate::scheduler::{DIRECTORY_NODES, now, post, sleep};
 
-/// Keys of a prompt with 128,000 tokens.
-pub(crate) const PROMPT_BLOCKS: u64 = 500;
+/// Keys of a prompt with 128,000 tokens, if each segment has one part or eight.
+const PROMPT_BLOCKS: u64 = 500;
+const PROMPT_BLOCKS_MAX: u64 = 8 * PROMPT_BLOCKS;
 /// The blocks of the system prompt, with which every prompt begins.
 pub(crate) const SYSTEM_PROMPT: Range<u64> = 0..50;
 /// The hosts that store the system prompt.
 pub(crate) const SYSTEM_PROMPT_HOSTS: Range<usize> = 0..8;
 /// A lookup with a later answer is of no use.
 const LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+/// The default of `--announce-timeout-ms`.
+const ANNOUNCE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Time after which a new block counts as invisible. The percentiles include it with this time.
 const VISIBLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// A turn is evicted after this number of later turns of its host.
@@ -36,6 +40,10 @@ pub(crate) struct Load {
     /// Multiple of the normal rate of lookups. Zero stops the writes as well.
     pub(crate) factor: u32,
     pub(crate) measures_visibility: bool,
+    /// Whether hosts store one block after the other, instead of a whole turn at once.
+    pub(crate) writes_single_blocks: bool,
+    /// Whether each segment of a prompt has eight parts, as with eight tensor-parallel ranks.
+    pub(crate) has_parts: bool,
     pub(crate) samples: LoadSamples,
     /// Answers that name a node that has never stored the block.
     pub(crate) wrong: u64,
@@ -60,7 +68,7 @@ pub(crate) fn load() -> MutexGuard<'static, Load> {
 /// Returns the blocks with which a host is filled.
 pub(crate) fn session_blocks(host: usize, options: Options) -> Range<u64> {
     let first = (host as u64 + 1) << 40;
-    first..first + (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS)
+    first..first + (options.blocks / options.nodes as u64).max(PROMPT_BLOCKS_MAX)
 }
 
 /// Returns the blocks that a host writes in one second of the simulation.
@@ -85,23 +93,36 @@ pub(crate) async fn write_turns(host: &'static Host, cluster: Cluster, options: 
         for evicted in stored.into_iter().filter(|blocks| expired.contains(&blocks.start)) {
             host.change_blocks(evicted, false);
         }
-        host.change_blocks(turn.clone(), true);
-        if load().measures_visibility && rng.below(options.nodes as u64) < PROBES_PER_S {
-            let reader = (host.index + 1 + rng.index(options.nodes - 1)) % options.nodes;
-            let probe = measure_visibility(reader, block_key(turn.end - 1), now());
-            post(reader, now(), move || drop(tokio::spawn(probe)));
+        let probed =
+            (rng.below(options.nodes as u64) < PROBES_PER_S).then(|| rng.between(turn.start, turn.end - 1));
+        let step = if load().writes_single_blocks { 1 } else { options.writes_per_s };
+        for first in turn.clone().step_by(step as usize) {
+            if first > turn.start {
+                sleep(Duration::from_secs(1) / options.writes_per_s as u32).await;
+            }
+            let blocks = first..first + step;
+            host.change_blocks(blocks.clone(), true);
+            if let Some(probed) =
+                probed.filter(|probed| blocks.contains(probed) && load().measures_visibility)
+            {
+                let reader = (host.index + 1 + rng.index(options.nodes - 1)) % options.nodes;
+                let probe = measure_visibility(reader, block_key(probed), now());
+                post(reader, now(), move || drop(tokio::spawn(probe)));
+            }
+            let cluster = cluster.clone();
+            tokio::spawn(async move {
+                join_all(blocks.map(|number| cluster.announce(block_id(number), ANNOUNCE_TIMEOUT))).await;
+            });
         }
-        let announce = |number| cluster.announce(block_id(number), LOOKUP_TIMEOUT);
-        futures::future::join_all(turn.map(announce)).await;
     }
 }
 
 async fn measure_visibility(reader: usize, key: BlockKey, stored_at: Duration) {
     let Some(cluster) = hosts()[reader].cluster() else { return };
     while now() < stored_at + VISIBLE_TIMEOUT {
-        let found =
-            cluster.lookup_or_miss(NamespaceId::DEFAULT, &[key], Instant::now() + VISIBLE_TIMEOUT).await;
-        if !found.replicas[0].is_empty() {
+        let (keys, deadline) = ([key], Instant::now() + VISIBLE_TIMEOUT);
+        let found = cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Any, deadline).await;
+        if found.is_ok_and(|found| !found.replicas[0].is_empty()) {
             break;
         }
         sleep(Duration::from_millis(1)).await;
@@ -121,7 +142,7 @@ pub(crate) async fn look_up_prompts(host: &'static Host, cluster: Cluster, optio
         if load().factor > 0 {
             let owner = rng.index(options.nodes);
             let sessions = session_blocks(owner, options);
-            let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS);
+            let first = rng.between(sessions.start, sessions.end - PROMPT_BLOCKS_MAX);
             tokio::spawn(look_up_prompt(cluster.clone(), owner, first));
         }
     }
@@ -129,7 +150,8 @@ pub(crate) async fn look_up_prompts(host: &'static Host, cluster: Cluster, optio
 
 /// Looks up the system prompt, a session of the host `owner`, and one block that is not stored.
 async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
-    let session = first..first + PROMPT_BLOCKS - SYSTEM_PROMPT.end - 1;
+    let blocks = if load().has_parts { PROMPT_BLOCKS_MAX } else { PROMPT_BLOCKS };
+    let session = first..first + blocks - SYSTEM_PROMPT.end - 1;
     let keys: Vec<BlockKey> = SYSTEM_PROMPT.chain(session).chain([!first]).map(block_key).collect();
     let (began, deadline) = (now(), Instant::now() + LOOKUP_TIMEOUT);
     let answer = cluster.lookup_fresh(NamespaceId::DEFAULT, &keys, &Freshness::Any, deadline).await;
@@ -145,7 +167,7 @@ async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
     for (position, found) in (0..).zip(answer.replicas.iter()) {
         let expected = match position {
             _ if SYSTEM_PROMPT.contains(&position) => &of_system_prompt[..],
-            _ if position < PROMPT_BLOCKS - 1 => &of_session[..],
+            _ if position < blocks - 1 => &of_session[..],
             _ => &[],
         };
         let is_expected = |replica: &ReplicaLocation| expected.contains(&replica.node);

@@ -46,7 +46,7 @@ struct Options {
     /// Number of nodes, five of which are directory nodes. A fifth as many join later.
     #[arg(long, default_value_t = 1_000, default_value_if("quick", "true", "25"))]
     nodes: usize,
-    /// Number of blocks with which the cluster is filled; at least 500 for each node.
+    /// Number of blocks with which the cluster is filled; at least 4,000 for each node.
     #[arg(long, default_value_t = 10_000_000, default_value_if("quick", "true", "250000"))]
     blocks: u64,
     /// Number of directory groups before they are doubled.
@@ -72,6 +72,10 @@ impl Options {
         (self.nodes / 5).min(40)
     }
 }
+
+/// The allocator of hearthd, because allocations are a part of the measured time.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     if let Ok(filter) = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG") {

@@ -1,5 +1,7 @@
 //! The phases of the benchmark, which run one after the other on one cluster, and their figures.
 
+use std::array::from_fn;
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -22,6 +24,8 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_MS: usize = 20;
 /// Rate at which the hosts are filled, in blocks per simulated millisecond.
 const FILL_BLOCKS_PER_MS: u64 = 2_000;
+/// A host has 1.2 TB of memory beside 30 TB of NVMe.
+const BLOCKS_PER_MEMORY_BLOCK: u64 = 25;
 /// Blocks of each host that must be listed before the host counts as recovered. The last phase checks all blocks.
 const SAMPLE_BLOCKS: usize = 2_048;
 /// Size of the directory to which memory is extrapolated.
@@ -47,10 +51,11 @@ impl Scenarios {
 
     /// Runs all phases, until one does not end.
     pub(crate) fn run(&mut self) -> anyhow::Result<()> {
-        let phases: [(&str, Phase); 10] = [
+        let phases: [(&str, Phase); 11] = [
             ("formation", Self::form),
             ("fill", Self::fill),
             ("steady load", Self::steady_load),
+            ("single blocks", Self::single_blocks),
             ("ten times the lookups", Self::overload),
             ("leader lost", Self::lose_leader),
             ("rack lost", Self::lose_rack),
@@ -59,10 +64,28 @@ impl Scenarios {
             ("nodes join", Self::join),
             ("verification", Self::verify),
         ];
+        let mut disruptions = 0;
         for (name, phase) in phases {
+            let before = self.disruptions();
             phase(self).context(name)?;
+            // Only a power cut is a reason for an election or a new incarnation.
+            if !["formation", "leader lost", "rack lost", "all restarted"].contains(&name) {
+                let after = self.disruptions();
+                let count: u64 = before.iter().filter_map(|(of, before)| Some(after.get(of)? - before)).sum();
+                disruptions += count;
+                if count > 0 {
+                    eprintln!("{name}: {count} elections or healthy nodes declared down");
+                }
+            }
             eprintln!("{name}: done after {:.1?} of simulated time and {:.0?} of CPU", now(), thread_cpu());
         }
+        self.record(
+            "elections and nodes declared down without a fault",
+            "events",
+            disruptions as f64,
+            Some(Goal::AtMost(0.0)),
+        );
+        self.record("largest memory of the simulation", "GiB", peak_resident_gib()?, None);
         Ok(())
     }
 
@@ -81,13 +104,13 @@ impl Scenarios {
     }
 
     fn fill(&mut self) -> anyhow::Result<()> {
-        let resident_before = resident_bytes()?;
         hosts()[SYSTEM_PROMPT_HOSTS].iter().for_each(|host| host.change_blocks(SYSTEM_PROMPT, true));
         let mut blocks = SYSTEM_PROMPT.end;
         for host in &hosts()[..self.options.nodes] {
             let (sessions, before) = (session_blocks(host.index, self.options), blocks);
             blocks += sessions.end - sessions.start;
-            host.change_blocks(sessions, true);
+            host.change_blocks(sessions.clone(), true);
+            host.promote_blocks(sessions.start..sessions.start + (blocks - before) / BLOCKS_PER_MEMORY_BLOCK);
             self.scheduler.run_ms((blocks / FILL_BLOCKS_PER_MS - before / FILL_BLOCKS_PER_MS) as usize);
         }
         let listed = |this: &Self, node| this.groups(node).iter().map(|group| group.blocks).sum::<u64>();
@@ -97,11 +120,9 @@ impl Scenarios {
         let groups: Vec<_> = self.groups(0).into_iter().filter(|group| group.group_id != 0).collect();
         let blocks = blocks as f64;
         let per_block = groups.iter().map(|group| group.memory_bytes).sum::<u64>() as f64 / blocks;
-        let resident = (resident_bytes()? - resident_before) / blocks / DIRECTORY_NODES as f64;
         let largest = groups.iter().map(|group| group.blocks).max().unwrap_or(0) as f64;
         self.record("blocks in the directory", "blocks", blocks, None);
         self.record("directory memory per block and copy", "bytes", per_block, None);
-        self.record("growth of RSS per block and copy, with simulated disks", "bytes", resident, None);
         let imbalance = largest * groups.len() as f64 / blocks;
         self.record("largest group against the mean", "ratio", imbalance, Some(Goal::AtMost(2.0)));
         let scaled = |copies: usize| {
@@ -116,32 +137,38 @@ impl Scenarios {
         load().factor = 1;
         // Evictions begin after a few turns.
         self.scheduler.run_ms(3_000);
-        let sent = |node: usize| hosts()[node].sent_bytes.swap(0, Ordering::Relaxed);
-        let busiest_sender_bytes = || (0..DIRECTORY_NODES).map(sent).max().unwrap_or(0);
-        busiest_sender_bytes();
-        load().measures_visibility = true;
-        let mut samples = self.measure_load("steady load", 3, 99.0);
-        load().measures_visibility = false;
-        let name = format!("sent by the busiest leader, {} new blocks/s per node", self.options.writes_per_s);
-        self.record(name, "Gbit/s", busiest_sender_bytes() as f64 * 8.0 / 3e9, Some(Goal::AtMost(1.0)));
-        // Slow probes end after the phase.
-        self.scheduler.run_ms(1_000);
-        samples.visible_ms.append(&mut load().samples.visible_ms);
-        let visible_ms = percentile(&mut samples.visible_ms, 0.99)?;
-        self.record("new block visible on another node, p99", "ms", visible_ms, Some(Goal::AtMost(100.0)));
-        let goal = Goal::AtMost(2.0 + 2.0 * LATENCY.as_secs_f64() * 1e3);
-        for (name, share) in [("p50", 0.5), ("p99", 0.99)] {
-            let name = format!("lookup of 500 keys from a storage node, with network, {name}");
-            self.record(name, "ms", percentile(&mut samples.lookup_ms, share)?, Some(goal));
-        }
-        Ok(())
+        let mut samples = self.measure_writes("steady load", 3)?;
+        self.record_latency(500, &mut samples)?;
+        load().has_parts = true;
+        let (mut samples, _) = self.measure_load(1);
+        load().has_parts = false;
+        self.record_latency(4_000, &mut samples)
     }
 
+    /// The same number of blocks arrives one by one, which is the worst case for announcements and reports.
+    fn single_blocks(&mut self) -> anyhow::Result<()> {
+        load().writes_single_blocks = true;
+        self.scheduler.run_ms(1_000);
+        self.measure_writes("single blocks", 1).map(drop)
+    }
+
+    /// Measures ten times the lookups, first with all cores. Then each directory node has only the processor time for
+    /// half of the additional lookups, so that load must be refused.
     fn overload(&mut self) -> anyhow::Result<()> {
+        let (_, normal_cores) = self.measure_load(1);
         load().factor = 10;
         self.scheduler.run_ms(1_000);
-        self.measure_load("ten times the lookups", 1, 80.0);
+        let (samples, cores) = self.measure_load(1);
+        self.record_load("ten times the lookups", &samples, 1, &cores, 80.0);
+        (0..DIRECTORY_NODES)
+            .for_each(|node| self.scheduler.set_cores(node, normal_cores[node].midpoint(cores[node])));
+        self.scheduler.run_ms(1_000);
+        let (samples, _) = self.measure_load(2);
+        let name = "ten times the lookups, CPU for 5.5 times: goodput against that capacity";
+        self.record(name, "%", goodput_percent(&samples) / 0.55, Some(Goal::AtLeast(80.0)));
+        (0..DIRECTORY_NODES).for_each(|node| self.scheduler.set_cores(node, self.options.cores.into()));
         load().factor = 1;
+        self.scheduler.run_ms(500);
         Ok(())
     }
 
@@ -182,7 +209,7 @@ impl Scenarios {
     fn restart_all(&mut self) -> anyhow::Result<()> {
         self.stop(0..self.options.nodes);
         let took_s = self.start(0..self.options.nodes)?;
-        self.record("all restarted at once: ready, and blocks listed", "s", took_s, None);
+        self.record_scaled_time("all restarted at once: ready, and blocks listed", took_s);
         Ok(())
     }
 
@@ -205,11 +232,9 @@ impl Scenarios {
             (0..this.options.nodes)
                 .all(|node| this.read(node, |cluster| cluster.directory_groups().count()) == Some(groups))
         })?;
-        self.record(
-            format!("groups doubled to {groups}: duration"),
-            "s",
+        self.record_scaled_time(
+            &format!("groups doubled to {groups}: duration"),
             (now() - began).as_secs_f64(),
-            None,
         );
         self.scheduler.run_ms(1_000);
         let after = self.finish(claim_as("second"))?;
@@ -240,7 +265,8 @@ impl Scenarios {
         for host in hosts() {
             let (node, stored) = (host.index, host.lock().blocks.clone());
             let turns = (0..=now().as_secs()).map(|second| turn_blocks(node, second, self.options));
-            let evicted = turns.filter(|turn| !stored.contains(turn)).flatten();
+            let evicted =
+                turns.flatten().filter(|number| !stored.iter().any(|blocks| blocks.contains(number)));
             let count = stored.iter().map(|blocks| blocks.end - blocks.start).sum::<u64>();
             let reader = node % DIRECTORY_NODES;
             let missing = count - self.count_listed(reader, node, stored.iter().cloned().flatten()) as u64;
@@ -255,23 +281,87 @@ impl Scenarios {
         Ok(())
     }
 
-    /// Runs the current load, and records its goodput and the processor time of the busiest directory node.
-    fn measure_load(&mut self, name: &str, seconds: u32, goodput_goal: f64) -> LoadSamples {
+    /// Runs the current load. Returns its samples, and the cores that each directory node has used.
+    fn measure_load(&mut self, seconds: u32) -> (LoadSamples, [f64; DIRECTORY_NODES]) {
         load().samples = LoadSamples::default();
-        let before: Vec<Duration> = (0..DIRECTORY_NODES).map(|node| self.scheduler.cpu(node)).collect();
+        let before: [Duration; DIRECTORY_NODES] = from_fn(|node| self.scheduler.cpu(node));
         self.scheduler.run_ms(seconds as usize * 1_000);
-        let used = before.iter().enumerate().map(|(node, before)| self.scheduler.cpu(node) - *before).max();
-        let (samples, seconds) = (std::mem::take(&mut load().samples), f64::from(seconds));
-        self.record(format!("{name}: lookups offered"), "1/s", samples.lookups as f64 / seconds, None);
+        let cores = from_fn(|node| ((self.scheduler.cpu(node) - before[node]) / seconds).as_secs_f64());
+        (std::mem::take(&mut load().samples), cores)
+    }
+
+    /// Runs the current load, and records its traffic and how soon new blocks are visible.
+    fn measure_writes(&mut self, name: &str, seconds: u32) -> anyhow::Result<LoadSamples> {
+        let sent = |node: usize| hosts()[node].sent_bytes.swap(0, Ordering::Relaxed);
+        let busiest_sender_bytes = || (0..DIRECTORY_NODES).map(sent).max().unwrap_or(0);
+        busiest_sender_bytes();
+        load().measures_visibility = true;
+        let (mut samples, cores) = self.measure_load(seconds);
+        let gigabits = busiest_sender_bytes() as f64 * 8e-9 / f64::from(seconds);
+        load().measures_visibility = false;
+        load().writes_single_blocks = false;
+        // Slow probes end after the phase.
+        self.scheduler.run_ms(1_000);
+        samples.visible_ms.append(&mut load().samples.visible_ms);
+        let visible_ms = percentile(&mut samples.visible_ms, 0.99)?;
+        self.record_load(name, &samples, seconds, &cores, 99.0);
+        self.record(
+            format!("{name}: sent by the busiest leader"),
+            "Gbit/s",
+            gigabits,
+            Some(Goal::AtMost(1.0)),
+        );
+        self.record(
+            format!("{name}: new block visible on another node, p99"),
+            "ms",
+            visible_ms,
+            Some(Goal::AtMost(100.0)),
+        );
+        Ok(samples)
+    }
+
+    fn record_load(
+        &mut self,
+        name: &str,
+        samples: &LoadSamples,
+        seconds: u32,
+        cores: &[f64],
+        goodput_goal: f64,
+    ) {
+        self.record(
+            format!("{name}: lookups offered"),
+            "1/s",
+            samples.lookups as f64 / f64::from(seconds),
+            None,
+        );
         self.record(
             format!("{name}: goodput"),
             "%",
-            goodput_percent(&samples),
+            goodput_percent(samples),
             Some(Goal::AtLeast(goodput_goal)),
         );
-        let name = format!("{name}: CPU of the busiest directory node, of {} cores", self.options.cores);
-        self.record(name, "cores", used.unwrap_or_default().as_secs_f64() / seconds, None);
-        samples
+        self.record(
+            format!("{name}: CPU of the busiest directory node"),
+            "cores",
+            cores.iter().copied().fold(0.0, f64::max),
+            None,
+        );
+    }
+
+    fn record_latency(&mut self, keys: usize, samples: &mut LoadSamples) -> anyhow::Result<()> {
+        let goal = Goal::AtMost(2.0 + 2.0 * LATENCY.as_secs_f64() * 1e3);
+        for (name, share) in [("p50", 0.5), ("p99", 0.99)] {
+            let name = format!("lookup of {keys} keys from a storage node, with network, {name}");
+            self.record(name, "ms", percentile(&mut samples.lookup_ms, share)?, Some(goal));
+        }
+        Ok(())
+    }
+
+    /// Records a duration that grows with the directory, and extrapolates it as if it had no fixed part.
+    fn record_scaled_time(&mut self, name: &str, seconds: f64) {
+        self.record(name, "s", seconds, None);
+        let minutes = seconds * SCALED_BLOCKS / self.options.blocks as f64 / 60.0;
+        self.figures.push(Figure::new(format!("scaled: {name}, 3 billion blocks"), "min", minutes));
     }
 
     /// Starts hosts at the same time. Returns the seconds until they are ready and their blocks are listed.
@@ -318,6 +408,13 @@ impl Scenarios {
         let keys: Vec<BlockKey> = numbers.map(block_key).collect();
         let found = self.read(reader, |cluster| cluster.lookup(NamespaceId::DEFAULT, &keys));
         found.map_or(0, |found| found.replicas.iter().filter(|replicas| replicas.iter().any(is_own)).count())
+    }
+
+    /// The term of each group and the incarnation of each node.
+    fn disruptions(&self) -> BTreeMap<String, u64> {
+        let terms = self.groups(0).into_iter().map(|group| (group.group_id.to_string(), group.term));
+        let nodes = self.read(0, Cluster::nodes).unwrap_or_default();
+        terms.chain(nodes.into_iter().map(|node| (node.name, node.incarnation))).collect()
     }
 
     fn groups(&self, node: usize) -> Vec<v1::GroupStatus> {
@@ -390,8 +487,8 @@ fn percentile(values: &mut [f64], share: f64) -> anyhow::Result<f64> {
     values.get(rank.saturating_sub(1)).copied().context("no call has succeeded")
 }
 
-fn resident_bytes() -> anyhow::Result<f64> {
-    let statm = std::fs::read_to_string("/proc/self/statm")?;
-    let pages: f64 = statm.split(' ').nth(1).context("/proc/self/statm has no resident size")?.parse()?;
-    Ok(pages * rustix::param::page_size() as f64)
+fn peak_resident_gib() -> anyhow::Result<f64> {
+    let status = std::fs::read_to_string("/proc/self/status")?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmHWM:")?.strip_suffix("kB"));
+    Ok(kib.context("/proc/self/status has no VmHWM")?.trim().parse::<f64>()? / f64::from(1 << 20))
 }

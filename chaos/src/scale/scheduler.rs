@@ -51,6 +51,7 @@ struct RunningNode {
     busy_until: Duration,
     is_scheduled: bool,
     cpu: Duration,
+    cores: f64,
 }
 
 impl Scheduler {
@@ -76,6 +77,7 @@ impl Scheduler {
             busy_until: Duration::ZERO,
             is_scheduled: false,
             cpu: Duration::ZERO,
+            cores: self.cores.into(),
         });
         Ok(())
     }
@@ -94,6 +96,11 @@ impl Scheduler {
     /// Returns the processor time of a node since it was powered on.
     pub(crate) fn cpu(&self, node: usize) -> Duration {
         self.nodes[node].as_ref().map_or(Duration::ZERO, |running| running.cpu)
+    }
+
+    /// Changes the number of cores of a running node. It may be less than one.
+    pub(crate) fn set_cores(&mut self, node: usize, cores: f64) {
+        self.nodes[node].iter_mut().for_each(|running| running.cores = cores);
     }
 
     /// Advances the simulation.
@@ -146,7 +153,7 @@ impl Scheduler {
         let used = now() - began;
         STEP.set(None);
         running.cpu += used;
-        running.busy_until = began + used / self.cores;
+        running.busy_until = began + used.div_f64(running.cores);
     }
 }
 
