@@ -91,9 +91,7 @@ impl Control {
         admit: &v1::AdmitNode,
     ) -> Result<(), v1::Outcome> {
         let (name, mut lost) = (&admit.name, Vec::new());
-        for node in
-            self.nodes.values().filter(|node| node.name == *name && node.state() != NodeState::Removed)
-        {
+        for node in self.nodes_named(name).filter(|node| node.state() != NodeState::Removed) {
             let is_recent = stamp_ms < node.changed_at_ms + limits::VOTER_LOST_AFTER_MS;
             let is_other = node.incarnation == 0 || node.control_address != admit.control_address;
             if is_serving(node) || is_recent && is_other {

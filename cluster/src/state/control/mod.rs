@@ -4,6 +4,7 @@ mod directory_size;
 mod engines;
 mod membership;
 pub(super) mod namespaces;
+mod node_index;
 pub(crate) mod peer_commands;
 pub(super) mod pins;
 mod tenancy;
@@ -20,6 +21,7 @@ use v1::{NodeState, RefusalReason};
 
 pub(crate) use self::directory_size::GroupRange;
 use self::engines::Engines;
+use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
 use super::record::{RecordError, RecordKey};
@@ -37,6 +39,8 @@ pub(crate) struct Control {
     nodes: BTreeMap<NodeId, v1::NodeRecord>,
     /// Derived from `nodes`: the nodes whose replicas are valid, each with the only incarnation for which they are.
     serving: FxHashMap<NodeId, Incarnation>,
+    by_uuid: NodeIndex,
+    by_name: NodeIndex,
     engines: Engines,
     tenancy: Tenancy,
 }
@@ -82,6 +86,24 @@ impl Control {
     /// The node with this id.
     pub(crate) fn node(&self, id: NodeId) -> Option<&v1::NodeRecord> {
         self.nodes.get(&id)
+    }
+
+    fn node_with_uuid(&self, uuid: &[u8]) -> Option<&v1::NodeRecord> {
+        self.by_uuid.candidates(uuid).filter_map(|id| self.node(id)).find(|node| node.node_uuid == uuid)
+    }
+
+    fn nodes_named(&self, name: &str) -> impl Iterator<Item = &v1::NodeRecord> {
+        self.by_name
+            .candidates(name.as_bytes())
+            .filter_map(|id| self.node(id))
+            .filter(move |node| node.name == name)
+    }
+
+    fn insert_node(&mut self, record: v1::NodeRecord) {
+        let id = NodeId(record.node_id);
+        self.by_uuid.insert(&record.node_uuid, id);
+        self.by_name.insert(record.name.as_bytes(), id);
+        self.nodes.insert(id, record);
     }
 
     /// The incarnation with which the node's replicas are valid; `None` while the node is not up (INV-FENCE).
@@ -211,10 +233,8 @@ impl Control {
         if admit.node_uuid.len() != ID_BYTES {
             return refused(RefusalReason::Malformed, "a node uuid must be 16 bytes");
         }
-        let is_known = |node: &&mut v1::NodeRecord| {
-            node.node_uuid == admit.node_uuid && !PlantedBug::AdmittedTwice.is_on()
-        };
-        if let Some(known) = self.nodes.values_mut().find(is_known) {
+        let known = self.node_with_uuid(&admit.node_uuid).filter(|_| !PlantedBug::AdmittedTwice.is_on());
+        if let Some(known) = known.map(|known| NodeId(known.node_id)).and_then(|id| self.nodes.get_mut(&id)) {
             let id = NodeId(known.node_id);
             if known.state() == NodeState::Removed {
                 let detail = format!(
@@ -229,14 +249,14 @@ impl Control {
                 return refused(RefusalReason::OldFolder, detail);
             }
             // Until the node registers, it can only be reached at the address of its last request to join.
-            known.name = admit.name.clone();
+            self.by_name.update(&mut known.name, &admit.name, id);
             known.control_address = admit.control_address.clone();
             known.data_address = admit.data_address.clone();
             known.zone = admit.zone.clone();
             known.storage_only = admit.storage_only;
             return outcome::admitted(id);
         }
-        let namesake = self.nodes.values().find(|node| node.name == admit.name);
+        let namesake = self.nodes_named(&admit.name).next();
         if let Some(namesake) = namesake.filter(|_| PlantedBug::IdentityReused.is_on()) {
             return outcome::admitted(NodeId(namesake.node_id));
         }
@@ -246,8 +266,8 @@ impl Control {
             return refused;
         }
         // Removed nodes stay in the table but do not count.
-        let member_count = self.nodes.values().filter(|node| node.state() != NodeState::Removed).count();
-        if member_count >= limits::NODES_MAX {
+        let members = self.nodes.values().filter(|node| node.state() != NodeState::Removed);
+        if self.nodes.len() >= limits::NODES_MAX && members.count() >= limits::NODES_MAX {
             let detail = format!("a cluster has at most {} nodes", limits::NODES_MAX);
             return refused(RefusalReason::ClusterFull, detail);
         }
@@ -268,7 +288,7 @@ impl Control {
             changed_at_ms: stamp_ms,
             ..Default::default()
         };
-        self.nodes.insert(id, record);
+        self.insert_node(record);
         outcome::admitted(id)
     }
 
@@ -317,7 +337,7 @@ impl Control {
             node.set_state(if node.draining { NodeState::Draining } else { NodeState::Up });
             node.changed_at_ms = stamp_ms;
         }
-        node.name = register.name.clone();
+        self.by_name.update(&mut node.name, &register.name, id);
         node.control_address = register.control_address.clone();
         node.data_address = register.data_address.clone();
         node.host_capacity_bytes = register.host_capacity_bytes;
@@ -383,7 +403,7 @@ impl Control {
                 if is_serving(&record) {
                     self.serving.insert(id, Incarnation(record.incarnation));
                 }
-                self.nodes.insert(id, record);
+                self.insert_node(record);
             }
             RecordKey::Engine(revision) => self.engines.restore(revision, value)?,
             _ => self.tenancy.restore(key, value)?,

@@ -67,7 +67,7 @@ impl Control {
     }
 
     fn was_admitted(&self, admit: &v1::AdmitNode) -> bool {
-        self.nodes().any(|node| node.node_uuid == admit.node_uuid)
+        self.node_with_uuid(&admit.node_uuid).is_some()
     }
 
     /// Compares a command with this state, which must be current before a command counts as implausible.
