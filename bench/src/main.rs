@@ -209,7 +209,8 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Agents(args) => serve::gateways::run(*args).await,
         Command::Scale { options } => {
             let program = hearth_tests::sibling_binary("hearth-bench-scale")?;
-            Err(std::process::Command::new(program).args(options).exec())
+            // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
+            Err(std::process::Command::new(program).env("MIMALLOC_ALLOW_THP", "0").args(options).exec())
                 .context("cannot start hearth-bench-scale")
         }
         Command::Serve(args) => serve::run(*args).await,

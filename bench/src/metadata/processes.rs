@@ -32,9 +32,10 @@ const SETTLE_TIME: Duration = Duration::from_secs(3);
 const BLOCK_BYTES: usize = 16 << 10;
 /// Keys of a prompt with 128,000 tokens.
 const PROMPT_BLOCKS: u64 = 500;
-/// Timeout of a client's connection and of its lookup, and its longest pause between two attempts.
-const CLIENT_TIMEOUT: Duration = Duration::from_secs(1);
-const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(8);
+/// Timeout of a client's connection and of its lookup. It is long, because all clients share the cores of this machine.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest pause of a client between two attempts, as in the client library.
+const CLIENT_PAUSE_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 pub(crate) struct ProcessesArgs {
@@ -110,11 +111,13 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
     for (name, addresses) in [("all nodes", &addresses[..]), ("the leader", &addresses[..1])] {
         let name = format!("{} clients connect to {name}", args.clients);
         let before = sum_terms(&cluster).await? + sum_incarnations(&cluster).await?;
-        let served_s = connect_clients(args.clients, addresses).await?.as_secs_f64();
+        let (served_s, answered_percent) = connect_clients(args.clients, addresses).await?;
         tokio::time::sleep(SETTLE_TIME).await;
         let disruptions = sum_terms(&cluster).await? + sum_incarnations(&cluster).await? - before;
+        eprintln!("processes: {name}, and are served after {served_s:.1} s with {disruptions} disruptions");
         figures.extend([
             Figure::new(format!("{name}: all served"), "s", served_s),
+            Figure::new(format!("{name}: answers from the directory"), "%", answered_percent),
             Figure::new(format!("{name}: elections, and nodes declared down"), "events", disruptions as f64)
                 .with_goal(Goal::AtMost(0.0)),
         ]);
@@ -165,8 +168,9 @@ async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()
     TestCluster::wait_until(&format!("{count} nodes are up"), TIMEOUT, has_count).await
 }
 
-/// Connects clients at once, and returns the time until the directory has answered a lookup of each. All stay connected.
-async fn connect_clients(count: usize, addresses: &[String]) -> anyhow::Result<Duration> {
+/// Connects clients at once, which stay connected until each has an answer to one lookup. Returns the seconds until then,
+/// and the percentage of the answers that reflect the directory.
+async fn connect_clients(count: usize, addresses: &[String]) -> anyhow::Result<(f64, f64)> {
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
@@ -178,22 +182,19 @@ async fn connect_clients(count: usize, addresses: &[String]) -> anyhow::Result<D
             .timeout(CLIENT_TIMEOUT);
         let (mut client, request) = (DirectoryClient::new(endpoint.connect_lazy()), request.clone());
         clients.spawn(async move {
-            let mut pause = CLIENT_TIMEOUT;
-            // A storage node that has refused to ask the directory answers with an unknown staleness.
-            while !client
-                .lookup_blocks(request.clone())
-                .await
-                .is_ok_and(|answer| answer.get_ref().staleness_ms != u64::MAX)
-            {
-                tokio::time::sleep(pause.mul_f64(rand::random())).await;
-                pause = (pause * 2).min(CLIENT_PAUSE_MAX);
+            // A storage node that has refused to ask the directory answers with a miss of unknown staleness.
+            loop {
+                if let Ok(answer) = client.lookup_blocks(request.clone()).await {
+                    return (client, answer.get_ref().staleness_ms != u64::MAX);
+                }
+                tokio::time::sleep(CLIENT_PAUSE_MAX.mul_f64(rand::random())).await;
             }
-            client
         });
     }
-    let _connected =
+    let connected =
         tokio::time::timeout(TIMEOUT, clients.join_all()).await.context("a client was not served")?;
-    Ok(began.elapsed())
+    let answered = connected.iter().filter(|(_, has_directory)| *has_directory).count();
+    Ok((began.elapsed().as_secs_f64(), answered as f64 * 100.0 / count as f64))
 }
 
 async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {

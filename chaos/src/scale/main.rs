@@ -50,7 +50,7 @@ struct Options {
     #[arg(long, default_value_t = 10_000_000, default_value_if("quick", "true", "250000"))]
     blocks: u64,
     /// Number of directory groups before they are doubled.
-    #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..=32))]
+    #[arg(long, default_value_t = 2, value_parser = value_parser!(u32).range(1..=32))]
     groups: u32,
     /// Cores that each node has for metadata.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..))]

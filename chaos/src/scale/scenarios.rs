@@ -66,7 +66,7 @@ impl Scenarios {
         ];
         let mut disruptions = 0;
         for (name, phase) in phases {
-            let before = self.disruptions();
+            let (before, printed) = (self.disruptions(), self.figures.len());
             phase(self).context(name)?;
             // Only a power cut is a reason for an election or a new incarnation.
             if !["formation", "leader lost", "rack lost", "all restarted"].contains(&name) {
@@ -78,6 +78,9 @@ impl Scenarios {
                 }
             }
             eprintln!("{name}: done after {:.1?} of simulated time and {:.0?} of CPU", now(), thread_cpu());
+            for Figure { name, ours, unit, .. } in &self.figures[printed..] {
+                eprintln!("  {name}: {:.2} {unit}", ours.unwrap_or_default());
+            }
         }
         self.record(
             "elections and nodes declared down without a fault",

@@ -16,8 +16,9 @@ use tokio::runtime::{Builder, Runtime};
 /// The first hosts are the directory nodes; all others are started with `storage_only`.
 pub(crate) const DIRECTORY_NODES: usize = hearth_proto::limits::DIRECTORY_NODES_DEFAULT as usize;
 /// Interval at which the timers of a storage node are checked. Tokio does not expose the next timer, and checking
-/// all nodes every millisecond, as for directory nodes, would take most of the run.
-const STORAGE_TIMER_MS: usize = 5;
+/// all nodes every millisecond, as for directory nodes, would take most of the run. Late timers only lengthen the
+/// measured times.
+const STORAGE_TIMER_MS: usize = 20;
 
 /// Code that runs in the runtime of a node.
 type Action = Box<dyn FnOnce()>;
