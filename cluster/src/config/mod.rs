@@ -22,8 +22,9 @@ pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 pub(crate) const GRPC_STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// Interval of a node's heartbeat to the control leader.
 pub(crate) const HEARTBEAT_MS: u64 = 500;
-/// Interval of the Raft leader's heartbeat, with the default election timeout.
-pub(crate) const RAFT_HEARTBEAT_MS: u64 = 60;
+/// Interval of the Raft leader's heartbeat, with the default election timeout. openraft ignores an answer that takes
+/// longer than the interval, so a shorter one would make a busy leader lose its lease.
+pub(crate) const RAFT_HEARTBEAT_MS: u64 = 100;
 /// Shortest Raft election timeout. It starts when the lease of a silent leader has ended, which lasts
 /// `RAFT_ELECTION_MS_MAX`. No election therefore ends before the sum of both.
 pub(crate) const RAFT_ELECTION_MS_MIN: u64 = 250;
@@ -47,7 +48,7 @@ pub(crate) const VOTERS_TARGET: usize = 3;
 pub(crate) const CLAIM_WAITERS_MAX: usize = 16_384;
 
 const _: () = {
-    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MIN);
+    assert!(RAFT_HEARTBEAT_MS * 3 < RAFT_ELECTION_MS_MAX && RAFT_HEARTBEAT_MS < RAFT_ELECTION_MS_MIN);
     assert!(RAFT_ELECTION_MS_MIN < RAFT_ELECTION_MS_MAX);
     assert!(HEARTBEAT_MS * 4 <= NODE_DOWN_AFTER_MS);
     assert!(PROPOSE_RETRY_MS * 4 <= RAFT_ELECTION_MS_MIN);

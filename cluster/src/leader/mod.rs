@@ -88,7 +88,7 @@ impl LocalNode {
     }
 
     async fn declare_nodes_down(&self) {
-        let limit = Duration::from_millis(self.tuning.node_down_after_ms);
+        let limit = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
         let now = Instant::now();
         let expired: Vec<(NodeId, Incarnation)> = {
             let replicated = self.control_state();

@@ -8,6 +8,11 @@ use rustc_hash::FxHashMap;
 
 use crate::config::HEARTBEAT_MS;
 
+/// Number of recent heartbeats over which their delay is averaged.
+const DELAY_SAMPLES: u32 = 32;
+/// Largest factor by which late heartbeats extend the timeout.
+const TIMEOUT_FACTOR_MAX: u32 = 5;
+
 /// Last heartbeat of each node. The table is cleared with each term: a new leader has received no heartbeat yet, and
 /// gives every node the full timeout.
 #[derive(Debug, Default)]
@@ -19,6 +24,8 @@ struct HeartbeatTable {
     /// When the timeout began for every node that has sent no heartbeat in this table.
     since: Option<Instant>,
     last_tick: Option<Instant>,
+    /// Moving average of the time by which the heartbeats of all nodes exceed their interval.
+    mean_delay: Duration,
     nodes: FxHashMap<NodeId, LastHeartbeat>,
     /// For each node, the first of the newest directory groups that have all its blocks.
     reported_groups: FxHashMap<NodeId, GroupId>,
@@ -35,7 +42,20 @@ impl FailureDetector {
     pub(crate) fn record_heartbeat(&self, term: u64, node: NodeId, incarnation: Incarnation, now: Instant) {
         let mut table = self.lock();
         table.start_term(term, now);
-        table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
+        let previous = table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
+        if let Some(previous) = previous.filter(|previous| previous.incarnation == incarnation) {
+            let delay = now.saturating_duration_since(previous.at + Duration::from_millis(HEARTBEAT_MS));
+            table.mean_delay = (table.mean_delay * (DELAY_SAMPLES - 1) + delay) / DELAY_SAMPLES;
+        }
+    }
+
+    /// Extends a timeout by the factor by which heartbeats are late. If all are late, the leader or the network is
+    /// overloaded, and nodes that are declared down would add their registrations and inventories to the load.
+    ///
+    /// *Source*: Dadgar, Phillips and Currey, "Lifeguard: local health awareness for more accurate failure detection", 2018.
+    pub(crate) fn adapt(&self, timeout: Duration) -> Duration {
+        let lateness = self.lock().mean_delay.div_duration_f64(Duration::from_millis(HEARTBEAT_MS));
+        timeout.mul_f64((1.0 + lateness).min(TIMEOUT_FACTOR_MAX.into()))
     }
 
     /// Records the directory groups to which a node has reported all its blocks, by the first of their ids.
@@ -154,5 +174,17 @@ mod tests {
         failure_detector.record_heartbeat(1, NODE, FIRST, start);
         failure_detector.tick(Some(1), start + ms(60_000));
         assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(60_500)), ms(500));
+    }
+
+    #[test]
+    fn late_heartbeats_extend_the_timeout_within_a_limit() {
+        let (failure_detector, mut now) = (FailureDetector::default(), Instant::now());
+        for (intervals, factor) in [(1, 1.0), (3, 3.0), (20, 5.0), (1, 1.0)] {
+            for _ in 0..300 {
+                now += ms(HEARTBEAT_MS * intervals);
+                failure_detector.record_heartbeat(1, NODE, FIRST, now);
+            }
+            assert!((failure_detector.adapt(ms(1_000)).as_secs_f64() - factor).abs() < 0.01, "{intervals}");
+        }
     }
 }

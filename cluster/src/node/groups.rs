@@ -172,6 +172,11 @@ impl LocalNode {
             self.replace_groups(storage, &before, wanted).await?;
         }
         self.discard_former_copies(storage).await?;
+        // The timers of idle groups would take most of the processor time of an idle storage node.
+        let is_storage_node = self.is_storage_node();
+        for group in self.all_groups() {
+            group.enable_timers(!is_storage_node || group.membership().contains(self.node_id()));
+        }
         let may_vote = self.control.may_vote();
         self.all_groups()
             .filter(|group| group.may_vote() != may_vote)

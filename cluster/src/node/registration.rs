@@ -7,7 +7,6 @@ use std::time::{Duration, Instant};
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, Incarnation, NodeId, v1};
-use tonic::Request;
 use v1::RefusalReason;
 use v1::send_heartbeat_response::Result as HeartbeatReply;
 
@@ -221,10 +220,13 @@ impl LocalNode {
         heartbeat: v1::SendHeartbeatRequest,
     ) -> Option<HeartbeatReply> {
         let mut client = self.peers.cluster_client(leader, address).ok()?;
-        let limit = Duration::from_millis(HEARTBEAT_MS);
-        let mut request = Request::new(heartbeat);
-        request.set_timeout(limit);
-        match tokio::time::timeout(limit, client.send_heartbeat(request)).await {
+        // A busy leader may never see a call that is cancelled, so the timeout is longer than the interval.
+        let limit = Duration::from_millis((self.tuning.node_down_after_ms / 3).min(PROPOSE_ATTEMPT_MS));
+        let answer = tokio::select! {
+            answer = tokio::time::timeout(limit, client.send_heartbeat(heartbeat)) => answer,
+            () = self.leader_changed(&self.control, leader) => return None,
+        };
+        match answer {
             Ok(Ok(response)) => response.into_inner().result,
             Ok(Err(status)) => {
                 tracing::debug!(%leader, %status, "a heartbeat failed");

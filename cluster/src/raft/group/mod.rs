@@ -320,6 +320,11 @@ impl Group {
         self.may_vote.store(allowed, Ordering::Relaxed);
     }
 
+    /// Starts or stops the timers for elections and heartbeats. Without them the group only answers messages.
+    pub(crate) fn enable_timers(&self, is_enabled: bool) {
+        self.raft().runtime_config().tick(is_enabled);
+    }
+
     /// Compares the states of the members, if this node leads. Returns the log index at which the state of this node
     /// differs from that of the majority, if it does.
     pub(crate) fn diverged_at(&self) -> Option<u64> {

@@ -273,9 +273,19 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return Err(RPCError::Network(NetworkError::from_string(detail)));
         }
         let request = self.request(&rpc)?;
-        let append =
-            |mut client: v1::raft_client::RaftClient<_>| async move { client.append_entries(request).await };
-        let answer = self.call(RPCTypes::AppendEntries, option.soft_ttl(), &rpc.vote, append).await?;
+        let limit = option.hard_ttl();
+        // The call continues in a task when openraft stops waiting. A cancelled heartbeat might never reach a busy
+        // follower, which would then depose a healthy leader.
+        let append = |mut client: v1::raft_client::RaftClient<_>| async move {
+            let call = async move { client.append_entries(request).await };
+            match tokio::spawn(tokio::time::timeout(Duration::from_millis(RAFT_APPEND_MS).max(limit), call))
+                .await
+            {
+                Ok(Ok(answer)) => answer,
+                _ => Err(Status::deadline_exceeded("no answer in time")),
+            }
+        };
+        let answer = self.call(RPCTypes::AppendEntries, limit, &rpc.vote, append).await?;
         check_conflict(&answer, rpc.prev_log_id).map(|()| answer)
     }
 
