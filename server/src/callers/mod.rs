@@ -3,6 +3,7 @@
 
 mod access;
 mod browser;
+mod call_turns;
 mod message_limits;
 mod metered_body;
 mod peer;

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::Request;
+use axum::extract::{Request, State};
 use axum::http::{StatusCode, Version};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use hearth_fabric::{AcceptGuard, ConnectionOwner, ConnectionSlot, ConnectionSlots};
 use hearth_tls::{CertificateRole, PeerCertificate, Tls};
@@ -29,7 +30,8 @@ use tokio_util::task::TaskTracker;
 use tower::Service;
 
 use super::HttpPeer;
-use super::access::client_call;
+use super::access::{client_call, is_node_call};
+use super::call_turns::CallTurns;
 use super::message_limits::MessageLimits;
 use super::metered_body::{BodyKind, HeldBody, MeteredBody, RequestMemory};
 use crate::telemetry::TracedCall;
@@ -105,6 +107,11 @@ impl HttpServer {
     ///
     /// *Cancel safety*: dropping the future closes the listener. Connections remain until their peers close them.
     pub async fn serve(self, listener: TcpListener, app: Router, stop: CancellationToken) {
+        let app = if self.is_grpc {
+            app.layer(from_fn_with_state(Arc::new(CallTurns::new()), take_turns))
+        } else {
+            app
+        };
         let server = Arc::new(self);
         let slots = ConnectionSlots::new(server.connections_max, server.request_bytes_max);
         let (guard, connections) = (AcceptGuard::essential(server.service), TaskTracker::new());
@@ -121,6 +128,10 @@ impl HttpServer {
                 let connection =
                     Arc::clone(&server).serve_connection(stream, address, slot, app.clone(), stop.clone());
                 connections.spawn(connection);
+            }
+            // A busy node accepts connections more slowly. The others wait in the kernel, where they cost no time.
+            if server.is_grpc {
+                tokio::task::yield_now().await;
             }
         }
         drop(listener);
@@ -315,6 +326,14 @@ impl HttpServer {
             }
             Ok(response.map(|body| Body::new(HeldBody::new(body, memory))))
         }
+    }
+}
+
+/// Gives the calls of other nodes precedence over those of clients.
+async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next: Next) -> Response {
+    match is_node_call(request.uri().path()) {
+        true => next.run(request).await,
+        false => turns.run(next.run(request)).await,
     }
 }
 

@@ -1,0 +1,62 @@
+//! Admission of clients' calls to the threads that also run Raft.
+//!
+//! The scheduler runs tasks in the order in which they become ready. A heartbeat would wait behind thousands of calls when
+//! their clients reconnect, and the node would lose its leadership. These calls wait in a queue of their own instead.
+
+use std::pin::pin;
+use std::task::Poll;
+
+use tokio::sync::Semaphore;
+
+/// Limits how many calls are ready to run. A call that waits for something else does not count.
+#[derive(Debug)]
+pub(super) struct CallTurns(Semaphore);
+
+impl CallTurns {
+    /// Allows two calls for each thread of the current runtime, which keeps all threads busy.
+    pub(super) fn new() -> Self {
+        Self(Semaphore::new(2 * tokio::runtime::Handle::current().metrics().num_workers()))
+    }
+
+    /// Runs each step of a call when it is its turn, after the other tasks that are ready.
+    pub(super) async fn run<T>(&self, call: impl Future<Output = T>) -> T {
+        let mut call = pin!(call);
+        loop {
+            let turn = self.0.acquire().await;
+            tokio::task::yield_now().await;
+            if let Poll::Ready(output) = futures::poll!(&mut call) {
+                return output;
+            }
+            drop(turn);
+            // The call wakes this task when it can continue.
+            futures::pending!();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn other_tasks_overtake_a_wave_of_calls_and_waiting_calls_block_none() {
+        let shared = Arc::new((CallTurns::new(), AtomicUsize::new(0), tokio::sync::Barrier::new(100)));
+        let mut calls = tokio::task::JoinSet::new();
+        for shared in vec![shared.clone(); 100] {
+            calls.spawn(async move {
+                let (turns, begun, all_begun) = &*shared;
+                let call = async {
+                    begun.fetch_add(1, Ordering::Relaxed);
+                    all_begun.wait().await;
+                };
+                turns.run(call).await;
+            });
+        }
+        let heartbeat = tokio::spawn(async move { shared.1.load(Ordering::Relaxed) });
+        assert!(heartbeat.await.unwrap() < 10);
+        calls.join_all().await;
+    }
+}
