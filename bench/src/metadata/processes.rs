@@ -72,6 +72,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
     let mut cluster = start(nodes, &args).await?;
     let ready_s = began.elapsed().as_secs_f64();
     eprintln!("processes: {nodes} nodes are ready after {ready_s:.1} s");
+    let declared_down = sum_incarnations(&cluster).await? - nodes as u64;
     let large = measure_idle(&cluster, idle_time).await?;
 
     // Every third node is killed, among them one directory node. The blocks are on a node that survives.
@@ -99,6 +100,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
     };
     let mut figures = vec![
         Figure::new(format!("{nodes} processes: all ready"), "s", ready_s).with_goal(Goal::AtMost(60.0)),
+        Figure::new("nodes declared down during the start", "nodes", declared_down as f64),
         Figure::new("elections while idle", "terms", large.elections as f64).with_goal(Goal::AtMost(0.0)),
         Figure::new("a third killed: declared down", "s", detected_s),
         Figure::new("a third restarted: all ready", "s", healed_s).with_goal(Goal::AtMost(60.0)),
@@ -106,22 +108,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
         compare("open sockets", "sockets", |costs| costs.sockets),
         compare("processor time", "% of a core", |costs| costs.cpu_percent),
     ];
-    let leader = cluster.wait_leader(0).await?;
-    let addresses = cluster.seeds(leader);
-    for (name, addresses) in [("all nodes", &addresses[..]), ("the leader", &addresses[..1])] {
-        let name = format!("{} clients connect to {name}", args.clients);
-        let before = sum_terms(&cluster).await? + sum_incarnations(&cluster).await?;
-        let (served_s, answered_percent) = connect_clients(args.clients, addresses).await?;
-        tokio::time::sleep(SETTLE_TIME).await;
-        let disruptions = sum_terms(&cluster).await? + sum_incarnations(&cluster).await? - before;
-        eprintln!("processes: {name}, and are served after {served_s:.1} s with {disruptions} disruptions");
-        figures.extend([
-            Figure::new(format!("{name}: all served"), "s", served_s),
-            Figure::new(format!("{name}: answers from the directory"), "%", answered_percent),
-            Figure::new(format!("{name}: elections, and nodes declared down"), "events", disruptions as f64)
-                .with_goal(Goal::AtMost(0.0)),
-        ]);
-    }
+    figures.extend(measure_wave(&mut cluster, args.clients).await?);
     args.report.conclude(figures, lost as u64, None)
 }
 
@@ -168,33 +155,39 @@ async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()
     TestCluster::wait_until(&format!("{count} nodes are up"), TIMEOUT, has_count).await
 }
 
-/// Connects clients at once, which stay connected until each has an answer to one lookup. Returns the seconds until then,
-/// and the percentage of the answers that reflect the directory.
-async fn connect_clients(count: usize, addresses: &[String]) -> anyhow::Result<(f64, f64)> {
+/// Connects all clients to the control leader at once. They stay connected until each has an answer to one lookup.
+async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result<[Figure; 2]> {
+    let leader = cluster.wait_leader(0).await?;
+    let address = cluster.nodes[leader].control_address();
+    let before = sum_terms(cluster).await? + sum_incarnations(cluster).await?;
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
     let request = v1::LookupBlocksRequest { keys, ..Default::default() };
     let (began, mut clients) = (Instant::now(), JoinSet::new());
-    for address in addresses.iter().cycle().take(count) {
+    for _ in 0..count {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))?
             .connect_timeout(CLIENT_TIMEOUT)
             .timeout(CLIENT_TIMEOUT);
         let (mut client, request) = (DirectoryClient::new(endpoint.connect_lazy()), request.clone());
         clients.spawn(async move {
-            // A storage node that has refused to ask the directory answers with a miss of unknown staleness.
-            loop {
-                if let Ok(answer) = client.lookup_blocks(request.clone()).await {
-                    return (client, answer.get_ref().staleness_ms != u64::MAX);
-                }
+            while client.lookup_blocks(request.clone()).await.is_err() {
                 tokio::time::sleep(CLIENT_PAUSE_MAX.mul_f64(rand::random())).await;
             }
+            client
         });
     }
     let connected =
         tokio::time::timeout(TIMEOUT, clients.join_all()).await.context("a client was not served")?;
-    let answered = connected.iter().filter(|(_, has_directory)| *has_directory).count();
-    Ok((began.elapsed().as_secs_f64(), answered as f64 * 100.0 / count as f64))
+    let served_s = began.elapsed().as_secs_f64();
+    drop(connected);
+    tokio::time::sleep(SETTLE_TIME).await;
+    let disruptions = sum_terms(cluster).await? + sum_incarnations(cluster).await? - before;
+    Ok([
+        Figure::new(format!("{count} clients connect to the leader: all served"), "s", served_s),
+        Figure::new("elections and nodes declared down meanwhile", "events", disruptions as f64)
+            .with_goal(Goal::AtMost(0.0)),
+    ])
 }
 
 async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {

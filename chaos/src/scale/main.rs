@@ -47,7 +47,7 @@ struct Options {
     #[arg(long, default_value_t = 1_000, default_value_if("quick", "true", "25"))]
     nodes: usize,
     /// Number of blocks with which the cluster is filled; at least 4,000 for each node.
-    #[arg(long, default_value_t = 10_000_000, default_value_if("quick", "true", "250000"))]
+    #[arg(long, default_value_t = 25_000_000, default_value_if("quick", "true", "250000"))]
     blocks: u64,
     /// Number of directory groups before they are doubled.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u32).range(1..=32))]
@@ -61,6 +61,9 @@ struct Options {
     /// Prompts of 500 blocks that each storage node looks up per second.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u64).range(1..))]
     lookups_per_s: u64,
+    /// Share of their used processor time that directory nodes keep in the test of admission.
+    #[arg(long, default_value_t = 0.3, default_value_if("quick", "true", "0.6"))]
+    starved_share: f64,
     /// The election timeout of all nodes.
     #[arg(long, default_value_t = RAFT_ELECTION_MS_MAX)]
     election_timeout_ms: u64,
@@ -95,7 +98,17 @@ fn main() -> ExitCode {
 #[allow(clippy::print_stdout)]
 fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     let options = arguments.options;
-    let Options { nodes, blocks, groups, cores, writes_per_s, lookups_per_s, election_timeout_ms } = options;
+    let Options {
+        nodes,
+        blocks,
+        groups,
+        cores,
+        writes_per_s,
+        lookups_per_s,
+        election_timeout_ms,
+        starved_share,
+    } = options;
+    ensure!((0.01..=1.0).contains(&starved_share), "--starved-share is {starved_share}; use 0.01 to 1");
     ensure!(nodes >= 10, "--nodes is {nodes}; use at least 10");
     // A simulated node cannot wait during the scan of its inventory, so the scan must fit one batch of reports.
     ensure!(
@@ -115,7 +128,8 @@ fn run(arguments: &Arguments) -> anyhow::Result<bool> {
     drop(clocks);
     let command = format!(
         "hearth-bench scale --nodes {nodes} --blocks {blocks} --groups {groups} --cores {cores} --writes-per-s \
-         {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms}"
+         {writes_per_s} --lookups-per-s {lookups_per_s} --election-timeout-ms {election_timeout_ms} \
+         --starved-share {starved_share}"
     );
     let report = BenchReport::new(command, figures, load::load().wrong);
     println!("{}\nwrong answers: {}", report.table(), report.wrong);

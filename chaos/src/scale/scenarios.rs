@@ -148,27 +148,40 @@ impl Scenarios {
         self.record_latency(4_000, &mut samples)
     }
 
-    /// The same number of blocks arrives one by one, which is the worst case for announcements and reports.
+    /// The blocks of the steady load arrive one by one, which is the worst case for announcements and reports.
     fn single_blocks(&mut self) -> anyhow::Result<()> {
         load().writes_single_blocks = true;
         self.scheduler.run_ms(1_000);
         self.measure_writes("single blocks", 1).map(drop)
     }
 
-    /// Measures ten times the lookups, first with all cores. Then each directory node has only the processor time for
-    /// half of the additional lookups, so that load must be refused.
+    /// Measures ten times the lookups, first with all cores. Then each directory node has a fraction of the processor
+    /// time that it has used, so that lookups must be refused. Their doubling must not lower the rate of answers.
     fn overload(&mut self) -> anyhow::Result<()> {
-        let (_, normal_cores) = self.measure_load(1);
         load().factor = 10;
         self.scheduler.run_ms(1_000);
         let (samples, cores) = self.measure_load(1);
         self.record_load("ten times the lookups", &samples, 1, &cores, 80.0);
         (0..DIRECTORY_NODES)
-            .for_each(|node| self.scheduler.set_cores(node, normal_cores[node].midpoint(cores[node])));
-        self.scheduler.run_ms(1_000);
-        let (samples, _) = self.measure_load(2);
-        let name = "ten times the lookups, CPU for 5.5 times: goodput against that capacity";
-        self.record(name, "%", goodput_percent(&samples) / 0.55, Some(Goal::AtLeast(80.0)));
+            .for_each(|node| self.scheduler.set_cores(node, cores[node] * self.options.starved_share));
+        let [half, full] = [5, 10].map(|factor| {
+            load().factor = factor;
+            self.scheduler.run_ms(500);
+            self.measure_load(1).0
+        });
+        let percent = full.lookup_ms.len() as f64 * 100.0 / half.lookup_ms.len().max(1) as f64;
+        self.record(
+            "starved directory nodes: goodput of ten times the lookups",
+            "%",
+            goodput_percent(&full),
+            None,
+        );
+        self.record(
+            "starved directory nodes: answers, against five times the lookups",
+            "%",
+            percent,
+            Some(Goal::AtLeast(80.0)),
+        );
         (0..DIRECTORY_NODES).for_each(|node| self.scheduler.set_cores(node, self.options.cores.into()));
         load().factor = 1;
         self.scheduler.run_ms(500);

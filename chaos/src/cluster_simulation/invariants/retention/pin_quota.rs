@@ -40,7 +40,7 @@ impl PinQuota {
     /// Compares the pinned bytes and quotas on a node with those that follow from the log.
     fn compare(&mut self, node: &NodeView, namespaces: &NamespaceHistory) -> Result<(), String> {
         // The node may answer from a relayed copy of the control state, which is ahead of its own log.
-        let applied = node.cluster.nodes_revision();
+        let applied = node.cluster.control_index();
         let boot = (node.machine.index, node.machine.boot_number());
         let Some(expected) = namespaces.state_after(applied) else { return Ok(()) };
         if self.checked.insert(boot, applied) == Some(applied) {
