@@ -22,7 +22,7 @@ pub(crate) struct ResizeArgs {
     #[arg(long, value_name = "N")]
     #[arg(value_parser = value_parser!(u32).range(i64::from(*DIRECTORY_NODES.start())..=i64::from(*DIRECTORY_NODES.end())))]
     pub(crate) nodes: Option<u32>,
-    /// Abandons an unfinished change of the groups.
+    /// Replaces an unfinished change of the groups by this one.
     #[arg(long)]
     pub(crate) force: bool,
     /// Time after which the command stops waiting and fails. The change continues.

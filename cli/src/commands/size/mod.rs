@@ -24,9 +24,11 @@ const FILL_RATIO: f64 = 0.93;
 const INDEX_BLOCK_BYTES: f64 = 117.0;
 /// Memory on a directory node for each block of the cluster, on agent workloads (`hearth-bench directory`).
 const DIRECTORY_BLOCK_BYTES: f64 = 16.0;
+/// That memory with several replicas. Each block has its own replica nodes then, and shares no run with its neighbours.
+const REPLICATED_BLOCK_BYTES: f64 = 45.0;
 /// Memory on every node for the control state of each node of the cluster.
 const CONTROL_NODE_BYTES: f64 = 1_024.0;
-/// Number of nodes whose connections one directory node accepts. Each storage node opens about two.
+/// Number of nodes whose connections one directory node accepts. Each opens one, and half remain for routers and clients.
 const CONNECTED_NODES_MAX: u32 = CONNECTIONS_MAX as u32 / 2;
 /// Memory in the router for each block that an engine holds, and the default of `--router-memory`.
 const ROUTER_BLOCK_BYTES: f64 = 55.0;
@@ -141,7 +143,8 @@ impl Sizing {
         let arena = whole_gib(sessions * in_memory * session_blocks * record_bytes / nodes / FILL_RATIO);
         let router = ((sessions * context_blocks * ROUTER_BLOCK_BYTES) as u64).max(ROUTER_BYTES_MIN);
         let router = router.next_multiple_of(1 << 20);
-        let directory = stored_blocks * DIRECTORY_BLOCK_BYTES;
+        let directory =
+            stored_blocks * if replicas > 1.0 { REPLICATED_BLOCK_BYTES } else { DIRECTORY_BLOCK_BYTES };
         let metadata = node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES;
         let block_kib = (block_bytes as u64).div_ceil(1 << 10);
         let needed = MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
@@ -248,7 +251,7 @@ mod tests {
         )
         .unwrap();
         assert_eq!((sizing.block_bytes, sizing.session_bytes), (1 << 20, 1 << 30));
-        assert_eq!((sizing.stored_bytes, sizing.directory_bytes), (360 << 30, 360 * 1_024 * 16));
+        assert_eq!((sizing.stored_bytes, sizing.directory_bytes), (360 << 30, 360 * 1_024 * 45));
         // 180 GiB on disk and 7.5 GiB in memory, with a sector for each footer and 7% of unused space.
         assert_eq!(
             sizing.hearthd_flags,
