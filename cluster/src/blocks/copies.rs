@@ -203,7 +203,10 @@ impl LocalNode {
         };
         let totals =
             spawn_blocking(move || scan.totals(&set)).await.map_err(|error| failed(error.to_string()))?;
-        totals.ok_or_else(|| failed("a snapshot has replaced the directory during the scan".into()))
+        // A node that was demoted meanwhile may have scanned an empty copy.
+        totals
+            .filter(|_| self.local_directory().is_some())
+            .ok_or_else(|| failed("this node's copy was replaced during the scan".into()))
     }
 
     fn serving(&self) -> FxHashMap<NodeId, Incarnation> {

@@ -106,12 +106,19 @@ pub struct LookupResult {
     /// Upper bound on the age of the result: it reflects everything that was committed that long ago, in the groups
     /// that were searched. `None` if one of these groups has had no contact with a leader since this node started.
     pub staleness: Option<Duration>,
+    /// Whether a node that is down has the first block without replicas.
+    pub is_miss_offline: bool,
 }
 
 impl LookupResult {
     /// The result without a directory: no replicas, and an unknown age.
     fn unknown(blocks: usize) -> Self {
-        Self { replicas: ChainReplicas::none(blocks), applied: Vec::new(), staleness: None }
+        Self {
+            replicas: ChainReplicas::none(blocks),
+            applied: Vec::new(),
+            staleness: None,
+            is_miss_offline: false,
+        }
     }
 }
 
@@ -206,7 +213,6 @@ impl LocalNode {
         fingerprints: &[Fingerprint],
         announced_except: Option<NodeId>,
     ) -> LookupResult {
-        let announced = announced_except.map(|_| self.announcements.find(fingerprints)).unwrap_or_default();
         let mut result = LookupResult { staleness: Some(Duration::ZERO), ..LookupResult::unknown(0) };
         let control = self.control_state();
         let State::Control(control) = &control.state else {
@@ -216,6 +222,11 @@ impl LocalNode {
             [group] => lookup_in_group(&mut result, control, group, fingerprints),
             _ => lookup_in_groups(&mut result, control, set, fingerprints),
         };
+        // Searching the announcements for listed blocks too would take longer than the lookup itself.
+        let unlisted = fingerprints.iter().zip(result.replicas.iter()).map(|(name, listed)| {
+            listed.iter().all(|replica| Some(replica.node) == announced_except).then_some(name)
+        });
+        let announced = announced_except.map(|_| self.announcements.find(unlisted)).unwrap_or_default();
         if announced.iter().any(Option::is_some) {
             let mut merged = ChainReplicas::with_capacity(fingerprints.len());
             for (listed, announced) in result.replicas.iter().zip(announced) {
@@ -223,7 +234,6 @@ impl LocalNode {
                 let announced = announced.filter(|replica| {
                     Some(replica.node) != announced_except
                         && control.serving_incarnation(replica.node) == Some(replica.incarnation)
-                        && listed.iter().all(|known| known.node != replica.node)
                 });
                 let announced = announced.map(|found| ReplicaLocation {
                     node: found.node,
@@ -233,6 +243,13 @@ impl LocalNode {
                 merged.push(announced.into_iter().chain(listed.iter().copied()));
             }
             result.replicas = merged;
+        }
+        if control.has_down_node()
+            && let Some(first) = result.replicas.iter().position(<[_]>::is_empty)
+            && let State::Directory(directory) = &set.group_of(&fingerprints[first]).replicated().state
+        {
+            result.is_miss_offline =
+                !find_offline_replicas(control, directory, &fingerprints[first]).is_empty();
         }
         result
     }
@@ -311,6 +328,27 @@ fn find_replicas(control: &Control, directory: &Directory, fingerprints: &[Finge
     chain
 }
 
+/// The replicas of nodes that are down, with the last incarnation of each.
+pub(super) fn find_offline_replicas(
+    control: &Control,
+    directory: &Directory,
+    fingerprint: &Fingerprint,
+) -> Vec<v1::Replica> {
+    let mut offline = Vec::new();
+    directory.visit_replicas(std::slice::from_ref(fingerprint), |_, Replica { node, incarnation, tiers }| {
+        let Some(record) = control.node(node) else { return };
+        if record.state() == NodeState::Down && record.incarnation == incarnation.0 && tiers != 0 {
+            let tier = Tier::ALL[tiers.trailing_zeros() as usize];
+            offline.push(v1::Replica {
+                node_id: node.0,
+                incarnation: incarnation.0,
+                tier: i32::from(tier as u8),
+            });
+        }
+    });
+    offline
+}
+
 /// A node whose replicas in the directory will never be valid again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DeadNode {
@@ -354,7 +392,6 @@ mod tests {
     use hearth_proto::v1::command::Body;
     use hearth_proto::{BlockDelta, GroupId, v1};
 
-    use super::super::offline::find_offline_replicas;
     use super::*;
     use crate::state::command;
     use crate::state::deltas::pack_runs;

@@ -4,14 +4,13 @@ use std::time::Instant;
 
 use hearth_proto::v1::query_directory_request::Query;
 use hearth_proto::{BlockKey, Fingerprint, NamespaceId, NodeId, Tier, v1};
-use v1::NodeState;
 
-use super::lookup::{ReplicaLocation, fingerprints_of};
+use super::lookup::{ReplicaLocation, find_offline_replicas, fingerprints_of};
 use super::remote::location_of;
 use crate::error::ReadError;
 use crate::node::{GroupSet, LocalNode};
 use crate::state::command::pack_keys;
-use crate::state::{Control, Directory, Replica, State};
+use crate::state::{Control, State};
 
 /// A replica on a node that is down, as the node last reported it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,10 +36,6 @@ impl LocalNode {
         {
             return Vec::new();
         }
-        // Most lookups end with a miss and lead to this query, so it shares their limit.
-        let Ok(_permit) = tokio::time::timeout_at(deadline.into(), self.relay.lookups.acquire()).await else {
-            return Vec::new();
-        };
         let details = self.block_details(namespace, &[key], deadline).await.unwrap_or_default();
         let replicas = details.iter().flat_map(|block| &block.offline).filter_map(location_of);
         let offline = |ReplicaLocation { node, tier, .. }| {
@@ -76,25 +71,4 @@ impl LocalNode {
         };
         fingerprints.iter().map(details).collect()
     }
-}
-
-/// The replicas of nodes that are down, with the last incarnation of each.
-pub(super) fn find_offline_replicas(
-    control: &Control,
-    directory: &Directory,
-    fingerprint: &Fingerprint,
-) -> Vec<v1::Replica> {
-    let mut offline = Vec::new();
-    directory.visit_replicas(std::slice::from_ref(fingerprint), |_, Replica { node, incarnation, tiers }| {
-        let Some(record) = control.node(node) else { return };
-        if record.state() == NodeState::Down && record.incarnation == incarnation.0 && tiers != 0 {
-            let tier = Tier::ALL[tiers.trailing_zeros() as usize];
-            offline.push(v1::Replica {
-                node_id: node.0,
-                incarnation: incarnation.0,
-                tier: i32::from(tier as u8),
-            });
-        }
-    });
-    offline
 }

@@ -37,7 +37,12 @@ impl LocalNode {
             _permit = Some(acquired.map_err(|_| refusal("too many lookups are in flight"))?);
         }
         let replicas = ChainReplicas::with_capacity(query.fingerprints.len());
-        let mut result = LookupResult { replicas, applied: Vec::new(), staleness: Some(Duration::ZERO) };
+        let mut result = LookupResult {
+            replicas,
+            applied: Vec::new(),
+            staleness: Some(Duration::ZERO),
+            is_miss_offline: false,
+        };
         for part in query.fingerprints.chunks(CHAIN_BLOCKS_MAX) {
             let message = v1::ReplicaQuery {
                 fingerprints: part
@@ -53,6 +58,7 @@ impl LocalNode {
             if answer.runs.iter().map(|run| u64::from(run.blocks)).sum::<u64>() != part.len() as u64 {
                 return Err(refusal("the answer has another number of blocks"));
             }
+            result.is_miss_offline |= answer.is_miss_offline && !result.replicas.iter().any(<[_]>::is_empty);
             for run in &answer.runs {
                 (0..run.blocks)
                     .for_each(|_| result.replicas.push(run.replicas.iter().filter_map(location_of)));
@@ -95,6 +101,7 @@ impl LocalNode {
                     announced_except: query.with_announced.then_some(NodeId(request.node_id)),
                 };
                 let found = self.find_replicas(query, deadline).await.map_err(unavailable)?;
+                answer.is_miss_offline = found.is_miss_offline;
                 answer.runs = runs_of(&found.replicas);
                 answer.applied = found.applied.into_iter().map(group_index).collect();
                 answer.staleness_ms = found.staleness.map_or(u64::MAX, |age| age.as_millis() as u64);

@@ -270,7 +270,8 @@ impl Cluster {
     }
 
     /// Announces a new block in this node's arena to the directory nodes. Returns when they have confirmed it, or after
-    /// the timeout. Lookups on every node then find the block, before its report is committed.
+    /// the timeout. Lookups on every node then find the block, before its report is committed. A node that stores many
+    /// blocks in a large cluster announces them at intervals of up to 80 ms, and the call then returns at once.
     pub async fn announce(&self, block: BlockId, timeout: Duration) {
         self.0.announce(block, timeout).await;
     }

@@ -100,6 +100,7 @@ impl LocalNode {
                     control.serving_incarnation(id).map(|incarnation| (id, incarnation))
                 })
                 .filter(|(node, incarnation)| {
+                    self.failure_detector.observe(*node, *incarnation, now);
                     self.failure_detector.time_since_heartbeat(*node, *incarnation, now) > limit
                 })
                 .collect()

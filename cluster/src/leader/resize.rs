@@ -17,9 +17,10 @@ use hearth_proto::{BlockKey, GroupId, NodeId, v1};
 use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::node::{GroupSet, GroupSets, LocalNode};
 use crate::raft::Group;
-use crate::state::{Control, State, command, is_serving};
+use crate::state::{State, command, is_serving};
 
-/// How long the leader waits for nodes that do not report. Their blocks are missing from the directory until they do.
+/// How long the leader waits if no further node reports. The blocks of the remaining nodes are missing from the
+/// directory until they do.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1_800);
 /// Claims or retentions in one command.
 const IMPORT_ENTRIES_MAX: usize = 4_096;
@@ -34,15 +35,16 @@ impl LocalNode {
             else {
                 continue;
             };
-            let first = next.range.first;
-            let (_, since) = *waiting
-                .insert(waiting.filter(|(known, _)| *known == first).unwrap_or((first, Instant::now())));
             if self.control.leading_term().is_none() || !self.has_all_members(&next) {
                 continue;
             }
+            let progress = (next.range.first, self.count_unreported(next.range.first));
+            let (_, since) = *waiting.insert(
+                waiting.filter(|(known, _)| *known == progress).unwrap_or((progress, Instant::now())),
+            );
             // Once a group is sealed, clients wait for the switch.
             if current.groups.iter().any(|group| is_sealed(group))
-                || self.have_all_reported(first)
+                || progress.1 == Some(0)
                 || since.elapsed() > REPORT_TIMEOUT
             {
                 match self.switch_groups(&current, &next).await {
@@ -62,12 +64,12 @@ impl LocalNode {
             .all(|group| group.has_leader() && wanted.iter().all(|node| group.replicated().has_member(*node)))
     }
 
-    fn have_all_reported(&self, first: GroupId) -> bool {
-        let check = |control: &Control| {
-            let mut serving = control.nodes().filter(|node| is_serving(node));
-            serving.all(|node| self.failure_detector.has_reported_to(NodeId(node.node_id), first))
-        };
-        self.read_local_control(check).unwrap_or(false)
+    /// Counts the nodes that have not reported all their blocks to the groups from `first` on.
+    fn count_unreported(&self, first: GroupId) -> Option<usize> {
+        self.read_local_control(|control| {
+            let serving = control.nodes().filter(|node| is_serving(node));
+            serving.filter(|node| !self.failure_detector.has_reported_to(NodeId(node.node_id), first)).count()
+        })
     }
 
     async fn switch_groups(

@@ -49,6 +49,14 @@ impl FailureDetector {
         }
     }
 
+    /// Starts the timeout of an incarnation that has just registered, whose first heartbeat may still be in flight.
+    pub(crate) fn observe(&self, node: NodeId, incarnation: Incarnation, now: Instant) {
+        let mut table = self.lock();
+        if table.nodes.get(&node).is_none_or(|last| last.incarnation < incarnation) {
+            table.nodes.insert(node, LastHeartbeat { incarnation, at: now });
+        }
+    }
+
     /// Extends a timeout by the factor by which heartbeats are late. If all are late, the leader or the network is
     /// overloaded, and nodes that are declared down would add their registrations and inventories to the load.
     ///
@@ -186,5 +194,13 @@ mod tests {
             }
             assert!((failure_detector.adapt(ms(1_000)).as_secs_f64() - factor).abs() < 0.01, "{intervals}");
         }
+    }
+
+    #[test]
+    fn a_new_incarnation_has_the_whole_timeout() {
+        let (failure_detector, start) = (FailureDetector::default(), Instant::now());
+        failure_detector.tick(Some(1), start);
+        [9_000, 9_500].into_iter().for_each(|at| failure_detector.observe(NODE, FIRST, start + ms(at)));
+        assert_eq!(failure_detector.time_since_heartbeat(NODE, FIRST, start + ms(9_600)), ms(600));
     }
 }

@@ -29,6 +29,7 @@ pub(crate) use directory::{
 };
 #[cfg(feature = "sim")]
 pub(crate) use expiry::ExpiringState;
+pub(crate) use expiry::retentions::RETENTIONS_MAX;
 pub(crate) use record::{RecordError, RecordKey};
 pub(crate) use shares::NamespaceCounts;
 

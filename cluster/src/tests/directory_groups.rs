@@ -2,13 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Priority, Retention, Tier, v1};
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
     start_split_cluster, steady,
 };
 use crate::config::RESYNCS_MAX;
+use crate::state::RETENTIONS_MAX;
 use crate::{ClaimState, Cluster};
 
 const BLOCKS: u8 = 120;
@@ -229,4 +231,23 @@ fn a_leader_admits_few_inventories_at_a_time() {
         assert!(admitted.is_some());
         assert_eq!(group.resync_permits.available_permits(), 0, "no lease has expired meanwhile");
     });
+}
+
+#[test]
+fn groups_are_not_merged_if_retentions_would_be_lost() {
+    let member = start_alone(steady(), groups());
+    let numbered = |number: usize| BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
+    let keys: Vec<BlockKey> = (0..=RETENTIONS_MAX).map(numbered).collect();
+    let refused = member.block_on(async |cluster| {
+        let (retention, deadline) =
+            (Retention { priority: Priority::DEFAULT, duration_ms: Some(600_000) }, Instant::now() + LIMIT);
+        for chain in keys.chunks(CHAIN_BLOCKS_MAX) {
+            cluster.set_retention(NamespaceId::DEFAULT, chain, retention, deadline).await.unwrap();
+        }
+        cluster
+            .resize_directory(v1::ResizeDirectoryRequest { groups: 1, ..Default::default() }, deadline)
+            .await
+    });
+    assert!(refused.unwrap_err().to_string().contains("the retentions need 2 groups"));
+    resize(&member, 2, 0);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
@@ -19,8 +19,6 @@ use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
 const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
-/// Longest time that a storage node waits to learn why a block is missing.
-const MISS_REASON_TIMEOUT: Duration = Duration::from_millis(10);
 
 /// Answers from the directory and from the store of this node.
 #[derive(Clone)]
@@ -73,7 +71,7 @@ impl Directory for DirectoryService {
             overflow.iter_mut().for_each(|part| part.bytes = part.bytes.div_ceil(record_bytes) * block_bytes);
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
-            let outcome = self.outcome(namespace, &keys, &blocks, deadline).await;
+            let outcome = self.outcome(namespace, &keys, &blocks, answer.is_miss_offline);
             self.pool.record_hits(outcome.hit_count, outcome.miss_count);
             self.pool.record_lookup(namespace, &keys, &blocks);
             outcome.record(&self.cluster, started_at);
@@ -126,23 +124,16 @@ impl DirectoryService {
     }
 
     /// Summarises a lookup for the metrics.
-    async fn outcome(
+    fn outcome(
         &self,
         namespace: NamespaceId,
         keys: &[BlockKey],
         blocks: &[v1::BlockReplicas],
-        deadline: Instant,
+        is_offline: bool,
     ) -> LookupOutcome {
         let is_missing = |block: &v1::BlockReplicas| block.replicas.is_empty();
         let miss_count = blocks.iter().filter(|block| is_missing(block)).count();
         let first = blocks.iter().position(is_missing);
-        // The reason is only for the metrics, and must not delay the answer for long.
-        let now = Instant::now();
-        let deadline = now + (deadline.saturating_duration_since(now) / 8).min(MISS_REASON_TIMEOUT);
-        let is_offline = match first {
-            Some(first) => !self.cluster.offline_replicas(namespace, keys[first], deadline).await.is_empty(),
-            None => false,
-        };
         let miss_reason = first.map(|first| {
             if is_offline {
                 return MissReason::NodeDown;

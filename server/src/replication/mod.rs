@@ -85,8 +85,8 @@ const SEARCH_DELAY_MAX: Duration = Duration::from_millis(REPAIR_RESCAN_MS_MAX);
 /// Interval of periodic searches.
 const SEARCH_INTERVAL: Duration = Duration::from_millis(REPAIR_SEARCH_INTERVAL_MS);
 const PLAN_AGE_MAX: Duration = Duration::from_millis(FREE_SPACE_AGE_MS_MAX);
-/// Plans that all nodes together create per second. A plan lists every node, so large clusters keep theirs for longer.
-const PLANS_PER_SECOND: u32 = 10;
+/// Plans that idle nodes together create per second. A plan lists every node, so large clusters keep theirs for longer.
+const IDLE_PLANS_PER_SECOND: u32 = 10;
 /// Burst allowance of the rate limit: after an idle period, the bytes for this much time may be sent at once.
 const RATE_BURST: Duration = Duration::from_millis(125);
 
@@ -236,8 +236,10 @@ impl Replicator {
             (self.search_delay, self.last_found_blocks, self.required_searches) =
                 (SEARCH_DELAY_MIN, u64::MAX, REPAIR_SEARCHES_MIN);
         }
-        let plan_age_max = PLAN_AGE_MAX.max(cluster.paced_interval(PLANS_PER_SECOND));
-        let is_old = now.saturating_duration_since(self.plan_created_at) >= plan_age_max;
+        let (age, has_work) =
+            (now.saturating_duration_since(self.plan_created_at), self.queue.unfinished_len() > 0);
+        let is_old =
+            age >= PLAN_AGE_MAX && (has_work || age >= cluster.paced_interval(IDLE_PLANS_PER_SECOND));
         if is_old || changed || has_policy_changed || drain_began {
             self.plan = Arc::new(ReplicationPlan { assignment: cluster.assignment(), policy });
             self.plan_created_at = now;

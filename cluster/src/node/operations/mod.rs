@@ -13,7 +13,7 @@ use v1::RefusalReason;
 
 use super::LocalNode;
 use crate::error::OperateError;
-use crate::state::{Control, command};
+use crate::state::{Control, RETENTIONS_MAX, State, command};
 
 impl LocalNode {
     pub(crate) async fn drain_node(
@@ -78,6 +78,15 @@ impl LocalNode {
                               of its limit; raise --directory-memory on the directory nodes";
                 refused(RefusalReason::Quota, detail.into())
             }
+            Some(Body::ResizeDirectory(resize))
+                if (1..self.groups_for_retentions()).contains(&resize.groups) =>
+            {
+                let needed = self.groups_for_retentions();
+                let detail = format!(
+                    "the retentions need {needed} groups; choose that many, or wait until some expire"
+                );
+                refused(RefusalReason::Quota, detail)
+            }
             Some(Body::ResizeDirectory(resize)) => {
                 let founders = self.control.members().0.into_iter().map(|voter| voter.0).collect();
                 let body = Body::ResizeDirectory(v1::ResizeDirectory { founders, ..resize.clone() });
@@ -85,6 +94,15 @@ impl LocalNode {
             }
             _ => Ok(Cow::Borrowed(command)),
         }
+    }
+
+    /// The number of groups that can keep all current retentions.
+    fn groups_for_retentions(&self) -> u32 {
+        let counts = self.serving_groups().map(|group| match &group.replicated().state {
+            State::Directory(directory) => directory.expiring().retentions().blocks().count(),
+            State::Control(_) => 0,
+        });
+        counts.sum::<usize>().div_ceil(RETENTIONS_MAX) as u32
     }
 
     fn has_memory_for_new_groups(&self) -> bool {

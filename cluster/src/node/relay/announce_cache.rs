@@ -1,14 +1,13 @@
 //! Cache of blocks that other nodes announced, for the time until the directory contains them. It has no I/O
 //! and no clock: callers pass the time.
 
-use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{Fingerprint, Incarnation, NodeId};
 use rustc_hash::FxHashMap;
 
-/// Largest number of announced blocks in the cache.
-const ANNOUNCED_BLOCKS_MAX: usize = 262_144;
+/// Largest number of blocks in one generation, at which a table of 2^18 entries is full.
+const GENERATION_BLOCKS_MAX: usize = 7 << 15;
 /// Lifetime of an announcement. The directory normally contains the block much earlier.
 const ANNOUNCEMENT_TTL_MS: u64 = 5_000;
 const REPLICA_LIFETIME: Duration = Duration::from_millis(ANNOUNCEMENT_TTL_MS);
@@ -20,23 +19,14 @@ pub(crate) struct AnnouncedReplica {
     pub(crate) incarnation: Incarnation,
 }
 
-/// The latest announcement of each block. Size and lifetime are limited by `ANNOUNCED_BLOCKS_MAX` and
-/// `ANNOUNCEMENT_TTL_MS`.
+/// The latest announcement of each block, with the time at which it expires. Announcements are removed a generation at a
+/// time. Removing them one by one would make the table rehash, and lookups would wait milliseconds for that.
 #[derive(Debug, Default)]
 pub(crate) struct AnnounceCache {
-    /// The latest announcement of each block.
-    replicas: FxHashMap<Fingerprint, CachedAnnouncement>,
-    /// Announcements in the order in which they expire. A block that was announced again appears twice.
-    order: VecDeque<(Fingerprint, CachedAnnouncement)>,
-    last_sequence: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct CachedAnnouncement {
-    replica: AnnouncedReplica,
-    expires_at: Instant,
-    /// Distinguishes announcements of the same block.
-    sequence: u64,
+    /// The current generation, then the previous one.
+    generations: [FxHashMap<Fingerprint, (AnnouncedReplica, Instant)>; 2],
+    /// When the current generation becomes the previous one, unless it is full earlier.
+    rotate_at: Option<Instant>,
 }
 
 impl AnnounceCache {
@@ -48,34 +38,18 @@ impl AnnounceCache {
     ) {
         let expires_at = now + REPLICA_LIFETIME;
         for id in blocks {
-            self.last_sequence += 1;
-            let entry = CachedAnnouncement { replica, expires_at, sequence: self.last_sequence };
-            self.replicas.insert(id, entry);
-            self.order.push_back((id, entry));
-            if self.order.len() > ANNOUNCED_BLOCKS_MAX {
-                self.drop_oldest();
+            if self.generations[0].len() >= GENERATION_BLOCKS_MAX || self.rotate_at <= Some(now) {
+                self.generations.swap(0, 1);
+                self.generations[0].clear();
+                self.rotate_at = Some(expires_at);
             }
-        }
-        while self.order.front().is_some_and(|(_, entry)| entry.expires_at <= now) {
-            self.drop_oldest();
+            self.generations[0].insert(id, (replica, expires_at));
         }
     }
 
     pub(crate) fn find(&self, now: Instant, id: &Fingerprint) -> Option<AnnouncedReplica> {
-        self.replicas.get(id).filter(|entry| now < entry.expires_at).map(|entry| entry.replica)
-    }
-
-    /// Whether all announcements have expired.
-    pub(crate) fn is_empty(&self, now: Instant) -> bool {
-        self.order.back().is_none_or(|(_, entry)| entry.expires_at <= now)
-    }
-
-    fn drop_oldest(&mut self) {
-        let Some((id, entry)) = self.order.pop_front() else { return };
-        // A later announcement of the same block remains valid.
-        if self.replicas.get(&id).is_some_and(|latest| latest.sequence == entry.sequence) {
-            self.replicas.remove(&id);
-        }
+        let (replica, expires_at) = self.generations.iter().find_map(|generation| generation.get(id))?;
+        (now < *expires_at).then_some(*replica)
     }
 }
 
@@ -108,17 +82,22 @@ mod tests {
             Some(replica(2)),
             "the newer announcement is still valid"
         );
-        assert_eq!(cache.replicas.len(), 2, "expired announcements are removed");
+        cache.insert(start + REPLICA_LIFETIME * 2, replica(3), [block(4)].into_iter());
+        assert_eq!(
+            cache.generations.each_ref().map(FxHashMap::len),
+            [1, 1],
+            "expired announcements are removed"
+        );
     }
 
     #[test]
     fn cache_size_is_bounded() {
         let now = Instant::now();
         let mut cache = AnnounceCache::default();
-        let count = ANNOUNCED_BLOCKS_MAX as u32 + 1_000;
+        let count = GENERATION_BLOCKS_MAX as u32 + 1_000;
         cache.insert(now, replica(1), (0..count).map(block));
         cache.insert(now, replica(1), (0..count).map(block));
-        assert!(cache.replicas.len() <= ANNOUNCED_BLOCKS_MAX && cache.order.len() <= ANNOUNCED_BLOCKS_MAX);
+        assert!(cache.generations.iter().all(|generation| generation.len() <= GENERATION_BLOCKS_MAX));
         assert_eq!(cache.find(now, &block(count - 1)), Some(replica(1)), "the latest announcements are kept");
     }
 }

@@ -31,6 +31,8 @@ const ANNOUNCE_QUEUE_MAX: usize = 65_536;
 const PEER_PAUSE: Duration = Duration::from_secs(1);
 /// Announcements that all nodes together may send to a directory node per second.
 const ANNOUNCEMENTS_PER_SECOND: u32 = 20_000;
+/// Announcements that a node may send without pauses after a quiet time.
+const ANNOUNCE_BURST: u32 = 16;
 /// Longest pause between two announcements of a node. It bounds the time until a block is visible in any cluster.
 const ANNOUNCE_PAUSE_MAX: Duration = Duration::from_millis(80);
 /// Size of a block in an announcement: 4 bytes of namespace and 32 of key.
@@ -49,23 +51,42 @@ pub(crate) struct Announcements {
     sender: mpsc::Sender<Announcement>,
     queue: tokio::sync::Mutex<mpsc::Receiver<Announcement>>,
     cache: Mutex<AnnounceCache>,
+    /// The earliest time of the next announcement.
+    next_at: Mutex<Option<Instant>>,
 }
 
 impl Default for Announcements {
     fn default() -> Self {
         let (sender, queue) = mpsc::channel(ANNOUNCE_QUEUE_MAX);
-        Self { sender, queue: tokio::sync::Mutex::new(queue), cache: Mutex::default() }
+        Self {
+            sender,
+            queue: tokio::sync::Mutex::new(queue),
+            cache: Mutex::default(),
+            next_at: Mutex::default(),
+        }
     }
 }
 
 impl Announcements {
-    /// Returns the latest announcement of each block. The result is empty if no block was announced recently.
-    pub(crate) fn find(&self, fingerprints: &[Fingerprint]) -> Vec<Option<AnnouncedReplica>> {
+    /// Returns the latest announcement of each block that is not `None`.
+    pub(crate) fn find<'a>(
+        &self,
+        blocks: impl Iterator<Item = Option<&'a Fingerprint>>,
+    ) -> Vec<Option<AnnouncedReplica>> {
         let (now, cache) = (Instant::now(), self.lock());
-        if cache.is_empty(now) {
-            return Vec::new();
-        }
-        fingerprints.iter().map(|fingerprint| cache.find(now, fingerprint)).collect()
+        blocks.map(|fingerprint| cache.find(now, fingerprint?)).collect()
+    }
+
+    /// Counts an announcement in a token bucket, and returns the earliest time of the next one.
+    fn schedule_next(&self, interval: Duration) -> Instant {
+        let (now, mut next_at) =
+            (Instant::now(), self.next_at.lock().unwrap_or_else(PoisonError::into_inner));
+        let earliest = now.checked_sub(interval * ANNOUNCE_BURST).max(*next_at).unwrap_or(now);
+        *next_at.insert(earliest + interval)
+    }
+
+    fn is_paused_for(&self, duration: Duration) -> bool {
+        *self.next_at.lock().unwrap_or_else(PoisonError::into_inner) > Some(Instant::now() + duration)
     }
 
     fn insert(&self, replica: AnnouncedReplica, blocks: impl Iterator<Item = BlockId>) {
@@ -85,7 +106,9 @@ impl LocalNode {
             return;
         }
         let (ack, acked) = oneshot::channel();
-        if self.announcements.sender.try_send(Announcement { block, timeout, ack }).is_ok() {
+        // A put does not wait for the end of a long pause, which would limit the rate of puts (INV-HARMLESS).
+        let waits = !self.announcements.is_paused_for(timeout / 4);
+        if self.announcements.sender.try_send(Announcement { block, timeout, ack }).is_ok() && waits {
             // After a timeout, the directory nodes receive the block from the log.
             let _ = tokio::time::timeout(timeout, acked).await;
         }
@@ -96,13 +119,15 @@ impl LocalNode {
         let (mut queue, mut batch) = (self.announcements.queue.lock().await, Vec::new());
         let mut paused_until = FxHashMap::default();
         while queue.recv_many(&mut batch, ANNOUNCE_BLOCKS_MAX).await > 0 {
+            let next_at = self
+                .announcements
+                .schedule_next(self.paced_interval(ANNOUNCEMENTS_PER_SECOND).min(ANNOUNCE_PAUSE_MAX));
             self.send_announcement(&batch, &mut paused_until).await;
             // The receiver is gone if the caller's timeout has passed.
             batch.drain(..).for_each(|announcement| announcement.ack.send(()).unwrap_or_default());
             // A timer would extend a shorter pause to a millisecond.
-            let pause = self.paced_interval(ANNOUNCEMENTS_PER_SECOND).min(ANNOUNCE_PAUSE_MAX);
-            if pause.as_millis() > 0 {
-                tokio::time::sleep(pause).await;
+            if next_at.saturating_duration_since(Instant::now()).as_millis() > 0 {
+                tokio::time::sleep_until(next_at.into()).await;
             }
         }
     }
@@ -174,5 +199,21 @@ fn block_of(bytes: &[u8; BLOCK_BYTES]) -> BlockId {
     BlockId {
         namespace: NamespaceId(u32::from_le_bytes(namespace.try_into().expect("4 of 36 bytes"))),
         key: BlockKey(key.try_into().expect("32 of 36 bytes")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn announcements_pause_only_after_a_burst() {
+        let (announcements, interval) = (Announcements::default(), Duration::from_secs(60));
+        for _ in 0..ANNOUNCE_BURST {
+            announcements.schedule_next(interval);
+            assert!(!announcements.is_paused_for(Duration::ZERO));
+        }
+        announcements.schedule_next(interval);
+        assert!(announcements.is_paused_for(Duration::ZERO) && !announcements.is_paused_for(interval));
     }
 }

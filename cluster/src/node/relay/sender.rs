@@ -4,9 +4,9 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
 use futures::future::{OptionFuture, join_all};
 use futures::stream::BoxStream;
+use futures::{FutureExt, StreamExt};
 use hearth_proto::{BlockId, Fingerprint, NodeId, v1};
 use rustc_hash::FxHashMap;
 use tokio::sync::watch;
@@ -107,7 +107,7 @@ impl LocalNode {
                 let State::Directory(directory) = &group.replicated().state else { continue };
                 let fingerprints: Vec<Fingerprint> = batch.iter().map(Fingerprint::of).collect();
                 directory.visit_replicas(&fingerprints, |at, replica| {
-                    found.extend((replica.node == node).then_some(batch[at]))
+                    found.extend((replica.node == node).then_some(batch[at]));
                 });
             }
         }
@@ -165,6 +165,9 @@ impl UpdateStream {
         let is_behind = self.index < self.node.control_state().applied_index();
         if !is_behind && self.state.is_empty() && self.retained_blocks.is_empty() {
             self.wait_for_change().await;
+        } else if self.retained_blocks.is_empty() {
+            // Collects the retentions that are ready, which a busy control log would otherwise starve.
+            self.wait_for_change().now_or_never();
         }
         self.check_roles()?;
         let (node, mut update) = (&self.node, v1::ControlUpdate::default());

@@ -63,7 +63,7 @@ impl Control {
             }
             if is_in_progress && !resize.force {
                 let detail = "another change of the directory groups is in progress; wait until `hearth directory show` \
-                              reports its end, or abandon it with --force";
+                              reports its end, or replace it with --force";
                 return refused(RefusalReason::InUse, detail);
             }
             self.begin_groups(resize.groups, resize.founders.clone());

@@ -18,7 +18,7 @@ use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
 /// Largest number of retentions in one directory group. Beyond it the oldest ones are dropped.
-pub(in crate::state) const RETENTIONS_MAX: usize = 131_072;
+pub(crate) const RETENTIONS_MAX: usize = 131_072;
 /// Largest number of expired retentions that one command removes. The next command continues.
 pub(in crate::state) const RETENTION_SWEEP_MAX: usize = 4_096;
 /// Longest duration of a retention that expires.
