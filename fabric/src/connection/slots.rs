@@ -7,7 +7,7 @@
 //! A connection is *anonymous* until it has authenticated and sent a request. Anonymous ones are evicted first.
 
 use std::cmp::Reverse;
-use std::collections::{HashMap, VecDeque};
+use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -73,8 +73,8 @@ struct PeerConnections {
     open: usize,
     anonymous: usize,
     usage: Arc<PeerUsage>,
-    /// Connections with the time at which they were queued. Activity moves one only when it comes to the front.
-    queue: VecDeque<(u64, Arc<SlotState>)>,
+    /// Connections with the time at which they were opened, the oldest first.
+    queue: Vec<(u64, Arc<SlotState>)>,
 }
 
 /// Resources that the connections of one peer share.
@@ -147,7 +147,7 @@ impl ConnectionSlots {
         if peers.count >= self.connections_max {
             let evicted = match peers.anonymous > self.connections_max / ANONYMOUS_DIVISOR {
                 true => peers.oldest_anonymous(),
-                false => peers.least_active(now_us),
+                false => peers.least_active(),
             };
             self.evict(&mut peers, &*evicted?);
         }
@@ -324,7 +324,7 @@ impl PeerTable {
         });
         connections.open += 1;
         connections.anonymous += 1;
-        connections.queue.push_back((now_us, Arc::clone(&state)));
+        connections.queue.push((now_us, Arc::clone(&state)));
         self.count += 1;
         self.anonymous += 1;
         state
@@ -338,10 +338,10 @@ impl PeerTable {
     }
 
     /// Returns the least active connection of the peer that has most. `None` if all are permanent.
-    fn least_active(&mut self, now_us: u64) -> Option<Arc<SlotState>> {
-        let peers = self.by_owner.values_mut();
+    fn least_active(&self) -> Option<Arc<SlotState>> {
+        let peers = self.by_owner.values();
         let peers = peers.filter(|peer| peer.queue.iter().any(|(_, state)| state.is_evictable()));
-        peers.max_by_key(|peer| (peer.open, Reverse(peer.queued_at_us())))?.least_active(now_us)
+        peers.max_by_key(|peer| (peer.open, Reverse(peer.queued_at_us())))?.least_active()
     }
 
     /// Stops counting a connection as anonymous.
@@ -372,30 +372,20 @@ impl PeerTable {
 }
 
 impl PeerConnections {
-    /// Returns the time at which the first connection in the queue was queued. Among peers with equally many
-    /// connections, the peer that arrived last keeps its connections.
+    /// Returns the time at which the oldest open connection was opened. Among peers with equally many connections, the
+    /// peer that arrived last keeps its connections.
     fn queued_at_us(&self) -> Option<u64> {
-        self.queue.front().map(|(queued_at_us, _)| *queued_at_us)
+        self.queue
+            .iter()
+            .find(|(_, state)| state.is_open.load(Ordering::Relaxed))
+            .map(|(queued_at_us, _)| *queued_at_us)
     }
 
-    /// Removes the connection that was inactive for longest from the queue. `None` if all are permanent.
-    ///
-    /// *Source*: the CLOCK algorithm, which approximates LRU.
-    fn least_active(&mut self, now_us: u64) -> Option<Arc<SlotState>> {
-        // After two rounds, every connection was active since it was queued last, or is permanent.
-        for _ in 0..2 * self.queue.len() {
-            let (queued_at_us, state) = self.queue.pop_front()?;
-            if !state.is_open.load(Ordering::Relaxed) {
-                continue;
-            }
-            let was_active = state.active_at_us.load(Ordering::Relaxed) > queued_at_us;
-            if !was_active && state.is_evictable() {
-                return Some(state);
-            }
-            self.queue.push_back((now_us, state));
-        }
-        let position = self.queue.iter().position(|(_, state)| state.is_evictable())?;
-        self.queue.remove(position).map(|(_, state)| state)
+    /// Returns the connection that was inactive for longest. `None` if all are permanent. An approximation such as CLOCK
+    /// would evict the oldest ones during a wave of new clients, and those carry the heartbeats of nodes.
+    fn least_active(&self) -> Option<Arc<SlotState>> {
+        let evictable = self.queue.iter().map(|(_, state)| state).filter(|state| state.is_evictable());
+        evictable.min_by_key(|state| state.active_at_us.load(Ordering::Relaxed)).cloned()
     }
 }
 
@@ -591,6 +581,19 @@ mod tests {
         assert_eq!(slots.len(), 4);
         drop(greedy);
         assert_eq!(slots.len(), 2, "an evicted connection does not count twice");
+    }
+
+    #[test]
+    fn a_wave_of_clients_does_not_replace_an_old_connection_in_use() {
+        let slots = ConnectionSlots::new(3, usize::MAX);
+        let take = || slots.take(address(1)).inspect(ConnectionSlot::confirm).expect("a slot");
+        let [node, first, second] = [take(), take(), take()];
+        for slot in [&first, &second, &node] {
+            std::thread::sleep(Duration::from_millis(1));
+            slot.record_activity();
+        }
+        let _third = take();
+        assert!(first.is_evicted() && !node.is_evicted());
     }
 
     #[test]

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
 use hearth_fabric::{RdmaDevices, RdmaInterface, RdmaListener, TransferMemory, VerbsError};
-use tokio::net::TcpListener;
+use hearth_proto::limits::CONNECTIONS_MAX;
+use tokio::net::{TcpListener, TcpSocket};
 
 use super::data_plane::DataPlane;
 use super::{Endpoints, NodeError};
@@ -84,32 +85,31 @@ pub(crate) struct RedisListener {
 }
 
 impl Listeners {
-    pub(crate) async fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
-        let bind = async |setting, address| {
-            TcpListener::bind(address).await.map_err(|source| NodeError::Bind { setting, address, source })
-        };
+    pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
+        let bind =
+            |setting, address| listen(address).map_err(|source| NodeError::Bind { setting, address, source });
         let redis = match config.resp_listen {
             Some(address) => {
                 let password = config.resp_password_file.as_deref().map(read_password).transpose()?;
                 let timeout = Duration::from_millis(config.resp_timeout_ms);
-                Some(RedisListener { listener: bind("--resp-listen", address).await?, password, timeout })
+                Some(RedisListener { listener: bind("--resp-listen", address)?, password, timeout })
             }
             None => None,
         };
         let events = match config.kv_events_listen {
-            Some(address) => Some(bind("--kv-events-listen", address).await?),
+            Some(address) => Some(bind("--kv-events-listen", address)?),
             None => None,
         };
         let probes = match config.probe_listen {
-            Some(address) => Some(bind("--probe-listen", address).await?),
+            Some(address) => Some(bind("--probe-listen", address)?),
             None => None,
         };
         Ok(Self {
-            control: bind("--listen", config.listen).await?,
-            http: bind("--http-listen", config.http_listen).await?,
+            control: bind("--listen", config.listen)?,
+            http: bind("--http-listen", config.http_listen)?,
             probes,
             blocks: BlockListeners {
-                data: bind("--data-listen", config.data_listen).await?,
+                data: bind("--data-listen", config.data_listen)?,
                 rdma: bind_rdma(data_plane, config),
                 redis,
                 events,
@@ -148,6 +148,15 @@ impl Listeners {
             data,
         })
     }
+}
+
+/// Listens with a long backlog. All nodes connect to a new leader at once, and the kernel drops the attempts beyond the
+/// default of 128, which TCP repeats only after a second.
+fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(CONNECTIONS_MAX as u32)
 }
 
 fn read_password(path: &Path) -> Result<Password, NodeError> {

@@ -225,7 +225,7 @@ impl Node {
             ThreadPool::start("hearth-handler", Some(1)).map_err(|error| listener_failed("HTTP", &error))?;
         let http_threads =
             ThreadPool::start("hearth-http", Some(1)).map_err(|error| listener_failed("HTTP", &error))?;
-        let mut listeners = Listeners::bind(&config, &data_plane).await?;
+        let mut listeners = Listeners::bind(&config, &data_plane)?;
         let endpoints = listeners.endpoints()?;
         let mut addresses = listeners.addresses(&config, &endpoints).await?;
         let health = Arc::new(NodeHealth::default());
