@@ -68,13 +68,16 @@ impl Scenarios {
         for (name, phase) in phases {
             let (before, printed) = (self.disruptions(), self.figures.len());
             phase(self).context(name)?;
+            let longest_step = std::mem::take(&mut self.scheduler.longest_step);
             // Only a power cut is a reason for an election or a new incarnation.
             if !["formation", "leader lost", "rack lost", "all restarted"].contains(&name) {
                 let after = self.disruptions();
                 let count: u64 = before.iter().filter_map(|(of, before)| Some(after.get(of)? - before)).sum();
                 disruptions += count;
                 if count > 0 {
-                    eprintln!("{name}: {count} elections or healthy nodes declared down");
+                    eprintln!(
+                        "{name}: {count} elections or healthy nodes declared down; longest step {longest_step:.0?}"
+                    );
                 }
             }
             eprintln!("{name}: done after {:.1?} of simulated time and {:.0?} of CPU", now(), thread_cpu());
@@ -166,8 +169,8 @@ impl Scenarios {
             .for_each(|node| self.scheduler.set_cores(node, cores[node] * self.options.starved_share));
         let [half, full] = [5, 10].map(|factor| {
             load().factor = factor;
-            self.scheduler.run_ms(500);
-            self.measure_load(1).0
+            self.scheduler.run_ms(1_500);
+            self.measure_load(2).0
         });
         let percent = full.lookup_ms.len() as f64 * 100.0 / half.lookup_ms.len().max(1) as f64;
         self.record(

@@ -42,6 +42,8 @@ pub(crate) struct Scheduler {
     nodes: Vec<Option<RunningNode>>,
     cores: u32,
     elapsed_ms: usize,
+    /// The processor time of the longest step, during which its node has sent no heartbeat.
+    pub(crate) longest_step: Duration,
 }
 
 struct RunningNode {
@@ -57,7 +59,7 @@ struct RunningNode {
 
 impl Scheduler {
     pub(crate) fn new(nodes: usize, cores: u32) -> Self {
-        Self { nodes: (0..nodes).map(|_| None).collect(), cores, elapsed_ms: 0 }
+        Self { nodes: (0..nodes).map(|_| None).collect(), cores, elapsed_ms: 0, longest_step: Duration::ZERO }
     }
 
     /// Gives a node a new runtime without tasks.
@@ -154,6 +156,7 @@ impl Scheduler {
         let used = now() - began;
         STEP.set(None);
         running.cpu += used;
+        self.longest_step = self.longest_step.max(used);
         running.busy_until = began + used.div_f64(running.cores);
     }
 }

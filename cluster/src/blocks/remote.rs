@@ -6,6 +6,7 @@ use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::v1::query_directory_request::Query;
 use hearth_proto::{BlockKey, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId, Tier, v1};
+use tokio::sync::SemaphorePermit;
 use tonic::Status;
 
 use super::lookup::{ReplicaQuery, fingerprints_of};
@@ -16,6 +17,8 @@ use crate::state::command::unpack_keys;
 
 /// Longest time that a directory node works on one query. A storage node that waits longer asks again.
 const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+/// Lookups that all storage nodes together may send per second, however late the answers are.
+const LOOKUPS_PER_SECOND_MIN: u32 = 2_000;
 
 impl LocalNode {
     /// Sends a lookup to a directory node.
@@ -26,16 +29,7 @@ impl LocalNode {
     ) -> Result<LookupResult, ReadError> {
         let refusal = |detail: &str| ReadError::NoDirectory { detail: detail.into() };
         let is_any = *query.freshness == Freshness::Any;
-        let mut _permit = None;
-        if is_any {
-            if self.is_cut_off() {
-                return Err(refusal("none is reachable"));
-            }
-            // A lookup that starts late would cost the directory node its time, and still miss the deadline.
-            let wait = deadline.saturating_duration_since(Instant::now()) / 4;
-            let acquired = tokio::time::timeout(wait, self.relay.lookups.acquire()).await;
-            _permit = Some(acquired.map_err(|_| refusal("too many lookups are in flight"))?);
-        }
+        let _permit = if is_any { Some(self.admit_lookup(deadline).await.map_err(refusal)?) } else { None };
         let replicas = ChainReplicas::with_capacity(query.fingerprints.len());
         let mut result = LookupResult {
             replicas,
@@ -54,7 +48,13 @@ impl LocalNode {
                 freshness: query.freshness.to_wire(),
                 with_announced: query.announced_except.is_some(),
             };
-            let answer = self.query_directory(part[0].namespace, Query::Replicas(message), deadline).await?;
+            let sent_at = Instant::now();
+            let answer = self.query_directory(part[0].namespace, Query::Replicas(message), deadline).await;
+            if is_any {
+                let interval_max = self.paced_interval(LOOKUPS_PER_SECOND_MIN);
+                self.relay.pacer().record(sent_at.elapsed(), interval_max);
+            }
+            let answer = answer?;
             if answer.runs.iter().map(|run| u64::from(run.blocks)).sum::<u64>() != part.len() as u64 {
                 return Err(refusal("the answer has another number of blocks"));
             }
@@ -73,6 +73,22 @@ impl LocalNode {
             }
         }
         Ok(result)
+    }
+
+    /// Waits until a lookup of any age may be sent, or returns why it is refused.
+    async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, &'static str> {
+        if self.is_cut_off() {
+            return Err("none is reachable");
+        }
+        // A lookup that starts late would cost the directory node its time, and still miss the deadline.
+        let now = Instant::now();
+        let latest = now + deadline.saturating_duration_since(now) / 4;
+        let start = self.relay.pacer().reserve(now, latest).ok_or("the directory node is overloaded")?;
+        if start > Instant::now() {
+            tokio::time::sleep_until(start.into()).await;
+        }
+        let acquired = tokio::time::timeout_at(latest.into(), self.relay.lookups.acquire()).await;
+        acquired.ok().and_then(Result::ok).ok_or("too many lookups are in flight")
     }
 
     /// Answers a storage node.

@@ -8,10 +8,11 @@ mod announce_cache;
 mod announcements;
 mod follower;
 mod hints;
+mod lookup_pacer;
 mod queries;
 mod sender;
 
-use std::sync::{Mutex, Weak};
+use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
 use hearth_proto::{NodeId, v1};
@@ -20,11 +21,11 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 pub(crate) use self::announcements::Announcements;
 pub(crate) use self::hints::DirectoryHints;
+use self::lookup_pacer::LookupPacer;
 use super::LocalNode;
 use crate::raft::RetentionQueue;
 
-/// Lookups that a storage node has in flight. The queue on a directory node is at most this long for each storage node,
-/// so its answers stay in time however many lookups the clients send. Further lookups wait on their own node.
+/// Lookups that a storage node has in flight. Further lookups wait on their own node, and not on the directory node.
 const LOOKUPS_IN_FLIGHT_MAX: usize = 4;
 /// Calls of a storage node that wait for claims. They leave half of the streams of a connection to other calls.
 const CLAIM_WATCHES_MAX: usize = 512;
@@ -37,6 +38,7 @@ pub(crate) struct Relay {
     /// The directory node that this storage node follows, or tries next. `None` after none of them has answered.
     followed: watch::Sender<Option<NodeId>>,
     pub(crate) lookups: Semaphore,
+    pacer: Mutex<LookupPacer>,
     pub(crate) claim_watches: Semaphore,
     /// Held during a scan of the directory.
     pub(crate) scan: Semaphore,
@@ -59,6 +61,7 @@ impl Default for Relay {
         Self {
             followed: watch::Sender::new(None),
             lookups: Semaphore::new(LOOKUPS_IN_FLIGHT_MAX),
+            pacer: Mutex::default(),
             claim_watches: Semaphore::new(CLAIM_WATCHES_MAX),
             scan: Semaphore::new(1),
             retention_search: Semaphore::new(1),
@@ -68,6 +71,12 @@ impl Default for Relay {
             left_groups: Mutex::default(),
             leaders_changed: watch::Sender::default(),
         }
+    }
+}
+
+impl Relay {
+    pub(crate) fn pacer(&self) -> MutexGuard<'_, LookupPacer> {
+        self.pacer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
