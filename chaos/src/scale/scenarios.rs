@@ -22,8 +22,8 @@ use crate::scheduler::{DIRECTORY_NODES, Scheduler, now, post, sleep, thread_cpu}
 const TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which conditions are checked, which limits the resolution of recovery times.
 const POLL_MS: usize = 20;
-/// Rate at which the hosts are filled, in blocks per simulated millisecond.
-const FILL_BLOCKS_PER_MS: u64 = 2_000;
+/// Blocks of the fill that may wait to be listed. The fill thus runs at the rate that the directory can apply.
+const FILL_BACKLOG_BLOCKS: u64 = 100_000;
 /// A host has 1.2 TB of memory beside 30 TB of NVMe.
 const BLOCKS_PER_MEMORY_BLOCK: u64 = 25;
 /// Blocks of each host that must be listed before the host counts as recovered. The last phase checks all blocks.
@@ -111,15 +111,15 @@ impl Scenarios {
 
     fn fill(&mut self) -> anyhow::Result<()> {
         hosts()[SYSTEM_PROMPT_HOSTS].iter().for_each(|host| host.change_blocks(SYSTEM_PROMPT, true));
+        let listed = |this: &Self, node| this.groups(node).iter().map(|group| group.blocks).sum::<u64>();
         let mut blocks = SYSTEM_PROMPT.end;
         for host in &hosts()[..self.options.nodes] {
             let (sessions, before) = (session_blocks(host.index, self.options), blocks);
             blocks += sessions.end - sessions.start;
             host.change_blocks(sessions.clone(), true);
             host.promote_blocks(sessions.start..sessions.start + (blocks - before) / BLOCKS_PER_MEMORY_BLOCK);
-            self.scheduler.run_ms((blocks / FILL_BLOCKS_PER_MS - before / FILL_BLOCKS_PER_MS) as usize);
+            self.wait("the fill has stalled", |this| listed(this, 0) + FILL_BACKLOG_BLOCKS >= blocks)?;
         }
-        let listed = |this: &Self, node| this.groups(node).iter().map(|group| group.blocks).sum::<u64>();
         self.wait("blocks are missing", |this| {
             (0..DIRECTORY_NODES).all(|node| listed(this, node) == blocks)
         })?;
