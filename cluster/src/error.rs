@@ -256,7 +256,10 @@ pub enum CommandError {
     #[error(transparent)]
     Read(#[from] ReadError),
     /// The size of a pin is unknown, because none of its blocks is stored.
-    #[error("none of these blocks is stored, so the size of the pin is unknown; put the blocks first")]
+    #[error(
+        "none of these blocks is stored, so the size of the pin is unknown; put the blocks first, or raise \
+         --directory-memory if `hearth doctor` reports a full directory"
+    )]
     NothingHeld,
     /// Too many calls wait on this node: call another node, or retry later.
     #[error("too many calls wait for claims on this node already; call another node")]

@@ -1,6 +1,7 @@
 //! Introductions between members, through which they find each other after their addresses have changed.
 
 use std::collections::BTreeSet;
+use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -78,7 +79,7 @@ impl LocalNode {
     /// Introduces this node to its seeds and to the directory nodes. Returns the members that answered.
     pub(super) async fn introduce_to_all(&self) -> Vec<NodeId> {
         let (mut answered, mut was_left_behind, mut has_leader) = (Vec::new(), false, false);
-        let mut seeds = self.config.seeds.clone();
+        let (mut seeds, mut named) = (self.config.seeds.clone(), BTreeSet::new());
         let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
         seeds.extend(members.into_iter().map(|member| member.control_address));
         let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
@@ -98,8 +99,10 @@ impl LocalNode {
             for member in response.members.into_iter().filter(|member| member.node_id != self.node_id().0) {
                 let v1::MemberAddress { node_id, control_address, start_count } = member;
                 self.peers.record_address(NodeId(node_id), control_address, start_count, true);
+                named.extend((named.len() < INTRODUCED_NODES_MAX).then_some(NodeId(node_id)));
             }
         }
+        *self.relay.named_members.lock().unwrap_or_else(PoisonError::into_inner) = named;
         // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
         // continued without the node that ran it.
         if was_left_behind && !has_leader {
@@ -139,6 +142,7 @@ impl LocalNode {
         // All directory nodes may have been replaced while this node was offline.
         if !self.control.has_leader() && !nodes.contains(&self.node_id()) {
             nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
+            nodes.extend(&*self.relay.named_members.lock().unwrap_or_else(PoisonError::into_inner));
         }
         nodes.remove(&self.node_id());
         nodes

@@ -236,6 +236,7 @@ fn a_leader_admits_few_inventories_at_a_time() {
 #[test]
 fn groups_are_not_merged_if_retentions_would_be_lost() {
     let member = start_alone(steady(), groups());
+    eventually("a leader", || member.cluster().is_ready());
     let numbered = |number: usize| BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
     let keys: Vec<BlockKey> = (0..=RETENTIONS_MAX).map(numbered).collect();
     let refused = member.block_on(async |cluster| {
@@ -250,4 +251,29 @@ fn groups_are_not_merged_if_retentions_would_be_lost() {
     });
     assert!(refused.unwrap_err().to_string().contains("the retentions need 2 groups"));
     resize(&member, 2, 0);
+}
+
+#[test]
+fn a_storage_node_learns_of_replaced_directory_nodes_from_another_storage_node() {
+    let first = start_alone(electing(), DirectoryGroups::ONE);
+    let [mut successor, seed, mut absent] =
+        [2, 3, 4].map(|uuid| join(&first, uuid, |member| member.storage_only = true));
+    // The absent node saves a state in which the successor is a storage node.
+    eventually("all nodes", || [&successor, &seed, &absent].iter().all(|member| member.cluster().is_ready()));
+    absent.kill();
+    successor.kill();
+    successor.storage_only = false;
+    successor.start(2, true);
+    let has_voters = |voters: &[u64]| successor.cluster().groups().iter().all(|group| group.voters == voters);
+    eventually("a second voter", || successor.cluster().holds_directory() && has_voters(&[1, 2]));
+    successor
+        .block_on(async |cluster| cluster.remove_node(first.id, true, Instant::now() + LIMIT).await)
+        .unwrap();
+    eventually("the end of the first node", || {
+        successor.cluster().groups().iter().all(|group| group.voters == [2] && group.learners.is_empty())
+    });
+    drop(first);
+    absent.seeds = vec![seed.addresses.control.clone()];
+    absent.start(2, true);
+    eventually("INV-RECOVER", || absent.cluster().is_ready());
 }

@@ -323,6 +323,7 @@ fn pins_and_retentions_reach_every_store() {
 #[test]
 fn a_storage_node_receives_pins_and_retentions_across_a_change_of_groups() {
     let members = start_cluster(electing());
+    members.iter().for_each(|member| drop(attach_target(member)));
     let mut storage = join(&members[0], 4, |member| member.storage_only = true);
     let target = attach_target(&storage);
     storage.source.add(block(1), Tier::Nvme);

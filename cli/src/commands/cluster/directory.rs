@@ -3,6 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::bail;
+use futures::future::select_ok;
 use hearth_client::Client;
 use hearth_proto::v1;
 use serde_json::json;
@@ -44,6 +45,10 @@ pub(crate) async fn directory(
         output::print_line(format_args!("groups           {groups}{change}"));
         output::print_line(format_args!("directory nodes  {} (wanted: {wanted_nodes})", nodes.len()));
         print_nodes(&nodes);
+    }
+    let statuses = nodes.iter().map(|node| Box::pin(client.status(&node.control_address)));
+    if changed.is_none() && !nodes.is_empty() && select_ok(statuses).await.is_err() {
+        bail!("no directory node answers, so this is the last known state; start these nodes again");
     }
     Ok(ExitStatus::Done)
 }

@@ -133,6 +133,12 @@ impl LocalNode {
                 other_voters.iter().filter(|id| !is_up(id)).map(ToString::to_string).collect();
             let up_count = other_voters.len() - down_voters.len();
             (up_count <= other_voters.len() / 2).then(|| {
+                if let Some(leaving) = other_voters.iter().find(|id| control.is_removed(**id)) {
+                    return format!(
+                        "node {leaving} has not left group {} yet; retry in a few seconds",
+                        group.id()
+                    );
+                }
                 let down = match down_voters.as_slice() {
                     [] => "it is its last voter".to_owned(),
                     down_voters => format!("of its other voters, {} are down", down_voters.join(", ")),

@@ -12,6 +12,7 @@ mod lookup_pacer;
 mod queries;
 mod sender;
 
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ pub(crate) struct Relay {
     pub(crate) retentions: tokio::sync::Mutex<mpsc::Receiver<Vec<v1::SetRetention>>>,
     /// The storage nodes that follow this directory node, each with the blocks whose retentions it has not received.
     followers: Mutex<FxHashMap<NodeId, Weak<RetentionQueue>>>,
+    /// The directory nodes that other nodes have named in the last round of introductions.
+    pub(super) named_members: Mutex<BTreeSet<NodeId>>,
     /// The groups that this node has left, each with a committed entry at which it was no member.
     pub(super) left_groups: Mutex<Vec<v1::GroupIndex>>,
     /// Signals that a group has another leader.
@@ -68,6 +71,7 @@ impl Default for Relay {
             retention_sender,
             retentions: tokio::sync::Mutex::new(retentions),
             followers: Mutex::default(),
+            named_members: Mutex::default(),
             left_groups: Mutex::default(),
             leaders_changed: watch::Sender::default(),
         }
