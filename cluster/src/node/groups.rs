@@ -4,7 +4,7 @@
 
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, PoisonError, RwLockReadGuard};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -12,7 +12,7 @@ use hearth_proto::{Fingerprint, GroupId, NodeId};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{LocalNode, identity_of};
+use super::{Freshness, LocalNode, identity_of};
 use crate::config::ClusterConfig;
 use crate::environment::spawn_blocking;
 use crate::error::{MemberError, StartError};
@@ -24,6 +24,8 @@ const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Interval at which a failed start of new groups is repeated.
 const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a directory node keeps answering from replaced groups while its copies of the new ones catch up.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long replaced groups keep running, so that no caller that still has them mistakes their end for a failure.
 const RETIREMENT_DELAY: Duration = Duration::from_millis(500);
 
@@ -169,6 +171,14 @@ impl LocalNode {
         let wanted = [current.or(initial), next.as_ref().map(|(range, _)| *range)];
         let before = self.group_sets.borrow().clone();
         if [&before.current, &before.next].map(|set| set.as_ref().map(|set| set.range)) != wanted {
+            if let Some(next) =
+                before.next.as_ref().filter(|next| Some(next.range) == current && !self.is_storage_node())
+            {
+                // This copy may lag behind the last inventories, whose blocks lookups would then miss.
+                let (groups, deadline) =
+                    (next.range.ids().collect::<Vec<_>>(), Instant::now() + CATCH_UP_TIMEOUT);
+                Box::pin(self.wait_until_fresh(&groups, &Freshness::Linearizable, deadline)).await.ok();
+            }
             self.replace_groups(storage, &before, wanted).await?;
         }
         self.discard_former_copies(storage).await?;
