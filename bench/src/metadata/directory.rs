@@ -1,5 +1,6 @@
 //! `directory`: memory, snapshot and restart of a directory with many blocks, each with three replicas.
 
+use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Instant;
 
@@ -50,21 +51,8 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
     }
     run_on_all(&mut nodes, |_| NodeCommand::WaitReady { nodes: NODES }).await?;
     let empty = resident_bytes(&nodes)?;
-    let filled = Instant::now();
-    run_on_all(&mut nodes, |_| NodeCommand::AddBlocks { count: blocks, total: blocks }).await?;
-    run_on_all(&mut nodes, |_| NodeCommand::WaitReplicas {
-        chain: CHAIN_BLOCKS.min(blocks),
-        replicas: NODES,
-    })
-    .await?;
-    eprintln!(
-        "directory: {blocks} blocks of {NODES} nodes reported in {:.1} s",
-        filled.elapsed().as_secs_f64()
-    );
-    // The memory of reports in flight has been freed by now. The largest of the three processes counts.
-    let full = resident_bytes(&nodes)?;
-    let per_block = full.iter().zip(&empty).map(|(full, empty)| full.saturating_sub(*empty)).max();
-    let snapshot = nodes[0].run_command(NodeCommand::WriteSnapshots).await?;
+    let (half, _) = fill(&mut nodes, 0..blocks / 2).await?;
+    let (full, snapshot_s) = fill(&mut nodes, blocks / 2..blocks).await?;
     let last = nodes.pop().context("there are no nodes")?;
     last.kill().await?;
     let start = NodeStartOptions { held_blocks: blocks, ..starts.pop().context("there are no nodes")? };
@@ -77,16 +65,38 @@ pub(crate) async fn run(args: DirectoryArgs) -> anyhow::Result<bool> {
         .await?;
     let replicas_counted_s = restarted.elapsed().as_secs_f64();
     let figure = |name: &str, unit: &str, value: f64| Figure::new(name, unit, Some(value));
-    let bytes = per_block.context("there are no nodes")? as f64 / blocks as f64;
     let figures = vec![
-        figure(&format!("{blocks} blocks, three replicas each: additional memory"), "bytes per block", bytes),
-        figure("snapshot of the directory and the control group, synced", "s", snapshot.elapsed_s),
+        figure(
+            &format!("{blocks} blocks, three replicas each: additional memory"),
+            "bytes per block",
+            (full - empty) / blocks as f64,
+        ),
+        // The buffers of the log are full after the first half, so a larger directory grows by this figure.
+        figure(
+            "additional memory for the second half of them",
+            "bytes per block",
+            (full - half) * 2.0 / blocks as f64,
+        ),
+        figure("snapshots of all groups on all nodes at once, synced", "s", snapshot_s),
         figure("after kill -9: time until the whole directory is in memory", "s", loaded_s),
         figure("time until its own replicas are valid again, compared by digests", "s", replicas_counted_s),
     ];
     args.report.conclude(figures, 0, None)
 }
 
-fn resident_bytes(nodes: &[MetadataNode]) -> anyhow::Result<Vec<u64>> {
-    nodes.iter().map(MetadataNode::resident_bytes).collect()
+/// Lets all nodes report these blocks and write snapshots. Returns [`resident_bytes`], and the seconds of the snapshots.
+async fn fill(nodes: &mut [MetadataNode], blocks: Range<u64>) -> anyhow::Result<(f64, f64)> {
+    let (count, total) = (blocks.end - blocks.start, blocks.end);
+    run_on_all(nodes, |_| NodeCommand::AddBlocks { count, total }).await?;
+    run_on_all(nodes, |_| NodeCommand::WaitReplicas { chain: CHAIN_BLOCKS.min(total), replicas: NODES })
+        .await?;
+    // A snapshot in progress keeps a copy of the pages that have changed since its start.
+    let began = Instant::now();
+    run_on_all(nodes, |_| NodeCommand::WriteSnapshots).await?;
+    Ok((resident_bytes(nodes)?, began.elapsed().as_secs_f64()))
+}
+
+/// Returns the resident memory of the largest process.
+fn resident_bytes(nodes: &[MetadataNode]) -> anyhow::Result<f64> {
+    nodes.iter().try_fold(0.0, |largest: f64, node| Ok(largest.max(node.resident_bytes()? as f64)))
 }

@@ -156,10 +156,10 @@ async fn wait_nodes_up(cluster: &TestCluster, count: usize) -> anyhow::Result<()
 }
 
 /// Connects all clients to the control leader at once. They stay connected until each has an answer to one lookup.
-async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result<[Figure; 2]> {
+async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result<[Figure; 3]> {
     let leader = cluster.wait_leader(0).await?;
     let address = cluster.nodes[leader].control_address();
-    let before = sum_terms(cluster).await? + sum_incarnations(cluster).await?;
+    let (terms, incarnations) = (sum_terms(cluster).await?, sum_incarnations(cluster).await?);
     let limit = getrlimit(Resource::Nofile);
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let keys = (0..PROMPT_BLOCKS).map(|number| block_key(0, number).0.to_vec().into()).collect();
@@ -182,11 +182,12 @@ async fn measure_wave(cluster: &mut TestCluster, count: usize) -> anyhow::Result
     let served_s = began.elapsed().as_secs_f64();
     drop(connected);
     tokio::time::sleep(SETTLE_TIME).await;
-    let disruptions = sum_terms(cluster).await? + sum_incarnations(cluster).await? - before;
+    let (elections, down) =
+        (sum_terms(cluster).await? - terms, sum_incarnations(cluster).await? - incarnations);
     Ok([
         Figure::new(format!("{count} clients connect to the leader: all served"), "s", served_s),
-        Figure::new("elections and nodes declared down meanwhile", "events", disruptions as f64)
-            .with_goal(Goal::AtMost(0.0)),
+        Figure::new("elections meanwhile", "terms", elections as f64).with_goal(Goal::AtMost(0.0)),
+        Figure::new("nodes declared down meanwhile", "nodes", down as f64).with_goal(Goal::AtMost(0.0)),
     ])
 }
 
@@ -195,6 +196,10 @@ async fn sum_incarnations(cluster: &TestCluster) -> anyhow::Result<u64> {
 }
 
 async fn measure_idle(cluster: &TestCluster, time: Duration) -> anyhow::Result<IdleCosts> {
+    // With its first put, a storage node connects to all directory nodes. Before it, their number depends on chance.
+    for index in DIRECTORY_NODES..cluster.nodes.len() {
+        cluster.put_on(index, &chain(index as u64, 1), BLOCK_BYTES, AckLevel::Host).await?;
+    }
     tokio::time::sleep(SETTLE_TIME).await;
     let ids: Option<Vec<u32>> =
         cluster.nodes[DIRECTORY_NODES..].iter().map(NodeProcess::process_id).collect();

@@ -47,7 +47,7 @@ struct Options {
     #[arg(long, default_value_t = 1_000, default_value_if("quick", "true", "25"))]
     nodes: usize,
     /// Number of blocks with which the cluster is filled; at least 4,000 for each node.
-    #[arg(long, default_value_t = 25_000_000, default_value_if("quick", "true", "250000"))]
+    #[arg(long, default_value_t = 20_000_000, default_value_if("quick", "true", "250000"))]
     blocks: u64,
     /// Number of directory groups before they are doubled.
     #[arg(long, default_value_t = 2, value_parser = value_parser!(u32).range(1..=32))]

@@ -149,6 +149,8 @@ impl Database {
             LogBackend::Rocks(db) => {
                 let mut options = ReadOptions::default();
                 options.set_iterate_upper_bound(to.to_vec());
+                // Old entries are read once, by a member that catches up.
+                options.fill_cache(false);
                 let mut iterator = db.raw_iterator_cf_opt(self.log(), options);
                 iterator.seek(from);
                 while let Some((key, value)) = iterator.item() {
