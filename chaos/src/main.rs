@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use hearth_chaos::{ChaosOptions, run};
+use hearth_chaos::{ChaosOptions, formation, run};
 
 use commands::{cluster, hostile, lifecycle, linear, moves, store};
 
@@ -38,6 +38,15 @@ struct Arguments {
 enum Command {
     Store(store::StoreArguments),
     Cluster(cluster::ClusterArguments),
+    /// Starts four to twelve empty nodes at once with varied seed lists, and checks that they form one cluster.
+    Formation {
+        /// First seed. Each run uses the next one.
+        #[arg(long, default_value_t = 1)]
+        seed: u64,
+        /// Number of runs.
+        #[arg(long, default_value_t = 200)]
+        runs: u64,
+    },
     Hostile(hostile::HostileArguments),
     Lifecycle(lifecycle::LifecycleArguments),
     Linear(linear::LinearArguments),
@@ -56,6 +65,14 @@ fn run_command(arguments: &Arguments) -> anyhow::Result<ExitCode> {
     match &arguments.command {
         Some(Command::Store(arguments)) => store::main(arguments),
         Some(Command::Cluster(arguments)) => cluster::main(arguments),
+        Some(Command::Formation { seed, runs }) => {
+            for seed in *seed..seed + runs {
+                let nodes =
+                    runtime()?.block_on(formation::run(seed)).with_context(|| format!("seed {seed}"))?;
+                eprintln!("seed {seed}: {nodes} nodes are in one cluster");
+            }
+            Ok(ExitCode::SUCCESS)
+        }
         Some(Command::Hostile(arguments)) => runtime()?.block_on(hostile::main(arguments)),
         Some(Command::Lifecycle(arguments)) => runtime()?.block_on(lifecycle::main(arguments)),
         Some(Command::Linear(arguments)) => runtime()?.block_on(linear::main(arguments)),

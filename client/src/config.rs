@@ -16,7 +16,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ClientConfig {
     /// `HOST:PORT` of the gRPC services of one or more nodes, the caller's own node first.
     pub seeds: Vec<String>,
-    /// The cluster that every node must belong to; `None` accepts any.
+    /// The cluster that every node must belong to; `None` accepts that of the seeds.
     pub cluster: Option<ClusterId>,
     /// Deadline of a call without a timeout.
     pub deadline: Duration,

@@ -146,11 +146,26 @@ id_of_16_bytes! {
 }
 
 id_of_16_bytes! {
-    /// Distinguishes clusters with the same id: 16 random bytes, chosen anew when a cluster is formed, and when it is
+    /// Distinguishes clusters with the same id: 16 bytes, chosen anew when a cluster is formed, and when it is
     /// recovered after the loss of its majority. Nodes of different epochs refuse each other's messages.
     ///
-    /// It equals the cluster id unless an operator chose that id.
+    /// The first epoch equals the cluster id unless an operator chose that id.
+    ///
+    /// *Shapes*: six bytes with the time of the formation, big-endian, then ten random bytes. Older clusters sort first.
     ClusterEpoch, "a cluster epoch"
+}
+
+impl ClusterEpoch {
+    /// Returns an epoch of the cluster that was formed at this time, in milliseconds since 1970.
+    pub fn new(formed_at_ms: u64, mut random: [u8; 16]) -> Self {
+        random[..6].copy_from_slice(&formed_at_ms.to_be_bytes()[2..]);
+        Self(random)
+    }
+
+    /// When the cluster was formed, in milliseconds since 1970. A recovery keeps this time.
+    pub fn formed_at_ms(self) -> u64 {
+        (u128::from_be_bytes(self.0) >> 80) as u64
+    }
 }
 
 id_of_16_bytes! {

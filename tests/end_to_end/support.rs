@@ -35,6 +35,14 @@ pub(crate) async fn wait_until(what: &str, condition: impl AsyncFnMut() -> bool)
     TestCluster::wait_until(what, TIMEOUT, condition).await.expect("the condition becomes true");
 }
 
+/// Waits until a node is not ready, for a reason that contains `text`.
+pub(crate) async fn wait_not_ready(http_port: u16, text: &str) {
+    wait_until(&format!("/readyz reports {text:?}"), async || {
+        matches!(http_get(http_port, "/readyz", TIMEOUT).await, Ok((503, reason)) if reason.contains(text))
+    })
+    .await;
+}
+
 /// Returns the metrics of a node, which include everything that has happened before the call.
 pub(crate) async fn read_metrics(http_port: u16) -> String {
     tokio::time::sleep(METRICS_AGE_MAX).await;

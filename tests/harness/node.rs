@@ -7,7 +7,9 @@ use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitId, WaitIdOptions, getrlimit, kill_process, prlimit, waitid,
+};
 
 use crate::deadline::TIMEOUT;
 use crate::fake_clock::{FakeClock, write_offset};
@@ -60,6 +62,18 @@ impl Default for NodeOptions {
             hosts: None,
             clock: None,
         }
+    }
+}
+
+impl NodeOptions {
+    /// Options of a node without a disk tier that needs little memory, with these additional flags.
+    pub fn minimal(flags: &[&str]) -> Self {
+        let extra = ["--prefault-arena=false", "--router-memory=4MiB"]
+            .iter()
+            .chain(flags)
+            .map(ToString::to_string)
+            .collect();
+        Self { host_capacity: "128MiB".into(), nvme_capacity: "0".into(), extra, ..Self::default() }
     }
 }
 
@@ -263,6 +277,16 @@ impl NodeProcess {
     /// The process is not running.
     pub fn resume(&self) -> anyhow::Result<()> {
         self.signal(Signal::CONT)
+    }
+
+    /// Lowers a resource limit of the process, or with `None` restores it.
+    ///
+    /// # Errors
+    /// The process is not running.
+    pub fn set_limit(&self, resource: Resource, limit: Option<u64>) -> anyhow::Result<()> {
+        let maximum = getrlimit(resource).maximum;
+        prlimit(Some(self.pid()?), resource, Rlimit { current: limit.or(maximum), maximum })?;
+        Ok(())
     }
 
     /// Sets the offset of the node's clock from the system clock. It persists across restarts.

@@ -114,14 +114,7 @@ pub(crate) async fn run(args: ProcessesArgs) -> anyhow::Result<bool> {
 
 /// Forms a cluster of the directory nodes, and then starts all storage nodes at once.
 async fn start(nodes: usize, args: &ProcessesArgs) -> anyhow::Result<TestCluster> {
-    let timeout_ms = args.election_timeout_ms;
-    let flags = format!("--prefault-arena false --router-memory 4MiB --election-timeout-ms {timeout_ms}");
-    let mut node = NodeOptions {
-        host_capacity: "128MiB".into(),
-        nvme_capacity: "0".into(),
-        extra: flags.split(' ').map(str::to_owned).collect(),
-        ..NodeOptions::default()
-    };
+    let mut node = NodeOptions::minimal(&[&format!("--election-timeout-ms={}", args.election_timeout_ms)]);
     let options =
         ClusterOptions { nodes: DIRECTORY_NODES, node: node.clone(), timeout: TIMEOUT, networks: Vec::new() };
     let mut cluster = TestCluster::start_together(options).await?;

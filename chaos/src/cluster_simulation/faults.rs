@@ -232,7 +232,7 @@ impl Faults {
         self.active.push((until, Fault::Down(machine)));
         let crashed = &world.machines[machine];
         match rng.below(10) {
-            0..2 if has_voters => crashed.back_up(),
+            0..2 | 7.. if has_voters => crashed.back_up(),
             // A new node at another address than the lost one of its name has to wait for a minute.
             2..5 if crashed.node_id().is_some() => {
                 crashed.change_port();

@@ -4,6 +4,7 @@
 //! the random numbers of the whole process.
 
 mod faults;
+mod formation;
 mod invariants;
 mod run;
 mod workload;

@@ -8,15 +8,16 @@ use rand_010::SeedableRng;
 use turmoil::Sim;
 
 use crate::faults::{FaultCounts, Faults};
+use crate::formation;
 use crate::invariants::InvariantChecks;
 use crate::workload::{Clients, WorkloadCounts};
 use crate::world::World;
-use crate::world::machine::Machine;
+use crate::world::machine::{Machine, StartPlan};
 use crate::world::rng::Rng;
 use crate::world::trace::Trace;
 
 /// Virtual time in which the machines form the cluster, before the first fault.
-const FOUNDING_MS: u64 = 3_000;
+const FOUNDING_MS: u64 = 7_000;
 /// Virtual time within which the cluster must recover after the last fault.
 pub(crate) const HEALING_MS: u64 = 20_000;
 /// Interval between checks of the invariants.
@@ -48,16 +49,18 @@ impl Outcome {
     }
 }
 
-/// Runs the history of a seed.
+/// Runs the history of a seed. Every eighth one is a history of [`formation`].
 pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let directory_nodes = rng.between(3, 5) as usize;
-    // Every fifth seed has one or two storage nodes.
-    let nodes = directory_nodes + if seed % 5 == 4 { 1 + (seed / 5 % 2) as usize } else { 0 };
+    let is_formation = seed % 8 == 6;
+    let plans = if is_formation { formation::draw_plans(&mut rng) } else { draw_plans(seed, &mut rng) };
+    let nodes = plans.len();
     // The system draws a random folder name, so create the folder before the simulation replaces random numbers.
     let folder = tempfile::tempdir().expect("the system can create a temporary folder");
-    let machines = (0..nodes)
-        .map(|index| Arc::new(Machine::new(index, index >= directory_nodes, folder.path())))
+    let machines = plans
+        .into_iter()
+        .enumerate()
+        .map(|(index, plan)| Arc::new(Machine::new(index, plan, folder.path())))
         .collect();
     mad_turmoil::rand::set_rng(rand_010::rngs::StdRng::seed_from_u64(seed));
     let _clocks = SimClocksGuard::init();
@@ -76,11 +79,15 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
         let machine = machine.clone();
         sim.host(machine.name.clone(), move || machine.clone().power_on());
     }
-    let of_host = clients.clone();
-    sim.host("clients", move || of_host.clone().run());
     let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
-    let violation = run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms).err();
+    let violation = if is_formation {
+        formation::run(&mut sim, world).err()
+    } else {
+        let of_host = clients.clone();
+        sim.host("clients", move || of_host.clone().run());
+        run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms).err()
+    };
     if let Some(violation) = &violation {
         world.record_event(&format!("VIOLATION: {violation}"));
         for machine in &world.machines {
@@ -106,6 +113,20 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     // Runtimes that are dropped while the clocks are simulated would access a world that does not exist.
     std::mem::forget(sim);
     outcome
+}
+
+/// Draws three to five directory nodes, which are the seeds of all nodes. Every fifth seed adds one or two storage nodes.
+fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
+    let directory_nodes = rng.between(3, 5) as usize;
+    let nodes = directory_nodes + if seed % 5 == 4 { 1 + (seed / 5 % 2) as usize } else { 0 };
+    let plan = |index| StartPlan {
+        seeds: (0..directory_nodes).collect(),
+        expected_nodes: directory_nodes,
+        storage_only: index >= directory_nodes,
+        delay_ms: rng.below(1_000),
+        uuid_rank: rng.next() as u8,
+    };
+    (0..nodes).map(plan).collect()
 }
 
 fn run_until_healed(

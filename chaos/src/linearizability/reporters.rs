@@ -71,11 +71,11 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
             loop {
                 for reporter in reporters.iter() {
                     let mut beat = Request::new(v1::SendHeartbeatRequest {
-                        reported_group: 0,
                         epoch: cluster_id.clone(),
                         node_id: reporter.node_id,
                         incarnation: reporter.incarnation,
                         boot_id: reporter.boot_id.clone(),
+                        ..Default::default()
                     });
                     beat.set_timeout(HEARTBEAT_INTERVAL);
                     // Retry soon if the node did not answer or is not the leader.

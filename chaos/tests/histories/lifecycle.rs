@@ -15,3 +15,11 @@ async fn nodes_recover_from_every_event_by_themselves() {
     assert_eq!(outcome.findings.violations, Vec::<String>::new(), "seed {seed}");
     assert!(outcome.recoveries.len() > 2, "too few events: {outcome:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn simultaneous_first_starts_form_one_cluster() {
+    let (_machine, first) = (MACHINE_LOCK.lock().await, seed());
+    for seed in [first, first ^ 1] {
+        hearth_chaos::formation::run(seed).await.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+    }
+}

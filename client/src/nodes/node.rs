@@ -7,8 +7,8 @@ use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, VerbsError,
     socket_path,
 };
-use hearth_proto::NodeId;
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
+use hearth_proto::{ClusterId, NodeId};
 use hearth_tls::Tls;
 use tonic::transport::Channel;
 
@@ -65,6 +65,8 @@ impl ControlPeer {
 /// The block service of one node at one address.
 pub(crate) struct DataPeer {
     pub(crate) node: NodeId,
+    /// The cluster that has listed the node. Every cluster has nodes with the same ids.
+    cluster: Option<ClusterId>,
     pub(crate) address: String,
     breaker: Mutex<NodeBreaker>,
     late_blocks: Mutex<LateBlocks>,
@@ -77,11 +79,12 @@ pub(crate) struct DataPeer {
 }
 
 impl DataPeer {
-    pub(crate) fn new(node: NodeId, address: String) -> Self {
+    pub(crate) fn new(node: NodeId, address: String, cluster: Option<ClusterId>) -> Self {
         let (breaker, late_blocks) = (Mutex::default(), Mutex::default());
         let (rails, connections) = (Mutex::default(), Mutex::default());
         Self {
             node,
+            cluster,
             address,
             breaker,
             late_blocks,
@@ -232,10 +235,15 @@ impl DataPeer {
         lease
     }
 
+    fn is_peer_of(&self, connection: &Connection) -> bool {
+        let peer = connection.peer();
+        peer.node_id == self.node && self.cluster.is_none_or(|cluster| cluster == peer.cluster_id)
+    }
+
     /// Returns the new connection if it leads to this node.
     fn check_node(&self, connected: Result<Connection, ConnectError>) -> Option<Connection> {
         match connected {
-            Ok(connection) if connection.peer().node_id == self.node => Some(connection),
+            Ok(connection) if self.is_peer_of(&connection) => Some(connection),
             Ok(connection) => {
                 let found = connection.peer().node_id;
                 tracing::debug!(address = %self.address, wanted = %self.node, %found, "ignored a connection to another node");
@@ -300,7 +308,7 @@ impl DataPeer {
             tokio::spawn(async move {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
                 match Connection::rdma(&address, source, options, deadline).await {
-                    Ok(connection) if connection.peer().node_id == peer.node => {
+                    Ok(connection) if peer.is_peer_of(&connection) => {
                         lock(&peer.connections)
                             .replace(connection, TransportEndpoint::Rdma(Arc::clone(&address)));
                     }
@@ -378,7 +386,7 @@ mod tests {
 
     #[test]
     fn a_timeout_counts_if_the_node_had_time_to_answer() {
-        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into());
+        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into(), None);
         let started = Instant::now();
         let floor = Duration::from_millis(RESPONSE_MS_MIN);
         peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Timeout, started, started + floor / 2);
@@ -397,7 +405,7 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("the listener is bound").to_string();
         drop(listener);
-        let peer = Arc::new(DataPeer::new(NodeId(1), address));
+        let peer = Arc::new(DataPeer::new(NodeId(1), address, None));
         let now = Instant::now();
         let config = ClientConfig::new(["127.0.0.1:7400"]);
         assert!(
@@ -408,7 +416,7 @@ mod tests {
 
     #[test]
     fn an_rdma_failure_does_not_pause_the_node() {
-        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into());
+        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into(), None);
         peer.set_rdma_addresses("127.0.0.1:2");
         let started = Instant::now();
         peer.record_call(

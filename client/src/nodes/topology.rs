@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use hearth_pool::is_only_voter;
 use hearth_proto::limits::NODES_MAX;
-use hearth_proto::{Incarnation, NodeId, v1};
+use hearth_proto::{ClusterId, Incarnation, NodeId, v1};
 use hearth_tls::Tls;
 
 use super::node::{ControlPeer, DataPeer};
@@ -39,6 +39,8 @@ pub(crate) struct Topology {
 
 #[derive(Default)]
 struct KnownNodes {
+    /// The cluster of the seed that has answered last.
+    cluster: Option<ClusterId>,
     nodes: BTreeMap<NodeId, KnownNode>,
     /// The node at the first seed address: the caller's own, preferred for puts.
     local_node: Option<NodeId>,
@@ -74,6 +76,21 @@ impl Topology {
         }
     }
 
+    /// Returns the cluster to which answers must belong, after `peer` has answered for `found`.
+    ///
+    /// Only the seeds decide, because any other address may have passed to an unrelated cluster. If a seed is in a new
+    /// cluster, the nodes of the old one are forgotten: the new nodes have the same ids.
+    pub(crate) fn follow_cluster(&self, peer: &ControlPeer, found: ClusterId) -> ClusterId {
+        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        if known.cluster.is_some_and(|cluster| cluster != found)
+            && self.seeds.iter().any(|seed| seed.address == peer.address)
+        {
+            tracing::warn!(seed = %peer.address, cluster = %found, "a seed belongs to another cluster now");
+            *known = KnownNodes::default();
+        }
+        *known.cluster.get_or_insert(found)
+    }
+
     /// Updates the known nodes from a response, but skips a node if the client already knows a later registration of
     /// it. If a node's address has changed, the connections to the node are closed.
     pub(crate) fn update_nodes(&self, nodes: &[v1::Node]) {
@@ -100,7 +117,7 @@ impl Topology {
                         continue;
                     }
                     let control_peer = self.control_peer_for(&node.control_address);
-                    let data_peer = Arc::new(DataPeer::new(id, node.data_address.clone()));
+                    let data_peer = Arc::new(DataPeer::new(id, node.data_address.clone(), known.cluster));
                     data_peer.set_rdma_addresses(&node.rdma_address);
                     let new = KnownNode {
                         incarnation,

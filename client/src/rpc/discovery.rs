@@ -109,15 +109,15 @@ impl ClientState {
         }
     }
 
-    /// Rejects a response from another cluster than the configured one.
+    /// Rejects a response from another cluster than the configured one, or than that of the seeds.
     pub(crate) fn check_cluster(
         &self,
         control_peer: &ControlPeer,
         found: &[u8],
     ) -> Result<(), DiscoveryError> {
-        let Some(wanted) = self.config.cluster else { return Ok(()) };
         // A missing or malformed id cannot match.
         let found = ClusterId::try_from(found).unwrap_or(ClusterId([0; 16]));
+        let wanted = self.config.cluster.unwrap_or_else(|| self.topology.follow_cluster(control_peer, found));
         if found == wanted {
             return Ok(());
         }

@@ -217,6 +217,17 @@ impl Cluster {
         self.0.not_ready_reason()
     }
 
+    /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
+    /// again some seconds after the last contact.
+    pub fn suspension(&self) -> Option<String> {
+        self.0.suspension()
+    }
+
+    /// Describes a member of another cluster that is a seed of this node or has it as a seed, if there is one.
+    pub fn foreign_member(&self) -> Option<String> {
+        self.0.other_clusters.met.current()
+    }
+
     /// Why the metadata on this node no longer works, for example after a disk error or a command of a newer version.
     /// `None` while it works. Lookups continue with the last known state, which becomes stale; the node neither leads,
     /// votes nor reports. Only the log contains the full cause, because that may name files.

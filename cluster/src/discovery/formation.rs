@@ -1,14 +1,22 @@
 //! Decides when nodes without a cluster form one: a pure function of what the seeds answered.
 //!
-//! Of the nodes that have found each other, the node with the lowest uuid forms the cluster, and the others join it.
-//! That node first asks all others to promise that they form no cluster for some time. Two nodes cannot succeed at the
-//! same time, because each needs this promise from more than half of the seeds.
+//! A node that has found enough nodes and seeds is a candidate. It leaves the formation to another candidate if that one
+//! has a lower uuid, or if the node itself is no seed. Otherwise it asks its seeds for a hold: the promise to consent to no
+//! other cluster for some time. It needs the holds of all seeds that answer, and of more than half of all seeds, so two
+//! nodes with a common seed or with equal lists cannot both succeed.
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::time::Duration;
 
-use super::SeedFailure;
+use super::{SEED_CALL_INTERVAL, SeedFailure};
 use crate::planted_bugs::PlantedBug;
+
+/// How long a new node waits for calls before it forms a cluster. Members call their seeds twice in this time, so seeds
+/// that have lost their disks learn of the cluster.
+const LISTEN_TIME: Duration = SEED_CALL_INTERVAL.saturating_mul(2);
+/// How long a new node waits for all its seeds. Later, more than half of them suffice.
+const ALL_SEEDS_TIME: Duration = Duration::from_secs(10);
 
 /// A node without a cluster, as it introduced itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -18,6 +26,7 @@ pub(super) struct FreshNode {
     pub(super) expected_nodes: u32,
     /// Whether the node has promised the asking node to form no cluster for some time.
     pub(super) holds: bool,
+    pub(super) is_candidate: bool,
 }
 
 /// What a node without a cluster knows after it has asked its seeds, none of which belongs to a cluster.
@@ -28,6 +37,10 @@ pub(super) struct SeedView {
     /// The nodes without a cluster that answered at the seeds' addresses. This node may be among them.
     pub(super) fresh: Vec<FreshNode>,
     pub(super) failures: Vec<SeedFailure>,
+    /// Whether any node has called this one as its seed.
+    pub(super) is_seed: bool,
+    /// Time since this node began to answer calls.
+    pub(super) waited: Duration,
 }
 
 /// What a node without a cluster does next.
@@ -69,6 +82,15 @@ pub enum WaitReason {
     },
     /// Too few seeds answer: forming a cluster needs more than half of them.
     FewSeeds(Vec<SeedFailure>),
+    /// This node could form a cluster, but the members of an existing one may still call.
+    Listening,
+    /// A cluster has this node as a seed, but does not admit it.
+    ClusterExists {
+        /// The address of a member.
+        member: String,
+        /// Why the node is not admitted.
+        detail: String,
+    },
     /// Another node forms the cluster.
     AnotherForms {
         /// The name of that node.
@@ -107,9 +129,21 @@ impl fmt::Display for WaitReason {
                 write_failures(f, failures)
             }
             Self::FewSeeds(failures) => {
-                write!(f, "a cluster is formed once more than half of the seeds answer")?;
+                write!(
+                    f,
+                    "a cluster is formed once more than half of the seeds answer, and in the first {ALL_SEEDS_TIME:?} all"
+                )?;
                 write_failures(f, failures)
             }
+            Self::Listening => f.write_str(
+                "the expected nodes have found each other, and wait for calls of an existing cluster",
+            ),
+            Self::ClusterExists { member, detail } => write!(
+                f,
+                "{member} belongs to a cluster that has this node as a seed, so no second cluster is formed. If the majority \
+                 of its voters is lost, use `hearth recover` on a remaining directory node; to begin a new cluster, stop its \
+                 nodes. The last attempt to join: {detail}"
+            ),
             Self::AnotherForms { name } => write!(f, "{name} forms the cluster"),
             Self::NotAdmitted { detail } => f.write_str(detail),
         }
@@ -122,7 +156,8 @@ fn write_failures(f: &mut fmt::Formatter<'_>, failures: &[SeedFailure]) -> fmt::
 
 impl SeedView {
     pub(super) fn decide(self) -> Decision {
-        let Self { own, fresh, failures } = self;
+        let Self { own, fresh, failures, is_seed, waited } = self;
+        let waited = if PlantedBug::ExpectedNodesIgnored.is_on() { Duration::MAX } else { waited };
         let answered = fresh.len();
         let mut others: BTreeMap<&[u8], &FreshNode> =
             fresh.iter().filter(|node| node.uuid != own.uuid).map(|node| (&node.uuid[..], node)).collect();
@@ -150,22 +185,34 @@ impl SeedView {
             };
             return Decision::Wait(reason);
         }
-        if answered <= failures.len() {
+        if answered <= failures.len() || !failures.is_empty() && waited < ALL_SEEDS_TIME {
             return Decision::Wait(WaitReason::FewSeeds(failures));
         }
-        if let Some((_, lowest)) = others.first_key_value().filter(|(uuid, _)| ***uuid < own.uuid[..]) {
-            return Decision::Wait(WaitReason::AnotherForms { name: lowest.name.clone() });
+        if waited < LISTEN_TIME {
+            return Decision::Wait(WaitReason::Listening);
         }
-        let consents = |node: &FreshNode| match node.uuid == own.uuid {
-            true => own.holds,
-            false => node.holds,
-        };
-        let consenting = fresh.iter().filter(|node| consents(node)).count();
-        let consenting_nodes = usize::from(own.holds) + others.values().filter(|node| node.holds).count();
-        let has_majority = consenting * 2 > answered + failures.len();
-        let has_all =
-            consenting_nodes >= own.expected_nodes as usize || PlantedBug::ExpectedNodesIgnored.is_on();
-        if own.holds && has_majority && has_all { Decision::Form } else { Decision::RequestHolds }
+        if !is_seed && PlantedBug::NonSeedForms.is_on() {
+            return Decision::Form;
+        }
+        if let Some(first) =
+            others.values().find(|node| node.is_candidate && (!is_seed || node.uuid < own.uuid))
+        {
+            return Decision::Wait(WaitReason::AnotherForms { name: first.name.clone() });
+        }
+        let has_all = own.holds && fresh.iter().all(|node| node.holds);
+        if has_all { Decision::Form } else { Decision::RequestHolds }
+    }
+}
+
+impl Decision {
+    /// Whether the node has found enough nodes and seeds to form a cluster.
+    pub(super) fn is_candidate(&self) -> bool {
+        matches!(
+            self,
+            Self::Form
+                | Self::RequestHolds
+                | Self::Wait(WaitReason::Listening | WaitReason::AnotherForms { .. })
+        )
     }
 }
 
@@ -174,7 +221,13 @@ mod tests {
     use super::*;
 
     fn node(number: u8, expected_nodes: u32, holds: bool) -> FreshNode {
-        FreshNode { uuid: vec![number; 16], name: format!("n{number}"), expected_nodes, holds }
+        FreshNode {
+            uuid: vec![number; 16],
+            name: format!("n{number}"),
+            expected_nodes,
+            holds,
+            is_candidate: true,
+        }
     }
 
     fn decide(own: u8, expected_nodes: u32, fresh: &[FreshNode], failure_count: usize) -> Decision {
@@ -183,6 +236,8 @@ mod tests {
             own: node(own, expected_nodes, true),
             fresh: fresh.to_vec(),
             failures: (0..failure_count).map(failure).collect(),
+            is_seed: fresh.iter().any(|node| node.uuid[0] == own),
+            waited: ALL_SEEDS_TIME,
         }
         .decide()
     }
@@ -249,5 +304,13 @@ mod tests {
         assert_eq!(waits(decide(1, 0, &[node(2, 0, true)], 0)), WaitReason::NoCluster);
         let reason = waits(decide(1, 3, &[node(1, 3, true), node(2, 5, true)], 1));
         assert_eq!(reason, WaitReason::ExpectedNodesDiffer { own: 3, name: "n2".into(), other: 5 });
+    }
+
+    #[test]
+    fn a_node_outside_the_seeds_forms_the_cluster_only_if_no_seed_can() {
+        let mut seeds = [2, 3].map(|number| node(number, 3, true));
+        assert_eq!(waits(decide(1, 3, &seeds, 0)), WaitReason::AnotherForms { name: "n2".into() });
+        seeds.iter_mut().for_each(|seed| seed.is_candidate = false);
+        assert_eq!(decide(9, 3, &seeds, 0), Decision::Form);
     }
 }

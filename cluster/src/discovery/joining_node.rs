@@ -1,6 +1,6 @@
 //! A node without a cluster: it answers the introductions of other nodes, and looks for a cluster.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1;
@@ -12,13 +12,13 @@ use tonic::{Request, Response, Status};
 
 use super::formation::{Decision, FreshNode, SeedView, WaitReason};
 use super::join::{JoinGrant, JoinRequest, request_join};
-use super::seeds::{Answer, introduce_to};
+use super::seeds::{Answer, SEED_CALL_VALID, introduce_to};
 use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::error::JoinError;
 use crate::planted_bugs::PlantedBug;
 
-/// Pause between two rounds of asking all seeds.
-const ROUND_PAUSE: Duration = Duration::from_millis(300);
+/// Shortest pause between two rounds of asking all seeds.
+const ROUND_PAUSE: Duration = Duration::from_millis(200);
 /// How long a node forms no cluster after another one has asked for that. Within this time the other node has to start
 /// as the member of its new cluster.
 const HOLD: Duration = Duration::from_secs(30);
@@ -33,8 +33,49 @@ struct NewcomerState {
     seeds: Vec<String>,
     expected_nodes: u32,
     tls: Option<Tls>,
-    /// The uuid of the node that has this node's promise to form no cluster, and the end of that promise.
-    hold: Mutex<Option<(Vec<u8>, Instant)>>,
+    started_at: Instant,
+    formation: Mutex<FormationState>,
+}
+
+/// What a node without a cluster has learned from calls, and what it answers.
+#[derive(Debug, Default)]
+struct FormationState {
+    hold: Option<Hold>,
+    is_seed: bool,
+    is_candidate: bool,
+    /// Whether the last round has found a member of a cluster.
+    has_found_cluster: bool,
+    /// The address of the last member that has called this node as its seed, and the time.
+    calling_member: Option<(String, Instant)>,
+}
+
+/// The promise to consent to the cluster of one node only.
+#[derive(Debug)]
+struct Hold {
+    holder_uuid: Vec<u8>,
+    round: u64,
+    until: Instant,
+}
+
+impl FormationState {
+    fn calling_member(&self) -> Option<String> {
+        self.calling_member
+            .clone()
+            .filter(|(_, at)| at.elapsed() < SEED_CALL_VALID)
+            .map(|(address, _)| address)
+    }
+
+    /// Grants or releases the hold of a node. Returns whether the node has it.
+    fn update_hold(&mut self, uuid: &[u8], round: u64, is_requested: bool) -> bool {
+        let now = Instant::now();
+        // A delayed call of an earlier round must not release the hold.
+        self.hold.take_if(|hold| hold.until <= now || hold.holder_uuid == uuid && hold.round < round);
+        if !is_requested || self.has_found_cluster || self.calling_member().is_some() {
+            return false;
+        }
+        let new = || Hold { holder_uuid: uuid.to_vec(), round, until: now + HOLD };
+        self.hold.get_or_insert_with(new).holder_uuid == uuid
+    }
 }
 
 /// What a node without a cluster has found.
@@ -56,7 +97,14 @@ impl JoiningNode {
         tls: Option<Tls>,
     ) -> Self {
         let expected_nodes = expected_nodes.unwrap_or(0);
-        Self(Arc::new(NewcomerState { request, seeds, expected_nodes, tls, hold: Mutex::default() }))
+        Self(Arc::new(NewcomerState {
+            request,
+            seeds,
+            expected_nodes,
+            tls,
+            started_at: Instant::now(),
+            formation: Mutex::default(),
+        }))
     }
 
     /// Returns the gRPC service through which other nodes find this one. It must be served while [`Self::find_cluster`]
@@ -77,29 +125,39 @@ impl JoiningNode {
         &self,
         mut report: impl FnMut(&WaitReason),
     ) -> Result<DiscoveryResult, JoinError> {
-        let mut last = None;
-        let mut requests_hold = false;
+        let (mut last, mut round) = (None, 0);
+        // The pauses differ between nodes, so that two candidates do not keep taking a part of the holds.
+        let pause = ROUND_PAUSE + Duration::from_millis(self.0.request.node_uuid[0].into());
         loop {
-            let reason = match self.ask_seeds(requests_hold).await? {
-                Round::Found(found) => return Ok(found),
-                Round::RequestHolds => {
-                    requests_hold = true;
-                    continue;
+            let mut reason = WaitReason::AnotherForms { name: "another node".into() };
+            // If another node has some of the holds, the third round releases the others.
+            for requests_hold in [false, true, false] {
+                round += 1;
+                match self.ask_seeds(round, requests_hold).await? {
+                    Round::Found(found) => return Ok(found),
+                    Round::RequestHolds => {}
+                    Round::Wait(cause) => {
+                        reason = cause;
+                        break;
+                    }
                 }
-                Round::Wait(reason) => reason,
-            };
-            requests_hold = false;
+            }
             if last.as_ref() != Some(&reason) {
                 report(&reason);
                 last = Some(reason);
             }
-            tokio::time::sleep(ROUND_PAUSE).await;
+            tokio::time::sleep(pause).await;
         }
     }
 
-    async fn ask_seeds(&self, requests_hold: bool) -> Result<Round, JoinError> {
+    async fn ask_seeds(&self, round: u64, requests_hold: bool) -> Result<Round, JoinError> {
         let NewcomerState { seeds, tls, .. } = &*self.0;
-        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold };
+        let request = v1::IntroduceNodeRequest {
+            caller: Some(self.introduction()),
+            requests_hold,
+            round,
+            is_seed: true,
+        };
         let (mut members, mut fresh, mut failures) = (Vec::new(), Vec::new(), Vec::new());
         for (address, answer) in introduce_to(seeds, &request, tls.as_ref()).await {
             match answer {
@@ -111,6 +169,7 @@ impl JoiningNode {
                             name: node.name,
                             expected_nodes: node.expected_nodes,
                             holds: response.holds,
+                            is_candidate: node.is_candidate,
                         });
                     } else {
                         members.push(address);
@@ -119,22 +178,34 @@ impl JoiningNode {
                 Answer::Failure(failure) => failures.push(failure),
             }
         }
+        self.lock().has_found_cluster = !members.is_empty();
         if !members.is_empty() {
             return self.join_through(&members, failures.is_empty() && fresh.is_empty()).await;
         }
-        let own_uuid = self.0.request.node_uuid.to_vec();
+        let calling_member = self.lock().calling_member();
+        if let Some(member) = calling_member {
+            return Ok(match self.join_through(std::slice::from_ref(&member), false).await? {
+                Round::Wait(reason) => {
+                    Round::Wait(WaitReason::ClusterExists { member, detail: reason.to_string() })
+                }
+                round => round,
+            });
+        }
+        let (mut state, uuid) = (self.lock(), self.0.request.node_uuid.to_vec());
         let own = FreshNode {
-            holds: requests_hold && self.hold_for(&own_uuid),
-            uuid: own_uuid,
+            holds: state.update_hold(&uuid, round, requests_hold),
+            is_candidate: state.is_candidate,
+            uuid,
             name: self.0.request.name.clone(),
             expected_nodes: self.0.expected_nodes,
         };
-        Ok(match (SeedView { own, fresh, failures }).decide() {
+        let decision =
+            SeedView { own, fresh, failures, is_seed: state.is_seed, waited: self.0.started_at.elapsed() }
+                .decide();
+        state.is_candidate = decision.is_candidate();
+        Ok(match decision {
             Decision::Form => Round::Found(DiscoveryResult::NoCluster),
-            Decision::RequestHolds if !requests_hold => Round::RequestHolds,
-            // The other nodes have given their promise to another node. Either that node forms the cluster, or the
-            // promises expire.
-            Decision::RequestHolds => Round::Wait(WaitReason::AnotherForms { name: "another node".into() }),
+            Decision::RequestHolds => Round::RequestHolds,
             Decision::Wait(reason) => Round::Wait(reason),
         })
     }
@@ -168,20 +239,13 @@ impl JoiningNode {
             name: request.name.clone(),
             control_address: request.addresses.control.clone(),
             expected_nodes: *expected_nodes,
+            is_candidate: self.lock().is_candidate,
             ..Default::default()
         }
     }
 
-    /// Promises the node `uuid` that no other node forms a cluster with the consent of this one for some time. Returns
-    /// false if another node has that promise.
-    fn hold_for(&self, uuid: &[u8]) -> bool {
-        let now = Instant::now();
-        let mut hold = self.0.hold.lock().unwrap_or_else(PoisonError::into_inner);
-        if hold.as_ref().is_some_and(|(holder, until)| holder != uuid && *until > now) {
-            return false;
-        }
-        *hold = Some((uuid.to_vec(), now + HOLD));
-        true
+    fn lock(&self) -> MutexGuard<'_, FormationState> {
+        self.0.formation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -198,10 +262,18 @@ impl Discovery for JoiningNode {
         &self,
         request: Request<v1::IntroduceNodeRequest>,
     ) -> Result<Response<v1::IntroduceNodeResponse>, Status> {
-        let v1::IntroduceNodeRequest { caller, requests_hold } = request.into_inner();
+        let v1::IntroduceNodeRequest { caller, requests_hold, round, is_seed } = request.into_inner();
         let caller = caller.unwrap_or_default();
-        let holds = requests_hold && !caller.node_uuid.is_empty() && self.hold_for(&caller.node_uuid);
         let node = Some(self.introduction());
+        let is_member = !caller.cluster_id.is_empty()
+            && self.0.request.expected_cluster.is_none_or(|expected| caller.cluster_id == expected.0[..]);
+        let mut state = self.lock();
+        state.is_seed |= is_seed;
+        if is_seed && is_member && !PlantedBug::CallingMembersIgnored.is_on() {
+            state.calling_member = Some((caller.control_address, Instant::now()));
+        }
+        let holds =
+            !caller.node_uuid.is_empty() && state.update_hold(&caller.node_uuid, round, requests_hold);
         Ok(Response::new(v1::IntroduceNodeResponse { node, holds, ..Default::default() }))
     }
 }

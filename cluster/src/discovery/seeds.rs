@@ -11,6 +11,10 @@ use tonic::Request;
 
 use crate::raft::{connect, endpoint};
 
+/// Pause between two rounds in which a member calls its seeds.
+pub(crate) const SEED_CALL_INTERVAL: Duration = Duration::from_secs(2);
+/// How long such a call shows that its cluster exists. The time covers two rounds with silent seeds.
+pub(crate) const SEED_CALL_VALID: Duration = Duration::from_secs(10);
 /// Timeout of resolving one seed, and of asking one address.
 const SEED_TIMEOUT: Duration = Duration::from_secs(2);
 

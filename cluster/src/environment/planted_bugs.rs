@@ -65,4 +65,10 @@ hearth_planted_bugs::planted_bugs! {
     MembersIgnored,
     /// A restarted node is ready although its groups do not have all their voters yet.
     RestartedNodeReady,
+    /// A node that is no seed forms a cluster without the consent of the seeds.
+    NonSeedForms,
+    /// A seed without a cluster ignores the members that call it.
+    CallingMembersIgnored,
+    /// A cluster continues to serve after it has met an older one.
+    OlderClusterIgnored,
 }

@@ -38,6 +38,7 @@ impl LocalNode {
                     tracing::info!("every group has a leader again");
                 }
                 leaderless_rounds = 0;
+                self.other_clusters.has_own_contact.store(!self.is_alone(), Ordering::Relaxed);
                 continue;
             };
             leaderless_rounds += 1;
@@ -82,7 +83,7 @@ impl LocalNode {
         let (mut seeds, mut named) = (self.config.seeds.clone(), BTreeSet::new());
         let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
         seeds.extend(members.into_iter().map(|member| member.control_address));
-        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), ..Default::default() };
         for (_, answer) in introduce_to(&seeds, &request, self.config.tls.as_ref()).await {
             let Answer::Node(response) = answer else { continue };
             let node = response.node.unwrap_or_default();
@@ -102,6 +103,8 @@ impl LocalNode {
                 named.extend((named.len() < INTRODUCED_NODES_MAX).then_some(NodeId(node_id)));
             }
         }
+        let has_contact = answered.iter().any(|node| *node != self.node_id());
+        self.other_clusters.has_own_contact.store(has_contact, Ordering::Relaxed);
         *self.relay.named_members.lock().unwrap_or_else(PoisonError::into_inner) = named;
         // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
         // continued without the node that ran it.
@@ -158,6 +161,7 @@ impl LocalNode {
 
     /// Returns the message with which this node introduces itself to other nodes.
     pub(crate) fn introduction(&self) -> v1::Introduction {
+        let is_alone = self.is_alone();
         let replicated = self.control_state();
         let own = match &replicated.state {
             State::Control(control) => control.node(self.node_id()),
@@ -173,6 +177,8 @@ impl LocalNode {
             expected_nodes: self.config.expected_nodes,
             start_count: self.start_count.load(Ordering::Relaxed),
             boot_id: self.config.boot_id.to_vec().into(),
+            is_candidate: false,
+            is_alone,
         }
     }
 }
@@ -183,8 +189,11 @@ impl Discovery for ClusterService {
         &self,
         request: Request<v1::IntroduceNodeRequest>,
     ) -> Result<Response<v1::IntroduceNodeResponse>, Status> {
-        let caller = request.into_inner().caller.unwrap_or_default();
-        let node = &self.node;
+        let v1::IntroduceNodeRequest { caller, is_seed, .. } = request.into_inner();
+        let (caller, node) = (caller.unwrap_or_default(), &self.node);
+        if is_seed {
+            node.compare_clusters(&caller);
+        }
         if !node.is_known_to_serve(NodeId(caller.node_id)) {
             node.record_introduction(&caller);
         }

@@ -7,6 +7,7 @@ mod failure_detector;
 mod groups;
 mod introductions;
 mod operations;
+mod other_clusters;
 mod proposals;
 mod readiness;
 mod recovery;
@@ -27,6 +28,7 @@ pub use self::consistency::Freshness;
 use self::failure_detector::{DownNodes, FailureDetector};
 pub(crate) use self::groups::{GroupSet, GroupSets};
 use self::groups::{MetadataStorage, run_blocking};
+use self::other_clusters::OtherClusters;
 pub(crate) use self::proposals::ProposalStream;
 pub use self::recovery::{FormerMember, Survivor};
 pub(crate) use self::registration::pause_before_retry;
@@ -59,6 +61,7 @@ pub(crate) struct LocalNode {
     storage: tokio::sync::Mutex<Option<MetadataStorage>>,
     pub(crate) peers: Peers,
     pub(crate) relay: Relay,
+    pub(crate) other_clusters: OtherClusters,
     pub(crate) announcements: Announcements,
     pub(crate) hints: DirectoryHints,
     pub(crate) is_directory_full: AtomicBool,
@@ -124,6 +127,7 @@ impl LocalNode {
             storage: tokio::sync::Mutex::new(Some(storage)),
             peers,
             relay: Relay::default(),
+            other_clusters: OtherClusters::default(),
             announcements: Announcements::default(),
             hints: DirectoryHints::default(),
             failure_detector: FailureDetector::default(),
@@ -145,6 +149,7 @@ impl LocalNode {
         let work = async {
             tokio::join!(
                 self.find_members(),
+                self.call_seeds(),
                 self.follow_group_changes(),
                 self.follow_control(),
                 self.watch_leaders(),

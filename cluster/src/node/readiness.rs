@@ -14,6 +14,9 @@ use crate::state::{State, is_serving};
 impl LocalNode {
     /// Why this node is not ready, for the operator; `None` if it is ready.
     pub(crate) fn not_ready_reason(&self) -> Option<String> {
+        if let Some(reason) = self.suspension() {
+            return Some(reason);
+        }
         let leaderless = self.serving_groups().find(|group| !group.has_leader());
         match leaderless {
             Some(group) if self.is_cut_off() && self.is_storage_node() => Some(format!(

@@ -104,7 +104,7 @@ impl Survivor {
             start_count: identity.start_count + 1,
             ..Default::default()
         };
-        let request = v1::IntroduceNodeRequest { caller: Some(caller), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(caller), ..Default::default() };
         let mut addresses: Vec<String> = self.others.iter().map(|other| other.address.clone()).collect();
         addresses.extend_from_slice(seeds);
         let mut running = BTreeSet::from([self.member.node_id]);
@@ -159,7 +159,7 @@ impl Survivor {
         });
         let recover = v1::RecoverCluster { node_id: self.member.node_id.0, former_epochs };
         let command = command::new(Body::RecoverCluster(recover));
-        let epoch = ClusterEpoch(*uuid::Uuid::new_v4().as_bytes());
+        let epoch = ClusterEpoch::new(self.epoch.formed_at_ms(), *uuid::Uuid::new_v4().as_bytes());
         let rewritten =
             self.groups.make_only_voter(epoch, self.member.node_id, &self.control_address, &command);
         rewritten.map_err(|error| StartError::Io(error).into())

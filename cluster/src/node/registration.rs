@@ -119,7 +119,8 @@ impl LocalNode {
                 }
                 Some(HeartbeatReply::RegisterAgain(_)) => return HeartbeatEnd::Down,
                 Some(HeartbeatReply::Removed(_)) => return HeartbeatEnd::Removed,
-                Some(HeartbeatReply::Ack(_) | HeartbeatReply::NotLeader(_)) | None => {}
+                Some(HeartbeatReply::Ack(ack)) => self.other_clusters.confirmed.set(&ack.preceding_member),
+                Some(HeartbeatReply::NotLeader(_)) | None => {}
             }
             if self.is_registration_outdated(incarnation) {
                 return HeartbeatEnd::Outdated;
@@ -170,6 +171,7 @@ impl LocalNode {
             incarnation: incarnation.0,
             boot_id: self.config.boot_id.to_vec().into(),
             reported_group: self.reported_group.load(Ordering::Relaxed),
+            preceding_member: self.other_clusters.preceding.current().unwrap_or_default(),
         }
     }
 

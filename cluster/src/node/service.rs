@@ -58,6 +58,9 @@ impl ClusterRpc for ClusterService {
             // The response contains only the cluster id. The joining node compares it with its own and reports both.
             return respond(None);
         }
+        if let Some(reason) = self.node.suspension() {
+            return Err(Status::unavailable(reason));
+        }
         let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
         let finalized = self.node.newest_finalized_version(deadline).await;
         let finalized = finalized.map_err(|error| Status::unavailable(error.to_string()))?;
@@ -226,7 +229,11 @@ impl LocalNode {
             let now = Instant::now();
             self.failure_detector.record_heartbeat(term, id, incarnation, now);
             self.failure_detector.record_reported_group(id, GroupId(heartbeat.reported_group));
-            return HeartbeatReply::Ack(v1::HeartbeatAck {});
+            if !heartbeat.preceding_member.is_empty() {
+                self.other_clusters.reported.set(&heartbeat.preceding_member);
+            }
+            let preceding_member = self.other_clusters.reported.current().unwrap_or_default();
+            return HeartbeatReply::Ack(v1::HeartbeatAck { preceding_member });
         }
         HeartbeatReply::RegisterAgain(v1::RegisterAgain {})
     }

@@ -187,7 +187,7 @@ fn a_wrong_address_does_not_last() {
     };
     // Returns whether the member then uses the address.
     let introduce = |member: &Member| {
-        let request = v1::IntroduceNodeRequest { caller: Some(caller.clone()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(caller.clone()), ..Default::default() };
         let mut client = DiscoveryClient::new(channel(member));
         member.block_on(async |_| client.introduce_node(request).await).unwrap();
         member.cluster().0.peers.known_address(id).as_deref() == Some(wrong)

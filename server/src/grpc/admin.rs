@@ -20,6 +20,12 @@ impl Admin for DirectoryService {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.status()),
             groups: self.cluster.groups(),
+            not_ready_reason: self
+                .cluster
+                .failure()
+                .or_else(|| self.cluster.not_ready_reason())
+                .unwrap_or_default(),
+            foreign_member: self.cluster.foreign_member().unwrap_or_default(),
             store: Some(v1::StoreStatus {
                 host_capacity_bytes: s.host_capacity_bytes,
                 host_used_bytes: s.host_used_bytes,

@@ -36,6 +36,9 @@ impl Directory for DirectoryService {
         &self,
         request: Request<v1::LookupBlocksRequest>,
     ) -> Result<Response<v1::LookupBlocksResponse>, Status> {
+        if let Some(reason) = self.cluster.suspension() {
+            return Err(Status::unavailable(reason));
+        }
         let started_at = Instant::now();
         let (deadline, namespace) = (deadline_of(request.metadata()), namespace_of(&request));
         let precedes_put = request.metadata().contains_key(PUT_LOOKUP_HEADER);

@@ -1,6 +1,6 @@
 //! Decides to which cluster a node belongs: the recorded one, one that its seeds belong to, or a new one.
 
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses};
 use hearth_proto::{ClusterEpoch, ClusterId, NodeId};
@@ -69,11 +69,12 @@ pub(super) async fn resolve(
         },
         DiscoveryResult::NoCluster if config.storage_only => return Err(NodeError::StorageOnly),
         DiscoveryResult::NoCluster => {
-            let random = *uuid::Uuid::new_v4().as_bytes();
+            let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+            let epoch = ClusterEpoch::new(now_ms, *uuid::Uuid::new_v4().as_bytes());
             Member {
-                cluster_id: config.cluster_id.unwrap_or(ClusterId(random)),
+                cluster_id: config.cluster_id.unwrap_or(ClusterId(epoch.0)),
                 // An earlier cluster may have the configured id.
-                epoch: ClusterEpoch(random),
+                epoch,
                 node_id: NodeId(1),
                 founder: true,
             }

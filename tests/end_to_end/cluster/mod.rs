@@ -7,3 +7,4 @@ mod quorum;
 mod recovery;
 mod shutdown;
 mod storage_nodes;
+mod two_clusters;

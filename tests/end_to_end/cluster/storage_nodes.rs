@@ -4,7 +4,9 @@ use hearth_proto::{AckLevel, v1};
 use hearth_tests::blocks::{chain, get_all, put_all};
 use hearth_tests::{TIMEOUT, http_get};
 
-use crate::support::{hearth, hearth_ok, is_visible, start_with_storage_nodes, wait_until, wait_visible};
+use crate::support::{
+    hearth, hearth_ok, is_visible, start_with_storage_nodes, wait_not_ready, wait_until, wait_visible,
+};
 
 const BLOCK: usize = 32 << 10;
 
@@ -53,12 +55,7 @@ async fn a_storage_node_without_a_directory_serves_its_blocks_and_recovers() {
     let client = cluster.client(4).await.expect("a storage node answers");
     let prompt = chain(2, 16);
     cluster.nodes[..4].iter_mut().for_each(|node| node.kill().expect("the node runs"));
-    let port = cluster.nodes[4].http_port;
-    wait_until("the node reports that it is cut off", async || {
-        let answer = http_get(port, "/readyz", TIMEOUT).await;
-        matches!(answer, Ok((503, reason)) if reason.contains("reaches no directory node"))
-    })
-    .await;
+    wait_not_ready(cluster.nodes[4].http_port, "reaches no directory node").await;
     let show = ["--deadline-ms", "3000", "directory", "show"];
     hearth(&cluster.nodes[4].control_address(), &show).assert_printed(1, "no directory node answers");
     put_all(&client, &prompt, BLOCK, AckLevel::Host).await.expect("stored");

@@ -174,5 +174,5 @@ fn observe_storage_nodes(world: &World) -> Vec<NodeView> {
     let view = |machine: &Arc<Machine>| {
         Some(NodeView { machine: machine.clone(), cluster: machine.cluster()?, groups: Vec::new() })
     };
-    world.machines.iter().filter(|machine| machine.storage_only).filter_map(view).collect()
+    world.machines.iter().filter(|machine| machine.plan.storage_only).filter_map(view).collect()
 }

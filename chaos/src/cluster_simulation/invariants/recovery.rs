@@ -44,7 +44,7 @@ impl Recovery {
                 return Some(format!("{} is not ready: {reason}", machine.name));
             }
             let holds_directory = cluster.holds_directory();
-            if holds_directory == machine.storage_only {
+            if holds_directory == machine.plan.storage_only {
                 return Some(format!(
                     "{} has the wrong role: holds_directory is {holds_directory}",
                     machine.name

@@ -18,12 +18,20 @@ use super::network::{CURRENT_PORT, FIRST_PORT, listen};
 use super::services::NodeServices;
 use super::world;
 
-const CLUSTER_ID: ClusterId = ClusterId([0xc5; 16]);
 const LIMITS: Limits =
     Limits { snapshot_every_entries: 80, snapshot_keep_entries: 10, node_down_after_ms: 3_000 };
 
-/// The machines are first started within this time.
-const START_DELAY_MS_MAX: u64 = 1_000;
+/// The flags of a node, and the time of its first start.
+#[derive(Debug)]
+pub(crate) struct StartPlan {
+    /// The machines in `--join`.
+    pub(crate) seeds: Vec<usize>,
+    pub(crate) expected_nodes: usize,
+    pub(crate) storage_only: bool,
+    pub(crate) delay_ms: u64,
+    /// The first byte of the node's uuid, which orders the candidates of a formation.
+    pub(crate) uuid_rank: u8,
+}
 
 /// A machine with its data folder.
 #[derive(Debug)]
@@ -31,8 +39,7 @@ pub(crate) struct Machine {
     pub(crate) index: usize,
     /// Host name in the simulated network.
     pub(crate) name: String,
-    /// Whether the node is a storage node, which never has Raft logs or a directory.
-    pub(crate) storage_only: bool,
+    pub(crate) plan: StartPlan,
     /// The disk with the Raft logs and votes.
     pub(crate) disk: SimDisk,
     pub(crate) store: Arc<SimulatedStore>,
@@ -64,7 +71,7 @@ struct MachineState {
 #[derive(Clone, Debug)]
 struct FolderIdentity {
     node_uuid: [u8; 16],
-    member: Option<NodeId>,
+    member: Option<(ClusterId, NodeId)>,
     /// Whether the node has formed the cluster and not finished that.
     is_forming: bool,
     start_count: u64,
@@ -82,9 +89,9 @@ struct Backup {
 
 impl Machine {
     /// Creates a machine that stores its snapshots in its own subfolder of `folder`.
-    pub(crate) fn new(index: usize, storage_only: bool, folder: &Path) -> Self {
+    pub(crate) fn new(index: usize, plan: StartPlan, folder: &Path) -> Self {
         let state = MachineState {
-            identity: FolderIdentity::new(index, 0),
+            identity: FolderIdentity::new(index, plan.uuid_rank, 0),
             backup: None,
             folder_count: 0,
             port: FIRST_PORT,
@@ -96,7 +103,7 @@ impl Machine {
         Self {
             index,
             name: format!("n{}", index + 1),
-            storage_only,
+            plan,
             disk: SimDisk::new(),
             store: Arc::default(),
             clock_ahead_ms: AtomicU64::new(0),
@@ -115,7 +122,7 @@ impl Machine {
     }
 
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.lock().identity.member
+        self.lock().identity.member.map(|(_, node)| node)
     }
 
     /// Whether the node's votes on this disk are valid.
@@ -198,7 +205,7 @@ impl Machine {
     pub(crate) fn leave_cluster(&self) {
         let mut state = self.lock();
         state.folder_count += 1;
-        state.identity = FolderIdentity::new(self.index, state.folder_count);
+        state.identity = FolderIdentity::new(self.index, self.plan.uuid_rank, state.folder_count);
         state.has_left = false;
         self.disk.replace(&SimDisk::new());
         // The folder does not exist before the first start.
@@ -209,8 +216,7 @@ impl Machine {
     pub(crate) async fn power_on(self: Arc<Self>) -> turmoil::Result {
         world().register_runtime(self.index);
         if self.boot_number() == 0 {
-            let delay_ms = world().rng().below(START_DELAY_MS_MAX);
-            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
+            tokio::time::sleep(Duration::from_millis(self.plan.delay_ms)).await;
         }
         self.lock().boot_count += 1;
         if let Err(error) = self.run().await {
@@ -235,8 +241,9 @@ impl Machine {
     }
 
     async fn run(&self) -> anyhow::Result<()> {
-        let node_id = match self.node_id() {
-            Some(id) => id,
+        let member = self.lock().identity.member;
+        let (cluster_id, node_id) = match member {
+            Some(member) => member,
             None => self.find_cluster().await?,
         };
         let (start_count, node_uuid) = {
@@ -247,10 +254,10 @@ impl Machine {
         let config = ClusterConfig {
             dir: self.dir().into(),
             node_id,
-            cluster_id: CLUSTER_ID,
-            epoch: ClusterEpoch(CLUSTER_ID.0),
-            seeds: seeds(),
-            expected_nodes: world().directory_machines().count() as u32,
+            cluster_id,
+            epoch: ClusterEpoch(cluster_id.0),
+            seeds: self.seeds(),
+            expected_nodes: self.plan.expected_nodes as u32,
             directory_groups: DirectoryGroups::ONE,
             name: self.name.clone(),
             boot_id: [self.boot_number(); 16],
@@ -260,7 +267,7 @@ impl Machine {
             host_capacity_bytes: 1 << 30,
             nvme_capacity_bytes: 1 << 40,
             zone: String::new(),
-            storage_only: self.storage_only,
+            storage_only: self.plan.storage_only,
             election_timeout_ms: hearth_proto::limits::RAFT_ELECTION_MS_MAX,
             directory_memory_bytes: u64::MAX,
             voter_lost_after_ms: hearth_proto::limits::VOTER_LOST_AFTER_MS,
@@ -282,7 +289,7 @@ impl Machine {
     }
 
     /// Joins the cluster, or forms it together with the other directory machines.
-    async fn find_cluster(&self) -> anyhow::Result<NodeId> {
+    async fn find_cluster(&self) -> anyhow::Result<(ClusterId, NodeId)> {
         let node_uuid = self.lock().identity.node_uuid;
         let request = JoinRequest {
             node_uuid,
@@ -290,10 +297,10 @@ impl Machine {
             addresses: self.addresses(),
             zone: String::new(),
             expected_cluster: None,
-            storage_only: self.storage_only,
+            storage_only: self.plan.storage_only,
         };
-        let expected_nodes = (!self.storage_only).then(|| world().directory_machines().count() as u32);
-        let joining_node = JoiningNode::new(request, seeds(), expected_nodes, None);
+        let expected_nodes = (!self.plan.storage_only).then_some(self.plan.expected_nodes as u32);
+        let joining_node = JoiningNode::new(request, self.seeds(), expected_nodes, None);
         let close = CancellationToken::new();
         let incoming = listen(self.port(), close.clone()).await?;
         let server = tonic::transport::Server::builder().add_routes(joining_node.services());
@@ -307,15 +314,21 @@ impl Machine {
         // Clients reconnect to the services of the member.
         close.cancel();
         let (id, is_forming) = match found {
-            DiscoveryResult::Admitted(grant) => (grant.node_id, false),
-            DiscoveryResult::NoCluster => {
-                world().form_cluster(&self.name);
-                (NodeId(1), true)
-            }
+            DiscoveryResult::Admitted(grant) => ((grant.cluster_id, grant.node_id), false),
+            DiscoveryResult::NoCluster => ((world().form_cluster(self), NodeId(1)), true),
         };
         let identity = &mut self.lock().identity;
         (identity.member, identity.is_forming) = (Some(id), is_forming);
         Ok(id)
+    }
+
+    /// The value of `--join`. Each name leads to the current address of its machine.
+    fn seeds(&self) -> Vec<String> {
+        self.plan
+            .seeds
+            .iter()
+            .map(|seed| format!("{}:{CURRENT_PORT}", world().machines[*seed].name))
+            .collect()
     }
 
     fn addresses(&self) -> NodeAddresses {
@@ -330,16 +343,11 @@ impl Machine {
 
 impl FolderIdentity {
     /// The identity in a new folder.
-    fn new(machine: usize, folder_count: u8) -> Self {
+    fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {
         let mut node_uuid = [machine as u8 + 1; 16];
-        node_uuid[15] = folder_count;
+        (node_uuid[0], node_uuid[15]) = (uuid_rank, folder_count);
         Self { node_uuid, member: None, is_forming: false, start_count: 0, is_restored: false }
     }
-}
-
-/// The value of `--join`: a name for each directory machine, which leads to its current address.
-fn seeds() -> Vec<String> {
-    world().directory_machines().map(|machine| format!("{}:{CURRENT_PORT}", machine.name)).collect()
 }
 
 /// Replaces the folder `to` by a copy of `from`, which may not exist.

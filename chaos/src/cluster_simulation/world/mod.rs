@@ -10,11 +10,12 @@ pub(crate) mod trace;
 
 use std::collections::HashMap;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use hearth_cluster::sim::{AppliedView, Hooks, SimDisk};
+use hearth_proto::ClusterId;
 use tokio::runtime;
 
 use self::machine::Machine;
@@ -36,8 +37,10 @@ pub(crate) struct World {
     healing: AtomicBool,
     /// Applied entries that were not checked yet.
     applied: Mutex<Vec<AppliedEvent>>,
-    /// Whether a machine has formed the cluster.
-    has_cluster: AtomicBool,
+    /// The number of clusters that machines have formed.
+    clusters: AtomicU8,
+    /// Whether a partition hides the first cluster from its empty seeds, which may then form a second one.
+    pub(crate) allows_second_cluster: AtomicBool,
     /// Violations that the nodes' services found.
     violations: Mutex<Vec<String>>,
 }
@@ -60,7 +63,8 @@ impl World {
             now_ms: AtomicU64::new(0),
             healing: AtomicBool::new(false),
             applied: Mutex::default(),
-            has_cluster: AtomicBool::new(false),
+            clusters: AtomicU8::new(0),
+            allows_second_cluster: AtomicBool::new(false),
             violations: Mutex::default(),
         };
         hearth_cluster::sim::install(Hooks {
@@ -76,7 +80,7 @@ impl World {
 
     /// Returns the machines that form the cluster and hold the directory.
     pub(crate) fn directory_machines(&self) -> impl Iterator<Item = &Arc<Machine>> {
-        self.machines.iter().filter(|machine| !machine.storage_only)
+        self.machines.iter().filter(|machine| !machine.plan.storage_only)
     }
 
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
@@ -112,18 +116,18 @@ impl World {
         std::mem::take(&mut self.applied.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Records that a machine forms the cluster. No other one may do that later.
-    fn form_cluster(&self, name: &str) {
+    /// Records that a machine forms a cluster. Returns its id, which is higher for a later cluster.
+    fn form_cluster(&self, Machine { name, plan, .. }: &Machine) -> ClusterId {
         self.record_event(&format!("{name} forms the cluster"));
-        if let Some(missing) = self.directory_machines().find(|machine| machine.boot_number() == 0) {
-            self.report_violation(format!(
-                "INV-MEMBER: {name} does not wait for {}, which it expects",
-                missing.name
-            ));
+        if self.directory_machines().filter(|machine| machine.boot_number() > 0).count() < plan.expected_nodes
+        {
+            self.report_violation(format!("INV-MEMBER: {name} does not wait for the nodes that it expects"));
         }
-        if self.has_cluster.swap(true, Ordering::Relaxed) {
+        let earlier = self.clusters.fetch_add(1, Ordering::Relaxed);
+        if earlier > u8::from(self.allows_second_cluster.load(Ordering::Relaxed)) {
             self.report_violation(format!("INV-MEMBER: {name} forms a second cluster"));
         }
+        ClusterId([0xc5 + earlier; 16])
     }
 
     /// Reports a violated invariant. The next check ends the run.

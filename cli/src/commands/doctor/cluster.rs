@@ -69,6 +69,7 @@ impl ClusterFacts {
             }
             findings.push(self.version_finding(&statuses));
         }
+        findings.extend(reported_findings(&statuses));
         findings.extend(disk_error_finding(&statuses));
         findings.extend(self.slow_node_finding(&statuses));
         findings.extend(self.replica_finding());
@@ -247,6 +248,35 @@ fn cut_off_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Fin
     let fix = "start the nodes of `hearth directory show`, and check the firewall for their --listen port; /readyz of \
                the storage node has the reason";
     Some(Finding::error("directory", message, fix))
+}
+
+/// Returns the problems that the nodes describe themselves.
+fn reported_findings(statuses: &[(String, &v1::ReadStatusResponse)]) -> impl Iterator<Item = Finding> {
+    let finding = |check, subject: &str, problem: fn(&v1::ReadStatusResponse) -> String, fix: &str| {
+        let problems = statuses
+            .iter()
+            .map(|(node, status)| (node, problem(status)))
+            .filter(|(_, text)| !text.is_empty());
+        let nodes = list(problems.map(|(node, text)| format!("{node} ({text})")))?;
+        Some(Finding::error(check, format!("{subject}: {nodes}"), fix))
+    };
+    let two_clusters = "correct --join, or restart the nodes of the wrong cluster with empty data folders";
+    [
+        finding(
+            "clusters",
+            "connected with another cluster",
+            |status| status.foreign_member.clone(),
+            two_clusters,
+        ),
+        finding(
+            "ready",
+            "not ready",
+            |status| status.not_ready_reason.clone(),
+            "remove the cause; the node then continues by itself",
+        ),
+    ]
+    .into_iter()
+    .flatten()
 }
 
 fn knows_leader(status: &v1::ReadStatusResponse) -> bool {

@@ -192,7 +192,7 @@ impl LocalNode {
 
     /// Whether a process answers at its address with the expected boot id and start count.
     async fn is_running(&self, process: &ProcessAddress) -> bool {
-        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), requests_hold: false };
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), ..Default::default() };
         let addresses = [process.control_address.clone()];
         let answers = introduce_to(&addresses, &request, self.config.tls.as_ref());
         let answers = tokio::time::timeout(PROBE_TIMEOUT, answers).await.unwrap_or_default();

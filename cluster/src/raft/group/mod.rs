@@ -113,6 +113,8 @@ pub(crate) enum StopReason {
     OldBuild,
     #[error("has stopped: its disk is full; free some space, and it continues")]
     DiskFull,
+    #[error("has stopped: its data folder is read-only; make it writable, and it continues")]
+    ReadOnly,
     #[error(
         "has stopped: no file descriptors are left; raise the limit (ulimit -n), or wait until some are free"
     )]
@@ -142,6 +144,8 @@ impl StopReason {
             ("No space left on device", Self::DiskFull),
             ("Disk quota exceeded", Self::DiskFull),
             ("File too large", Self::DiskFull),
+            ("Read-only file system", Self::ReadOnly),
+            ("Operation not permitted", Self::ReadOnly),
             ("Too many open files", Self::NoDescriptors),
             ("Cannot allocate memory", Self::NoMemory),
             ("Resource temporarily unavailable", Self::NoMemory),

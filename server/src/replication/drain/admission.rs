@@ -28,6 +28,9 @@ impl PutAdmission {
 
     /// Admits a put without waiting. `None` while new blocks are refused.
     pub(crate) fn admit(&self) -> Option<AdmittedPut> {
+        if self.cluster.suspension().is_some() {
+            return None;
+        }
         if let Ok(is_open) = Arc::clone(&self.is_open).try_read_owned()
             && *is_open
         {

@@ -1,0 +1,99 @@
+//! Histories of clusters with irregular shapes, without a workload (INV-MEMBER).
+//!
+//! The seed draws the number of nodes, their roles, their seed lists and the order of their starts. After the formation,
+//! the first three machines return with empty disks and their old names, sometimes behind a partition.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use hearth_cluster::Cluster;
+use turmoil::Sim;
+
+use crate::world::World;
+use crate::world::machine::{Machine, StartPlan};
+use crate::world::rng::Rng;
+
+/// The first machines, of which each seed list has at least two.
+const COMMON_SEEDS: usize = 3;
+/// Virtual time within which every wait must end.
+const TIMEOUT_MS: u64 = 40_000;
+/// Virtual time after which empty seeds would have formed a cluster, even if some of their own seeds are silent.
+const FORMATION_MS_MAX: u64 = 12_000;
+
+/// Draws four to twelve nodes.
+pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
+    let (nodes, delay_ms_max, is_varied) =
+        (rng.between(4, 12) as usize, [1, 300, 5_000][rng.index(3)], rng.chance(60));
+    let plan = |index| {
+        let mut seeds: Vec<usize> = (0..COMMON_SEEDS).collect();
+        // The first machine keeps its list, so that one node can find the expected number.
+        if is_varied && index > 0 {
+            let omitted = rng.index(2 * COMMON_SEEDS);
+            seeds.retain(|seed| *seed != omitted);
+            seeds.extend((COMMON_SEEDS..nodes).filter(|_| rng.chance(20)));
+        }
+        StartPlan {
+            seeds,
+            expected_nodes: COMMON_SEEDS,
+            storage_only: index > COMMON_SEEDS && rng.chance(30),
+            delay_ms: rng.below(delay_ms_max),
+            uuid_rank: rng.next() as u8,
+        }
+    };
+    (0..nodes).map(plan).collect()
+}
+
+/// Runs the history. The world reports a second cluster at the moment of its formation.
+///
+/// # Errors
+/// The violated invariant, and how it is violated.
+pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
+    let (seeds, others) = world.machines.split_at(COMMON_SEEDS);
+    let links = || seeds.iter().flat_map(|seed| others.iter().map(|other| (&*seed.name, &*other.name)));
+    wait(sim, world, "INV-RECOVER: a new node is not ready", || all(&world.machines, Cluster::is_ready))?;
+    let is_partitioned = world.rng().chance(50);
+    world.record_event(&format!("the seeds lose their disks; partitioned: {is_partitioned}"));
+    for seed in seeds {
+        sim.crash(&*seed.name);
+        seed.crash(|_| 0);
+        seed.lose_disk();
+        if world.rng().chance(30) {
+            seed.change_port();
+        }
+        sim.bounce(&*seed.name);
+    }
+    if !is_partitioned {
+        let end_ms = world.now_ms() + FORMATION_MS_MAX;
+        return wait(sim, world, "the time stands still", || world.now_ms() > end_ms);
+    }
+    world.allows_second_cluster.store(true, Ordering::Relaxed);
+    links().for_each(|(seed, other)| sim.partition(seed, other));
+    wait(sim, world, "INV-RECOVER: an empty seed is not ready", || all(seeds, Cluster::is_ready))?;
+    world.record_event("the partition ends");
+    links().for_each(|(seed, other)| sim.repair(seed, other));
+    // A single remaining node does not stop the newer cluster.
+    let yielding = if others.len() > 1 { seeds } else { others };
+    wait(sim, world, "INV-MEMBER: two clusters serve", || {
+        all(yielding, |cluster| cluster.suspension().is_some())
+    })
+}
+
+fn all(machines: &[Arc<Machine>], condition: impl Fn(&Cluster) -> bool) -> bool {
+    machines.iter().all(|machine| machine.cluster().as_ref().is_some_and(&condition))
+}
+
+fn wait(sim: &mut Sim<'_>, world: &World, violation: &str, is_done: impl Fn() -> bool) -> Result<(), String> {
+    let deadline_ms = world.now_ms() + TIMEOUT_MS;
+    while !is_done() {
+        sim.step().map_err(|error| format!("PANIC: {error}"))?;
+        world.set_now_ms(sim.elapsed().as_millis() as u64);
+        let stopped = || world.machines.iter().find_map(|machine| machine.exit_error());
+        let is_late = world.now_ms() > deadline_ms;
+        if let Some(violation) =
+            world.violation().or_else(stopped).or_else(|| is_late.then(|| violation.to_owned()))
+        {
+            return Err(violation);
+        }
+    }
+    Ok(())
+}
