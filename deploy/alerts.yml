@@ -29,7 +29,7 @@ groups:
         for: 2m
         labels: { severity: critical }
         annotations:
-          summary: "No node of the cluster is ready, usually for lack of a leader. Metadata cannot change."
+          summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes."
           runbook_url: docs/operations/runbook.md#hearthnonodeready
       - alert: HearthDirectoryFull
         expr: changes(hearth_last_fault_timestamp_seconds{kind="directory_full"}[5m]) > 0

@@ -13,4 +13,4 @@ pub(crate) use connections::{TransferSpec, distribute};
 pub(crate) use node::{ControlPeer, DataPeer, connection_options};
 pub(crate) use rdma::parse_addresses;
 pub(crate) use speed::{AVOIDED_FACTOR, ReadSource, best_rate, choose_source};
-pub(crate) use topology::Topology;
+pub(crate) use topology::{Failover, Topology};

@@ -47,6 +47,14 @@ struct KnownNodes {
     /// Whether that node has an address of this host.
     is_local_on_host: bool,
     refreshed_at: Option<Instant>,
+    failover: Option<Failover>,
+}
+
+/// A node that answers but is detached from its cluster, and the node that the client asks in its place.
+#[derive(Clone)]
+pub(crate) struct Failover {
+    pub(crate) detached: Arc<ControlPeer>,
+    pub(crate) substitute: Arc<ControlPeer>,
 }
 
 struct KnownNode {
@@ -160,8 +168,8 @@ impl Topology {
         is_due
     }
 
-    /// The nodes to ask, in this order: the seeds, then other nodes that are up. In a large cluster each client has its
-    /// own few others, so that the clients of a failed seed do not all turn to the same node.
+    /// The nodes to ask, in this order: the substitute of a failover, the seeds, then other nodes that are up. In a large
+    /// cluster each client has its own few others, so that the clients of a failed seed do not all turn to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
         let mut others: Vec<&KnownNode> = known.nodes.values().filter(|node| node.is_up).collect();
@@ -176,7 +184,19 @@ impl Topology {
                 control_peers.push(other.clone());
             }
         }
+        if let Some(Failover { substitute, .. }) = &known.failover {
+            control_peers.retain(|peer| peer.address != substitute.address);
+            control_peers.insert(0, substitute.clone());
+        }
         control_peers
+    }
+
+    pub(crate) fn failover(&self) -> Option<Failover> {
+        self.known.read().unwrap_or_else(PoisonError::into_inner).failover.clone()
+    }
+
+    pub(crate) fn set_failover(&self, failover: Option<Failover>) {
+        self.known.write().unwrap_or_else(PoisonError::into_inner).failover = failover;
     }
 
     /// Returns the gRPC services of a node that is known and up.

@@ -2,8 +2,10 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{ClusterId, NodeId, v1};
@@ -11,12 +13,62 @@ use hearth_tls::CertificateRefusal;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{CallFailure, ClientState, RetryPolicy, call_peer, is_refusal, root_cause};
+use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, call_peer, is_refusal, root_cause};
 use crate::error::{DiscoveryError, StatusError};
-use crate::nodes::ControlPeer;
+use crate::nodes::{ControlPeer, Failover};
+
+/// Nodes that are asked at once whether they can replace a detached one.
+const SUBSTITUTES_MAX: usize = 4;
+/// Longest wait for their answers. In a cluster without a leader, every discovery may wait that long.
+const SUBSTITUTE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl ClientState {
+    /// Refreshes the known nodes. The client leaves a node that is detached from its cluster, and returns when the node
+    /// has recovered. If no other node is better, it stays, because a detached node still serves its own blocks.
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
+        let (deadline, failover) = (self.deadline(None), self.topology.failover());
+        let shortly = || attempt_deadline(deadline, 2).min(Instant::now() + SUBSTITUTE_TIMEOUT);
+        if let Some(Failover { detached, .. }) = &failover
+            && let Ok(answer @ v1::ListNodesResponse { is_detached: false, .. }) =
+                self.nodes_of(detached, shortly()).await
+        {
+            tracing::info!(node = %detached.address, "a node has recovered, and is used again");
+            self.topology.set_failover(None);
+            return Ok(answer);
+        }
+        let (address, answer) = self.nodes_of_any(deadline).await?;
+        if !answer.is_detached {
+            return Ok(answer);
+        }
+        let (answered, others): (Vec<_>, Vec<_>) =
+            self.topology.control_peers().into_iter().partition(|peer| peer.address == address);
+        let Some(detached) = failover.map(|failover| failover.detached).or(answered.into_iter().next())
+        else {
+            return Ok(answer);
+        };
+        let mut calls = FuturesUnordered::new();
+        for peer in others {
+            if calls.len() < SUBSTITUTES_MAX && peer.admits(Instant::now()) {
+                calls.push(async move { (self.nodes_of(&peer, shortly()).await, peer) });
+            }
+        }
+        while let Some((other, substitute)) = calls.next().await {
+            if let Ok(other @ v1::ListNodesResponse { is_detached: false, .. }) = other {
+                tracing::warn!(node = address, substitute = %substitute.address, "a node is detached from its cluster");
+                self.topology.set_failover(Some(Failover { detached, substitute }));
+                return Ok(other);
+            }
+        }
+        self.topology.set_failover(None);
+        self.topology.update_nodes(&answer.nodes);
+        Ok(answer)
+    }
+
+    /// Returns the address of the first node that answers, and its list of nodes.
+    async fn nodes_of_any(
+        &self,
+        deadline: Instant,
+    ) -> Result<(String, v1::ListNodesResponse), DiscoveryError> {
         // This stays the error if every node is skipped.
         let mut error = DiscoveryError::Unreachable {
             seed: self.config.seeds.first().cloned().unwrap_or_default(),
@@ -31,10 +83,15 @@ impl ClientState {
                     error = last;
                     ControlFlow::Continue(())
                 }
-                result => ControlFlow::Break(result),
+                Err(DiscoveryError::OtherCluster { .. })
+                    if !self.config.seeds.contains(&control_peer.address) =>
+                {
+                    ControlFlow::Continue(())
+                }
+                result => ControlFlow::Break(result.map(|answer| (control_peer.address.clone(), answer))),
             }
         };
-        let (request, deadline) = (v1::ListNodesRequest {}, self.deadline(None));
+        let request = v1::ListNodesRequest {};
         let result = self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, on_result).await;
         result.unwrap_or(Err(error))
     }
@@ -62,7 +119,10 @@ impl ClientState {
             Ok(answer) => {
                 self.check_cluster(control_peer, &answer.cluster_id)?;
                 control_peer.record_success();
-                self.topology.update_nodes(&answer.nodes);
+                // The list of a detached node is frozen, and names that node as up.
+                if !answer.is_detached || self.topology.failover().is_none() {
+                    self.topology.update_nodes(&answer.nodes);
+                }
                 self.topology.set_local_node(control_peer, NodeId(answer.node_id));
                 Ok(answer)
             }

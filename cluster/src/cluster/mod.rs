@@ -217,6 +217,14 @@ impl Cluster {
         self.0.not_ready_reason()
     }
 
+    /// Whether this node exchanges no metadata with the others now: it is not registered, or has lost its leaders.
+    pub fn is_detached(&self) -> bool {
+        let node = &self.0;
+        let serving =
+            node.read_local_control(|control| control.serving_incarnation(node.node_id())).flatten();
+        node.incarnation().and(serving).is_none() || node.serving_groups().any(|group| !group.has_leader())
+    }
+
     /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
     /// again some seconds after the last contact.
     pub fn suspension(&self) -> Option<String> {

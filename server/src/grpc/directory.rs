@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Freshness, Member, ReadError};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
@@ -17,6 +17,8 @@ use super::auth::namespace_of;
 use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
+/// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.
+const START_TIME: Duration = Duration::from_secs(10);
 /// Request header of a lookup that precedes a put. Its misses are new blocks, and would distort the hit rate.
 const PUT_LOOKUP_HEADER: &str = "hearth-put-lookup";
 
@@ -99,6 +101,8 @@ impl Directory for DirectoryService {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
             nodes: self.cluster.nodes(),
             applied_index: self.cluster.control_index(),
+            is_detached: self.cluster.failure().is_some()
+                || self.cluster.is_detached() && self.started_at.elapsed() > START_TIME,
             node_id: self.member.node_id.0,
         }))
     }

@@ -1,5 +1,6 @@
 //! Tests of nodes that join, leave, stop and fail.
 
+mod detached;
 mod faults;
 mod lifecycle;
 mod membership;
