@@ -14,6 +14,7 @@ use axum::response::sse::{Event, Sse};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use hearth_proto::json::count_values;
 use hearth_server::callers::{OwnHosts, without_names};
 use hearth_server::telemetry::trace_of;
 use metrics_exporter_prometheus::PrometheusHandle;
@@ -26,15 +27,11 @@ use tower_http::decompression::RequestDecompressionLayer;
 use crate::fleet::ServedModel;
 use crate::gateway::{AccessRecord, EngineRequest, EventWriter, Gateway};
 use crate::model::LONG_PROMPT_BYTES;
-use crate::protocols::{ApiError, ErrorKind, Protocol, unix_seconds};
+use crate::protocols::{ApiError, ErrorKind, JSON_VALUES_MAX, Protocol, unix_seconds};
 use crate::tenants::Tenant;
 
 /// Limit of a request's body, also after decompression. A prompt of a million tokens has about 5 MB.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// Limit of the values in a body.
-const BODY_VALUES_MAX: usize = 1 << 20;
-/// Values are counted exactly only if a quick estimate exceeds this number.
-const ESTIMATED_VALUES_MAX: usize = 1 << 15;
 /// Estimated memory of one parsed JSON value.
 const VALUE_BYTES: usize = 256;
 /// Limit of the memory for the values of all bodies, in kilobytes.
@@ -95,13 +92,13 @@ impl ServerState {
             |_| ApiError::invalid(format!("the body did not arrive within {} s", BODY_TIMEOUT.as_secs()));
         tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(late)??;
         let (values, bytes) = match bytes.len() > LONG_PROMPT_BYTES {
-            true => {
-                tokio::task::spawn_blocking(|| (count_values(&bytes), bytes)).await.map_err(unprocessed)?
-            }
-            false => (count_values(&bytes), bytes),
+            true => tokio::task::spawn_blocking(|| (count_values(&bytes, None), bytes))
+                .await
+                .map_err(unprocessed)?,
+            false => (count_values(&bytes, None), bytes),
         };
-        if values > BODY_VALUES_MAX {
-            let message = format!("the body has {values} values; send at most {BODY_VALUES_MAX}");
+        if values > JSON_VALUES_MAX {
+            let message = format!("the body has {values} values; send at most {JSON_VALUES_MAX}");
             return Err(ApiError { message, kind: ErrorKind::TooLarge });
         }
         // A long body waits for its tenant's turn first, so that it does not occupy the memory of all tenants while it
@@ -130,28 +127,6 @@ struct ReadBody {
     bytes: Vec<u8>,
     _memory: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     _turn: Option<OwnedSemaphorePermit>,
-}
-
-/// Returns an upper estimate of the number of values in a JSON text.
-fn count_values(json: &[u8]) -> usize {
-    let is_separator = |byte: u8| (byte == b',') | (byte == b'[') | (byte == b'{');
-    // This estimate also counts separators inside strings, but it is fast because the compiler vectorises it.
-    let count_chunk =
-        |chunk: &[u8]| chunk.iter().fold(0, |sum: u8, byte| sum.wrapping_add(is_separator(*byte).into()));
-    let bound: usize = json.chunks(128).map(|chunk| usize::from(count_chunk(chunk))).sum();
-    if bound < ESTIMATED_VALUES_MAX {
-        return bound + 1;
-    }
-    let (mut count, mut is_text, mut is_escaped) = (1, false, false);
-    for byte in json {
-        match byte {
-            _ if is_escaped => is_escaped = false,
-            b'\\' => is_escaped = is_text,
-            b'"' => is_text = !is_text,
-            _ => count += usize::from(!is_text && is_separator(*byte)),
-        }
-    }
-    count
 }
 
 /// Returns all routes.

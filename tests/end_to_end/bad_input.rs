@@ -233,3 +233,26 @@ async fn a_full_store_evicts_blocks_and_serves_the_rest() {
     }
     assert!((100..640).contains(&held), "after 640 MiB were put into 256 MiB, {held} blocks are stored");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn floods_of_values_and_of_failures_are_bounded() {
+    let cluster = start_nodes(1).await;
+    let (node, numbers) = (&cluster.nodes[0], "1,".repeat(1 << 20) + "1");
+    for (path, key) in
+        [("/query", "unknown"), ("/query", "instance_id"), ("/query", "lora_id"), ("/register", "token_ids")]
+    {
+        let body = format!(r#"{{"model": "m", "{key}": [{numbers}]}}"#);
+        let (code, answer) = hearth_tests::http_post(node.http_port, path, body.as_bytes(), TIMEOUT)
+            .await
+            .expect("the node answers");
+        assert!(code == 413 || answer.contains("too many values"), "{path} {key}: {answer}");
+    }
+    let mut failures = 0;
+    crate::support::wait_until("the log counts suppressed events", async || {
+        failures +=
+            usize::from(hearth_tests::http_post(node.http_port, "/v1/place", b"{", TIMEOUT).await.is_ok());
+        node.read_log().contains("suppressed=")
+    })
+    .await;
+    assert!(node.read_log().matches("a request failed").count() < failures);
+}

@@ -17,12 +17,14 @@ use tokio_util::codec::{FramedRead, LinesCodec};
 use tokio_util::io::StreamReader;
 
 use super::{EngineBody, PendingRequest};
-use crate::protocols::{ApiError, Protocol};
+use crate::protocols::{ApiError, JSON_VALUES_MAX, Protocol, parse_bounded};
 
 /// Largest size of one server-sent event from an engine.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 /// Largest size of an answer that is not streamed.
 const BODY_BYTES_MAX: usize = 64 << 20;
+/// Limit of its values. It allows 20,000 tokens with 20 alternatives each in `logprobs`.
+const BODY_VALUES_MAX: usize = 4 * JSON_VALUES_MAX;
 /// Largest size of embeddings, which the gateway does not parse: 2,048 vectors of 4,096 numbers have 180 MB.
 const EMBEDDINGS_BYTES_MAX: usize = 256 << 20;
 /// Limit of consecutive lines that add nothing to an answer, such as comments, empty events and unknown ones.
@@ -130,7 +132,7 @@ impl AnswerStream {
                 None => continue,
                 Some("[DONE]") if self.has_finished => Ok(None),
                 Some("[DONE]") => Err(failed("ended an answer without a `finish_reason`")),
-                Some(data) => serde_json::from_str(data)
+                Some(data) => parse_bounded(data.as_bytes(), JSON_VALUES_MAX)
                     .map_err(|error| failed(&format!("sent an invalid event: {error}")))
                     .map(Some),
             };
@@ -160,7 +162,7 @@ impl AnswerStream {
             return Err(failed(&format_args!("it has more than {bytes_max} bytes")));
         }
         if !is_embeddings {
-            return serde_json::from_slice(&body).map_err(|error| failed(&error));
+            return parse_bounded(&body, BODY_VALUES_MAX).map_err(|error| failed(&error));
         }
         let Embeddings { usage, .. } = serde_json::from_slice(&body).map_err(|error| failed(&error))?;
         self.embeddings = body;

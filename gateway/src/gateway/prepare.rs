@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use hearth_proto::json::count_values;
 use serde_json::Value;
 
 use super::block_hints::{BlockHints, prefixes_to_retain};
@@ -18,6 +19,8 @@ use crate::tenants::Tenant;
 
 /// The budget of a tenant in tokens until the capacity of the store is known, if its engines report no context window.
 const FIRST_BUDGET_TOKENS: usize = 128 << 10;
+/// Limit of the JSON values in the arguments of all calls. Each value is at least two tokens of the prompt.
+const ARGUMENT_VALUES_MAX: usize = 1 << 19;
 /// Limit of the names of unknown fields that are logged.
 const IGNORED_FIELDS_MAX: usize = 64;
 
@@ -184,14 +187,22 @@ impl Gateway {
 /// Checks the number of tools, and the size of the arguments of calls before they are parsed. Arguments are JSON inside
 /// strings, so the limit on the values of a body does not cover them.
 fn check_sizes(conversation: &Conversation) -> Result<(), ApiError> {
-    let lengths = conversation.items.iter().map(|item| match &item.content {
-        ItemContent::ToolCall(call) => call.arguments.len(),
-        _ => 0,
-    });
-    let (bytes, tools) = (lengths.sum::<usize>(), conversation.tools.len());
-    if bytes > PROMPT_BYTES_MAX {
-        let message =
-            format!("the arguments of tool calls have {bytes} bytes; send at most {PROMPT_BYTES_MAX}");
+    let (mut bytes, mut values, tools) = (0, 0, conversation.tools.len());
+    for item in &conversation.items {
+        let ItemContent::ToolCall(call) = &item.content else { continue };
+        let text = call.arguments.as_bytes();
+        bytes += text.len();
+        // Arguments that are encoded twice hide their values in a string.
+        values += if text.trim_ascii_start().starts_with(b"\"") {
+            text.len() / 2
+        } else {
+            count_values(text, None)
+        };
+    }
+    if bytes > PROMPT_BYTES_MAX || values > ARGUMENT_VALUES_MAX {
+        let message = format!(
+            "the arguments of tool calls have {bytes} bytes and {values} values; send at most {PROMPT_BYTES_MAX} and {ARGUMENT_VALUES_MAX}"
+        );
         return Err(ApiError { message, kind: ErrorKind::TooLarge });
     }
     if tools > TOOLS_MAX {

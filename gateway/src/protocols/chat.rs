@@ -265,7 +265,7 @@ fn custom_call(call: &ToolCall, tools: &Conversation) -> Option<Value> {
 /// Returns the text that a call passes to a tool that takes free text; `None` for other tools.
 pub(super) fn free_text_of(call: &ToolCall, conversation: &Conversation) -> Option<String> {
     conversation.tool(&call.name).filter(|tool| tool.takes_free_text)?;
-    let arguments: Value = serde_json::from_str(&call.arguments).unwrap_or_default();
+    let arguments: Value = super::parse_json(call.arguments.as_bytes()).unwrap_or_default();
     Some(arguments[FREE_TEXT_ARGUMENT].as_str().unwrap_or(&call.arguments).to_owned())
 }
 

@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use serde_json::{Map, Value, json};
 
-use super::{ApiError, parse_json};
+use super::{ApiError, JSON_VALUES_MAX, parse_bounded, parse_json};
 
 /// Limit of the tools of a request, and of those that a session remembers.
 pub const TOOLS_MAX: usize = 1_024;
@@ -123,7 +123,7 @@ impl ToolCall {
 
     /// Whether the arguments are a complete object.
     pub(super) fn has_object(&self) -> bool {
-        serde_json::from_str::<Map<String, Value>>(&self.arguments).is_ok()
+        parse_bounded::<Map<String, Value>>(self.arguments.as_bytes(), JSON_VALUES_MAX).is_ok()
     }
 }
 

@@ -116,11 +116,23 @@ fn shorten(value: impl ToString) -> String {
     }
 }
 
+/// Limit of the values in a JSON text of a client.
+pub(crate) const JSON_VALUES_MAX: usize = 1 << 20;
+
+/// Parses JSON of a client or an engine, unless it has more than `values_max` values.
+pub(crate) fn parse_bounded<T: DeserializeOwned>(json: &[u8], values_max: usize) -> serde_json::Result<T> {
+    if json.len() > values_max && hearth_proto::json::count_values(json, None) > values_max {
+        return Err(serde::de::Error::custom(format!("it has more than {values_max} values")));
+    }
+    serde_json::from_slice(json)
+}
+
 /// Parses JSON. Text that is no valid Unicode becomes U+FFFD: clients cut long outputs of tools within a character, and
 /// would repeat the invalid text in every later request.
 pub(crate) fn parse_json(json: &[u8]) -> serde_json::Result<Value> {
-    serde_json::from_slice(json)
-        .or_else(|_| serde_json::from_str(&replace_lone_surrogates(&String::from_utf8_lossy(json))))
+    parse_bounded(json, JSON_VALUES_MAX).or_else(|_| {
+        parse_bounded(replace_lone_surrogates(&String::from_utf8_lossy(json)).as_bytes(), JSON_VALUES_MAX)
+    })
 }
 
 /// Replaces the escapes `\uD800` to `\uDFFF` that are not part of a pair.

@@ -25,7 +25,7 @@ use serde_json::{Map, Value, json};
 
 use conversation::{Conversation, Part};
 pub use field_lists::is_own_field;
-pub(crate) use fields::{Fields, parse_json};
+pub(crate) use fields::{Fields, JSON_VALUES_MAX, parse_bounded, parse_json};
 use hints::RequestHints;
 pub use output::{Answer, AnswerItem, OutputEvent, OutputReader, StopReason, Usage};
 

@@ -48,6 +48,6 @@ impl GeneratedCalls {
 }
 
 fn is_same_value(one: &str, other: &str) -> bool {
-    let parse = |text| serde_json::from_str::<Value>(text).ok();
+    let parse = |text: &str| parse_bounded::<Value>(text.as_bytes(), JSON_VALUES_MAX).ok();
     one == other || parse(one).is_some_and(|value| Some(value) == parse(other))
 }

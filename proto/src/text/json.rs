@@ -1,4 +1,4 @@
-//! JSON forms of the router's messages, where they differ from the protobuf types.
+//! JSON forms of the router's messages, where they differ from the protobuf types, and the size of parsed JSON.
 //!
 //! Hashes may be signed or unsigned numbers, or text, because some languages lose the last digits of large numbers.
 //! Bytes are hexadecimal text, and enum values are names.
@@ -9,6 +9,52 @@ use std::str::FromStr;
 use serde::de::{self, Deserializer, SeqAccess, Visitor};
 use serde::ser::Serializer;
 use serde::{Deserialize, Serialize};
+
+/// Returns an upper bound of the values in a JSON text, without allocating. A parsed value can take a hundred times the
+/// two bytes of its text, so every parser of untrusted JSON limits this number first (INV-BOUND).
+///
+/// `number_list` is the depth and the key of a list whose numbers are left out, because the caller parses them into a
+/// compact vector. The keys of the outermost object have depth 1.
+pub fn count_values(json: &[u8], number_list: Option<(usize, &str)>) -> usize {
+    /// A lower estimate is not worth an exact count.
+    const ESTIMATE_MAX: usize = 1 << 15;
+    // The estimate also counts separators inside strings, but it is fast because the compiler vectorises it.
+    let is_separator = |byte: u8| (byte == b',') | (byte == b'[') | (byte == b'{');
+    let count_chunk =
+        |chunk: &[u8]| chunk.iter().fold(0, |sum: u8, byte| sum.wrapping_add(is_separator(*byte).into()));
+    let estimate: usize = json.chunks(128).map(|chunk| usize::from(count_chunk(chunk))).sum();
+    if estimate < ESTIMATE_MAX {
+        return estimate + 1;
+    }
+    let (mut count, mut depth, mut at, mut last_text) = (1, 0_usize, 0, 0..0);
+    while let Some(byte) = json.get(at) {
+        at += 1;
+        count += usize::from(is_separator(*byte));
+        match byte {
+            b'"' => {
+                let start = at;
+                while let Some(byte) = json.get(at).filter(|byte| **byte != b'"') {
+                    at += 1 + usize::from(*byte == b'\\');
+                }
+                (last_text, at) = (start..at, at + 1);
+            }
+            b'[' | b'{' => {
+                let key = &json[std::mem::take(&mut last_text)];
+                if number_list.is_some_and(|list| (list.0, list.1.as_bytes()) == (depth, key)) {
+                    at += json[at..]
+                        .iter()
+                        .take_while(|byte| matches!(byte, b'0'..=b'9' | b',' | ..=b' '))
+                        .count();
+                }
+                depth += 1;
+            }
+            b']' | b'}' => depth = depth.saturating_sub(1),
+            b',' => last_text = 0..0,
+            _ => {}
+        }
+    }
+    count
+}
 
 /// A 64-bit hash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -190,6 +236,22 @@ mod tests {
         ] {
             let error = serde_json::from_str::<PlacePromptRequest>(text).expect_err(text).to_string();
             assert!(error.contains(reason), "{text}: {error}");
+        }
+    }
+
+    #[test]
+    fn only_the_named_list_and_strings_are_left_out_of_the_count() {
+        let numbers = "1, ".repeat(1 << 16) + "1";
+        for (template, is_counted) in [
+            (r#"{"a": {}, "ids": [N]}"#, false),
+            (r#"{"text": "\"[N]"}"#, false),
+            (r#"{"text": "\\", "other": [N]}"#, true),
+            (r#"{"a": {"ids": [N]}}"#, true),
+            (r#"{"ids": [[N]]}"#, true),
+            (r#"["ids", [N]]"#, true),
+        ] {
+            let count = count_values(template.replace('N', &numbers).as_bytes(), Some((1, "ids")));
+            assert_eq!(count > 10, is_counted, "{template}");
         }
     }
 }

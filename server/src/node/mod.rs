@@ -454,7 +454,8 @@ impl Node {
             pool: Arc::clone(&self.replication.pool),
             publisher: events,
         });
-        let keeper = Arc::new(StoreKeeper::new(self.store.clone(), Arc::clone(&self.replication.pool)));
+        let keeper =
+            Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.replication.pool) });
         let (retention_cluster, stop) = (cluster.clone(), self.stop.clone());
         self.tasks.spawn(async move {
             stop.run_until_cancelled(retention_cluster.sync_retention(keeper)).await;

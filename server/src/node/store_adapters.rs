@@ -5,7 +5,6 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -70,24 +69,8 @@ impl BlockSource for StoreSource {
 
 /// The block store as the target of pins and retention, which the cluster decides.
 pub(crate) struct StoreKeeper {
-    store: Store,
-    pool: Arc<Pool>,
-    /// Set after the first warning about a pin that does not fit, so that the warning appears once.
-    has_warned: AtomicBool,
-    /// Set after the first warning that pins keep the disk tier from becoming smaller, so that the warning appears
-    /// once.
-    has_warned_of_capacity: AtomicBool,
-}
-
-impl StoreKeeper {
-    pub(crate) fn new(store: Store, pool: Arc<Pool>) -> Self {
-        Self {
-            store,
-            pool,
-            has_warned: AtomicBool::new(false),
-            has_warned_of_capacity: AtomicBool::new(false),
-        }
-    }
+    pub(crate) store: Store,
+    pub(crate) pool: Arc<Pool>,
 }
 
 impl RetentionTarget for StoreKeeper {
@@ -103,13 +86,7 @@ impl RetentionTarget for StoreKeeper {
         match self.store.pin(id, duration, quota_bytes) {
             Ok(()) | Err(PinError::NotStored) => {}
             // Other nodes may have space for it. On this node the block is evicted like any other.
-            Err(error) if !self.has_warned.swap(true, Ordering::Relaxed) => {
-                tracing::warn!(
-                    block = ?id.key, %error,
-                    "cannot pin all blocks on this node; further cases are logged at the debug level"
-                );
-            }
-            Err(error) => tracing::debug!(block = ?id.key, %error, "cannot pin a block on this node"),
+            Err(error) => tracing::warn!(block = ?id.key, %error, "cannot pin a block on this node"),
         }
     }
 
@@ -119,9 +96,7 @@ impl RetentionTarget for StoreKeeper {
 
     fn apply_capacity(&self) -> bool {
         let capacity = self.store.apply_capacity();
-        if let Err(error) = &capacity
-            && !self.has_warned_of_capacity.swap(true, Ordering::Relaxed)
-        {
+        if let Err(error) = &capacity {
             tracing::warn!(%error, "--nvme-capacity is not effective yet");
         }
         self.pool.notify_pins_applied();

@@ -7,7 +7,10 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Deserialize;
 use tracing_subscriber::filter::{LevelFilter, Targets};
+use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::{Layer, Registry, reload};
+
+use super::log_limit;
 
 /// Longest event in the log. It may contain text of a caller.
 const EVENT_BYTES_MAX: usize = 16 << 10;
@@ -110,7 +113,7 @@ pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry>
     let (filter, handle) = reload::Layer::new(level.targets.clone());
     *LEVEL.lock().unwrap_or_else(PoisonError::into_inner) = Some((level.clone(), handle));
     let log = tracing_subscriber::fmt::layer()
-        .with_writer(move || LogWriter(format))
+        .with_writer(LogWriter { format, suppressed: Some(0) })
         // Otherwise the layer would report a failed write by writing to stderr, and panic if that write fails too, as
         // on a full disk.
         .log_internal_errors(false);
@@ -123,15 +126,38 @@ pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry>
 
 /// Writes events to stderr. Control characters are escaped, so that no text of a caller can look like another event, or
 /// control a terminal.
-struct LogWriter(LogFormat);
+#[derive(Clone, Copy)]
+struct LogWriter {
+    format: LogFormat,
+    /// The result of [`log_limit::admit`] for the event.
+    suppressed: Option<u64>,
+}
+
+impl MakeWriter<'_> for LogWriter {
+    type Writer = Self;
+
+    fn make_writer(&self) -> Self {
+        *self
+    }
+
+    fn make_writer_for(&self, event: &tracing::Metadata<'_>) -> Self {
+        Self { suppressed: log_limit::admit(event), ..*self }
+    }
+}
 
 impl Write for LogWriter {
     /// Writes a complete event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
-        let line = match self.0 {
+        let Some(suppressed) = self.suppressed else { return Ok(event.len()) };
+        let mut line = match self.format {
             LogFormat::Text => escape_event(event, io::stderr().is_terminal()),
             LogFormat::Json => escape_json_event(event),
         };
+        match self.format {
+            _ if suppressed == 0 => {}
+            LogFormat::Text => line.insert_str(line.len() - 1, &format!(" suppressed={suppressed}")),
+            LogFormat::Json => line = line.replacen('{', &format!("{{\"suppressed\":{suppressed},"), 1),
+        }
         io::stderr().write_all(line.as_bytes())?;
         Ok(event.len())
     }

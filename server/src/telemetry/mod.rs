@@ -3,11 +3,13 @@
 //! | module | content |
 //! |---|---|
 //! | `logs` | format and level of the log |
+//! | `log_limit` | the limit for repeated events |
 //! | `metrics` | counters, gauges and histograms |
 //! | `export` | spans for an OpenTelemetry collector |
 //! | `requests` | the log event and the span of each request of a client |
 
 mod export;
+mod log_limit;
 mod logs;
 pub(crate) mod metrics;
 mod requests;

@@ -1,8 +1,7 @@
 //! The log event and the span of each request of a client. Both are made when the request has ended, so a request that is
 //! neither logged nor sampled costs a few comparisons.
 
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use axum::extract::Request;
 use axum::http::HeaderMap;
@@ -17,9 +16,6 @@ use opentelemetry_sdk::trace::Span;
 
 use super::export::{is_exporting, server_span};
 
-/// Failed requests that are logged at the level `info` within `FAILURE_INTERVAL`. Others have the level `debug`.
-const LOGGED_FAILURES_MAX: u32 = 20;
-const FAILURE_INTERVAL: Duration = Duration::from_secs(10);
 /// Calls that are recorded although their caller names no trace.
 const PLACEMENTS: [&str; 2] = ["/hearth.router.v1.Router/PlacePrompt", "/v1/place"];
 /// The failure of a request that its client has abandoned, usually at its deadline.
@@ -30,8 +26,7 @@ macro_rules! log_request {
     ($failure:expr, $($field:tt)*) => {
         match $failure {
             None => tracing::debug!($($field)*, "served a request"),
-            Some(failure) if admits_failure() => tracing::info!($($field)*, failure, "a request failed"),
-            Some(failure) => tracing::debug!($($field)*, failure, "a request failed"),
+            Some(failure) => tracing::info!($($field)*, failure, "a request failed"),
         }
     };
 }
@@ -131,14 +126,4 @@ fn end_span(mut span: Span, failure: Option<&'static str>) {
         span.set_attribute(KeyValue::new("error.type", failure));
         span.set_status(Status::error(failure));
     }
-}
-
-/// Whether another failure may be logged at the level `info`. An overloaded node refuses thousands of requests per second.
-fn admits_failure() -> bool {
-    static LOGGED: Mutex<Option<(Instant, u32)>> = Mutex::new(None);
-    let mut logged = LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
-    logged.take_if(|(since, _)| since.elapsed() >= FAILURE_INTERVAL);
-    let (_, count) = logged.get_or_insert_with(|| (Instant::now(), 0));
-    *count = count.saturating_add(1);
-    *count <= LOGGED_FAILURES_MAX
 }

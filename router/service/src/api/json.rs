@@ -61,7 +61,7 @@ async fn report(State(routing): State<Routing>, body: Bytes) -> Response {
 }
 
 async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
-    let read = move || parse_json(&body).map_err(ApiError::from);
+    let read = move || parse_json(&body, Some(2)).map_err(ApiError::from);
     let deadline = Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX);
     routing
         .explain(read, deadline)
@@ -78,7 +78,7 @@ async fn handle_chain<Q: DeserializeOwned + Send + 'static>(
 ) -> Response {
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     let deadline = Instant::now() + Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
-    let read = move || parse_json(&body).map_err(ApiError::from);
+    let read = move || parse_json(&body, Some(2)).map_err(ApiError::from);
     routing.answer_chain(is_long, deadline, read, chain_of, answer).await.into_response()
 }
 
@@ -90,7 +90,7 @@ async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
 ) -> Response {
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     // The content type is ignored, because some clients do not send it.
-    let work = move || match parse_json(&body)
+    let work = move || match parse_json(&body, None)
         .map_err(ApiError::from)
         .and_then(|request| handler(&routing, request))
     {

@@ -81,7 +81,7 @@ impl IntoResponse for CompatError {
 }
 
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
-    Ok(parse_json(body)?)
+    Ok(parse_json(body, None)?)
 }
 
 async fn register(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
@@ -146,7 +146,10 @@ async fn answer_query(
 ) -> Result<Response, CompatError> {
     routing.activate().await;
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
-    let work = move || Ok(Json(find_matches(&routing, &validate(parse_body(&body)?)?)?).into_response());
+    let work = move || {
+        let request = parse_json(&body, Some(1)).map_err(RequestError::from)?;
+        Ok(Json(find_matches(&routing, &validate(request)?)?).into_response())
+    };
     run_request(is_long, work).await
 }
 

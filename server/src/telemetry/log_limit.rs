@@ -1,0 +1,65 @@
+//! The limit for repeated log events (INV-BOUND): a token bucket for each statement in the source code.
+
+use std::collections::HashMap;
+use std::sync::{LazyLock, Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+use tracing::Metadata;
+use tracing::callsite::Identifier;
+use tracing::level_filters::LevelFilter;
+
+/// Events that a statement may write at once, such as one for each drive.
+const BURST: u32 = 20;
+/// Interval of its events after that. A lasting fault stays visible, and writes 17,000 lines in a day.
+const INTERVAL: Duration = Duration::from_secs(5);
+/// The gateway's access log has one line for every request.
+const ACCESS_TARGET: &str = "hearth_gateway::access";
+
+static STATEMENTS: LazyLock<Mutex<HashMap<Identifier, StatementLimit>>> = LazyLock::new(Mutex::default);
+
+#[derive(Default)]
+struct StatementLimit {
+    /// When the bucket is full again.
+    full_at: Option<Instant>,
+    suppressed: u64,
+}
+
+/// Returns `None` if an event is suppressed, and otherwise the number of events of its statement that were suppressed
+/// since the last written one. At the level `debug`, all events are written.
+pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
+    if event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG {
+        return Some(0);
+    }
+    STATEMENTS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .entry(event.callsite())
+        .or_default()
+        .admit(Instant::now())
+}
+
+impl StatementLimit {
+    fn admit(&mut self, now: Instant) -> Option<u64> {
+        let full_at = self.full_at.map_or(now, |at| at.max(now)) + INTERVAL;
+        if full_at > now + INTERVAL * BURST {
+            self.suppressed += 1;
+            return None;
+        }
+        self.full_at = Some(full_at);
+        Some(std::mem::take(&mut self.suppressed))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_is_limited_and_counted() {
+        let (mut limit, start) = (StatementLimit::default(), Instant::now());
+        let mut flood = |now| (0..1_000).filter_map(|_| limit.admit(now)).collect::<Vec<_>>();
+        assert_eq!(flood(start), [0; BURST as usize]);
+        assert_eq!(flood(start + INTERVAL), [1_000 - u64::from(BURST)]);
+        assert_eq!(flood(start + INTERVAL * 1_000).len(), BURST as usize);
+    }
+}
