@@ -97,10 +97,10 @@ groups:
   - name: hearth-disks
     rules:
       - alert: HearthDiskErrors
-        expr: hearth_nvme_failed_extents > 0
+        expr: hearth_nvme_failed_drives + hearth_nvme_failed_extents > 0
         labels: { severity: critical }
         annotations:
-          summary: "I/O errors took {{ $value }} extents of {{ $labels.instance }} out of service."
+          summary: "A drive of {{ $labels.instance }}, or a part of one, is out of service."
           runbook_url: docs/operations/runbook.md#hearthdiskerrors
       - alert: HearthCorruptBlocks
         expr: increase(hearth_corrupt_blocks_total[1h]) > 0

@@ -105,16 +105,6 @@ pub enum OpenError {
         /// Whether the slab is encrypted.
         is_encrypted: bool,
     },
-    /// A slab file that held blocks is missing. Nothing was changed.
-    #[error(
-        "the slab {path} is missing, and the index lists blocks in it: restore the file, remove it from the \
-         configuration, or delete the folder {dir} too"
-    )]
-    SlabMissing {
-        path: PathBuf,
-        /// The folder of the index.
-        dir: PathBuf,
-    },
     /// The index cannot be read. Opening renames it and starts without its blocks, which are only cached.
     #[error("the index of the store at {dir} is damaged: {detail}")]
     IndexDamaged {
@@ -137,6 +127,22 @@ pub enum OpenError {
 }
 
 impl OpenError {
+    /// Describes the error with the one of the operating system.
+    pub(crate) fn with_cause(&self) -> String {
+        std::error::Error::source(self)
+            .map_or_else(|| self.to_string(), |source| format!("{self} ({source})"))
+    }
+
+    /// Describes an error of a slab if the drive causes it. Returns the error itself if the configuration does.
+    pub(crate) fn into_drive_fault(self) -> Result<String, Self> {
+        match self {
+            Self::Io { .. } | Self::Device(DeviceError::Io { .. } | DeviceError::ReadOnly { .. }) => {
+                Ok(self.with_cause())
+            }
+            other => Err(other),
+        }
+    }
+
     pub(crate) fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
         let operation = operation.into();
         move |source| Self::Io { operation, source }
@@ -157,7 +163,6 @@ impl Classified for OpenError {
             Self::Device(error) => error.kind(),
             Self::NewerFormat { .. }
             | Self::EarlierBuild { .. }
-            | Self::SlabMissing { .. }
             | Self::IndexDamaged { .. }
             | Self::Io { .. } => ErrorKind::Stop,
         }

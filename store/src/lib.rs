@@ -76,6 +76,7 @@ pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutEr
 pub use eviction::NamespaceLimits;
 pub use index::{EvictionReason, EvictionRecord, LocalTier};
 pub use nvme::device::DiskDriver;
+pub use nvme::drive::DriveFault;
 pub use nvme::format::codec::Compression;
 pub use store::{
     BlockCopy, BlockMetadata, ColdBlock, EvictionRank, GetOutcome, LastTier, MissReason, NvmeConfig, PutMeta,

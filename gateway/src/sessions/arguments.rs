@@ -10,6 +10,7 @@ use moka::sync::Cache;
 use serde_json::Value;
 
 use crate::protocols::conversation::{Conversation, ItemContent, ToolCall};
+use crate::protocols::{JSON_VALUES_MAX, parse_bounded};
 
 const BYTES_MAX: u64 = 64 << 20;
 /// Memory of an entry without its texts.

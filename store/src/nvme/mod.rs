@@ -2,6 +2,7 @@
 
 pub(crate) mod device;
 pub(crate) mod disk_index;
+pub(crate) mod drive;
 pub(crate) mod format;
 pub(crate) mod growth;
 pub(crate) mod preallocated;

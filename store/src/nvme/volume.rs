@@ -6,6 +6,7 @@
 //! turn.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use hearth_proto::limits::SECTOR_BYTES;
@@ -43,6 +44,8 @@ struct SlabState {
     data_offset: u64,
     extents_max: u32,
     growth: Mutex<SlabGrowth>,
+    /// False while the drive is out of service.
+    is_online: AtomicBool,
 }
 
 struct SlabGrowth {
@@ -131,6 +134,25 @@ impl Volume {
         self.slabs.len()
     }
 
+    /// Whether one of the slabs has this number in its superblock.
+    pub(crate) fn has_slab(&self, number: u16) -> bool {
+        self.slabs.iter().any(|slab| slab.number == number)
+    }
+
+    /// Sets whether a slab may grow, and counts towards the capacity.
+    pub(crate) fn set_online(&self, slab: usize, is_online: bool) {
+        self.slabs[slab].is_online.store(is_online, Ordering::Relaxed);
+    }
+
+    /// The extents of a slab.
+    pub(crate) fn extents_of(&self, slab: usize) -> Vec<u32> {
+        (0..)
+            .zip(self.stripes())
+            .filter(|(_, stripe)| stripe.map(usize::from) == Some(slab))
+            .map(|(extent, _)| extent)
+            .collect()
+    }
+
     /// The place of an extent; `None` if it is missing.
     pub(crate) fn location_of(&self, extent: u32) -> Option<ExtentLocation> {
         let location = self.locations().get(extent as usize).copied().flatten()?;
@@ -174,9 +196,10 @@ impl Volume {
         self.slabs.iter().zip(extents).filter_map(beyond).collect()
     }
 
-    /// Maximum size of all slabs in bytes.
+    /// Maximum size of all slabs in service, in bytes.
     pub(crate) fn capacity_bytes(&self) -> u64 {
-        self.slabs.iter().map(|slab| u64::from(slab.extents_max) * self.extent_bytes).sum()
+        let online = self.slabs.iter().filter(|slab| slab.is_online.load(Ordering::Relaxed));
+        online.map(|slab| u64::from(slab.extents_max) * self.extent_bytes).sum()
     }
 
     /// Adds an extent to the least full slab that may grow now, and returns its number: a new one, or the
@@ -246,7 +269,14 @@ impl SlabState {
         let is_device = matches!(device.space(), Ok(None));
         let extents = if is_device { extents.min(extents_max.max(listed)) } else { extents };
         let growth = Mutex::new(SlabGrowth { extents, backoff: GrowthBackoff::default() });
-        Self { device: Arc::clone(device), number, data_offset, extents_max, growth }
+        Self {
+            device: Arc::clone(device),
+            number,
+            data_offset,
+            extents_max,
+            growth,
+            is_online: AtomicBool::new(true),
+        }
     }
 
     fn growth(&self) -> MutexGuard<'_, SlabGrowth> {
@@ -255,7 +285,9 @@ impl SlabState {
 
     fn may_grow(&self, now_us: u64) -> bool {
         let growth = self.growth();
-        growth.extents < self.extents_max && growth.backoff.may_try(now_us)
+        self.is_online.load(Ordering::Relaxed)
+            && growth.extents < self.extents_max
+            && growth.backoff.may_try(now_us)
     }
 
     /// The fraction of the slab that is in use, as an integer for comparisons.

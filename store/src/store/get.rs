@@ -334,6 +334,11 @@ fn finish_read(
         }
         _ if !is_indexed(core, record) => None,
         RecordCheck::Corrupt => {
+            // After a crash, the index may name slots that were reused. That is no fault of the drive.
+            let id = &record.version.id;
+            if core.index.shard(id).get(id).is_some_and(IndexEntry::is_verified) {
+                nvme.volume.device(nvme.volume.locate(record.sector).0).record_damage();
+            }
             core.counters.corrupt_blocks.add(1);
             Some(drop_record(core, nvme, record, MissReason::Corrupt))
         }

@@ -30,6 +30,7 @@ use crate::arena::{Lease, SlotMut};
 use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, ReserveError};
 use crate::eviction::NamespaceLimits;
 use crate::index::{EvictionRecord, NvmeReplica};
+use crate::nvme::drive::{Drive, DriveFault};
 use crate::sync::lock;
 use crate::tiers::deltas::DeltaStatus;
 use crate::tiers::nvme::write::abandon_waiting_writes;
@@ -81,7 +82,7 @@ impl Store {
     /// Blocks the caller. Recovered blocks are in [`Store::inventory`], not in the deltas.
     ///
     /// # Errors
-    /// [`OpenError`]. A refused open changes nothing on disk.
+    /// [`OpenError`]. A refused open changes nothing on disk. A dead or absent drive is no error: see [`Store::drive_faults`].
     pub fn open(config: StoreConfig) -> Result<(Self, RecoveryReport), OpenError> {
         let (core, threads, report) = recovery::open::open(&config, None)?;
         Ok((Self::new(core, threads), report))
@@ -390,6 +391,12 @@ impl Store {
         ids.iter().map(|id| self.core().index.shard(id).eviction_record(id)).collect()
     }
 
+    /// The drives that are out of service. The store continues with the others, or in memory, and takes a drive back
+    /// once its path can be used again.
+    pub fn drive_faults(&self) -> Vec<DriveFault> {
+        self.inner.drives.iter().filter_map(|drive| drive.slab().err()).collect()
+    }
+
     /// A snapshot of the counters.
     pub fn stats(&self) -> StoreStats {
         self.core().stats()
@@ -403,7 +410,8 @@ impl Store {
     }
 
     pub(crate) fn new(core: Arc<Core>, threads: Option<StoreThreads>) -> Self {
-        Self { inner: Arc::new(Inner { core, threads: Mutex::new(threads) }) }
+        let drives = threads.as_ref().map(|threads| threads.drives.clone()).unwrap_or_default();
+        Self { inner: Arc::new(Inner { core, drives, threads: Mutex::new(threads) }) }
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
@@ -413,6 +421,7 @@ impl Store {
 
 struct Inner {
     core: Arc<Core>,
+    drives: Vec<Arc<Drive>>,
     threads: Mutex<Option<StoreThreads>>,
 }
 

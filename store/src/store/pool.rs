@@ -69,8 +69,11 @@ impl Store {
                 nvme.preallocation_limits.bytes_of(capacity_bytes).saturating_sub(preallocated_bytes);
         }
         let was_full = core.clock.now_us() < counters.full_at_us.value() + FULL_US;
-        let usable_bytes =
-            if was_full { counters.full_bytes.value() } else { capacity_bytes - preallocating_bytes };
+        let usable_bytes = if was_full {
+            counters.full_bytes.value().min(capacity_bytes)
+        } else {
+            capacity_bytes - preallocating_bytes
+        };
         let used_bytes = core.last_tier_used_bytes();
         LastTier {
             capacity_bytes,

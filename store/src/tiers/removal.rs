@@ -106,6 +106,12 @@ impl Core {
             local = location.map(|location| location.local),
             "an extent of a slab is taken out of service after an I/O error: {REUSE_HINT}"
         );
+        self.empty_extent(nvme, extent);
+        true
+    }
+
+    /// Removes the NVMe replicas in an extent that is out of service.
+    pub(crate) fn empty_extent(&self, nvme: &NvmeTier, extent: u32) {
         let mut evictor = lock(&nvme.evictor);
         let records: Vec<_> = lock(&nvme.space).records_in(extent).collect();
         for handle in records.into_iter().filter_map(|record| record.owner).map(EntryHandle::from_bits) {
@@ -115,6 +121,5 @@ impl Core {
             let sector = self.unpublish_nvme(nvme, &mut evictor, shard, handle, EvictionReason::ExtentFailed);
             self.release_nvme_slot(nvme, &version, sector);
         }
-        true
     }
 }

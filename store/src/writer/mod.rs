@@ -174,7 +174,8 @@ impl Writer {
             WriterMessage::RetentionChanged(version) => self.next_batch.add_retention_change(version),
             WriterMessage::Discarded(extent, result) => {
                 self.discarding = false;
-                self.discard_refused |= result.is_err();
+                self.discard_refused |=
+                    result.is_err_and(|error| error.kind() != io::ErrorKind::NotConnected);
                 lock(&nvme.space).end_discard(extent);
             }
             WriterMessage::Delete { done, .. } if PlantedBug::RemoveNotLogged.is_on() => {
@@ -190,6 +191,11 @@ impl Writer {
                     self.next_batch.notify_waiters();
                 }
             }
+            WriterMessage::DriveFailed { slab, done } => {
+                self.remove_drive(nvme, slab);
+                let _ = done.send(());
+            }
+            WriterMessage::DriveReturned { slab, is_new } => self.restore_drive(nvme, slab, is_new),
             WriterMessage::ExtentWithdrawn => {
                 self.is_shrinking = true;
                 self.release_slots_out_of_service(nvme);
@@ -209,6 +215,29 @@ impl Writer {
             }
             WriterMessage::Stop => self.stopping = true,
         }
+    }
+
+    fn remove_drive(&mut self, nvme: &NvmeTier, slab: usize) {
+        nvme.volume.set_online(slab, false);
+        for extent in nvme.volume.extents_of(slab) {
+            lock(&nvme.space).mark_absent(extent);
+            self.core.empty_extent(nvme, extent);
+        }
+        self.release_slots_out_of_service(nvme);
+    }
+
+    fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
+        for extent in nvme.volume.extents_of(slab) {
+            let mut space = lock(&nvme.space);
+            if is_new && space.is_failed(extent) {
+                space.reuse_failed(extent);
+                self.next_batch.set_extent(nvme.extent_entry(extent, false));
+            }
+            if space.is_absent(extent) {
+                space.put_in_service(extent);
+            }
+        }
+        nvme.volume.set_online(slab, true);
     }
 
     fn release_slots_out_of_service(&mut self, nvme: &NvmeTier) {

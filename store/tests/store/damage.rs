@@ -225,10 +225,6 @@ async fn foreign_files_are_left_unchanged() {
     assert!(matches!(refusal(dir.path()), OpenError::ForeignSlab { .. }));
     std::fs::write(dir.path().join("blocks.slab"), vec![b'x'; 10_000]).unwrap();
     assert!(matches!(refusal(dir.path()), OpenError::NotASlab { .. }));
-    std::fs::remove_file(dir.path().join("blocks.slab")).unwrap();
-    let error = refusal(dir.path());
-    assert!(matches!(error, OpenError::SlabMissing { .. }), "{error}");
-    assert!(error.to_string().contains("restore the file"), "{error}");
 }
 
 #[tokio::test]
@@ -287,11 +283,7 @@ async fn slabs_can_be_added_and_removed() {
     }
     store.close().await;
     drop(store);
-    // A configured file that is missing is refused. A slab that is no longer configured costs only its own
-    // blocks.
-    std::fs::rename(dir.path().join("b.slab"), dir.path().join("elsewhere")).unwrap();
-    assert!(matches!(Store::open(both.clone()), Err(OpenError::SlabMissing { .. })));
-    std::fs::rename(dir.path().join("elsewhere"), dir.path().join("b.slab")).unwrap();
+    // A slab that is no longer configured costs only its own blocks.
     let (store, report) = Store::open(one).unwrap();
     assert!(report.blocks >= 64 && report.blocks + report.dropped == 200, "{report:?}");
     let held = (0..200).filter(|n| store.contains(&id(*n)).nvme).count() as u64;

@@ -6,6 +6,7 @@ mod blocks;
 mod common;
 mod crash;
 mod damage;
+mod drives;
 mod earlier_build;
 mod encryption;
 mod eviction_history;

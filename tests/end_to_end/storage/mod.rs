@@ -2,6 +2,7 @@
 
 mod announcements;
 mod blocks;
+mod drives;
 mod encryption;
 mod full_disk;
 mod pool;

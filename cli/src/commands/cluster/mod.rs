@@ -133,7 +133,8 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
             .map(|(node, answer)| match answer {
                 Ok(status) => {
                     json!({ "node": node_json(node), "version": status.version, "uptime_ms": status.uptime_ms,
-                            "store": status.store.map(store_json), "groups": groups_json(status) })
+                            "store": status.store.map(store_json), "groups": groups_json(status),
+                            "drive_faults": status.drive_faults })
                 }
                 Err(error) => json!({ "node": node_json(node), "error": error.to_string() }),
             })
@@ -262,6 +263,9 @@ fn status_tables(
                  start the node once with --nvme-reuse-failed-extents",
                 node.node_id
             ));
+        }
+        for fault in answer.iter().flat_map(|status| &status.drive_faults) {
+            output::print_line(format_args!("node {}: {fault}", node.node_id));
         }
         let groups = answer.iter().flat_map(|status| &status.groups);
         for group in groups.filter(|group| !group.stopped.is_empty()) {

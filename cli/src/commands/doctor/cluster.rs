@@ -260,6 +260,7 @@ fn reported_findings(statuses: &[(String, &v1::ReadStatusResponse)]) -> impl Ite
         let nodes = list(problems.map(|(node, text)| format!("{node} ({text})")))?;
         Some(Finding::error(check, format!("{subject}: {nodes}"), fix))
     };
+    let drives = "replace the drive by an empty one at the same path; the node continues without it, and takes the new one by itself";
     let two_clusters = "correct --join, or restart the nodes of the wrong cluster with empty data folders";
     [
         finding(
@@ -274,6 +275,7 @@ fn reported_findings(statuses: &[(String, &v1::ReadStatusResponse)]) -> impl Ite
             |status| status.not_ready_reason.clone(),
             "remove the cause; the node then continues by itself",
         ),
+        finding("drives", "drives have failed", |status| status.drive_faults.join("; "), drives),
     ]
     .into_iter()
     .flatten()

@@ -172,6 +172,7 @@ impl NodeMetrics {
         counter!("hearth_put_conflicts_total").absolute(transfers::PUT_CONFLICTS.load(Ordering::Relaxed));
         counter!("hearth_nvme_stale_reads_total").absolute(s.stale_blocks);
         counter!("hearth_nvme_dropped_writes_total").absolute(s.nvme_dropped_writes);
+        gauge!("hearth_nvme_failed_drives").set(self.store.drive_faults().len() as f64);
         gauge!("hearth_nvme_failed_extents").set(s.failed_extents as f64);
         counter!("hearth_nvme_growth_failures_total").absolute(s.growth_failures);
         gauge!("hearth_store_index_bytes").set(s.index_bytes as f64);
@@ -241,6 +242,10 @@ fn describe_store() {
     describe_gauge!(
         "hearth_nvme_failed_extents",
         "Extents out of service after an I/O error; see --nvme-reuse-failed-extents"
+    );
+    describe_gauge!(
+        "hearth_nvme_failed_drives",
+        "Drives out of service; hearth doctor names them and the cause"
     );
     describe_counter!("hearth_nvme_growth_failures_total", "Failed attempts to grow a slab file");
 }

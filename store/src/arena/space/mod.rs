@@ -178,6 +178,18 @@ impl SpaceMap {
         self.undiscarded.remove(&extent);
     }
 
+    /// Takes an extent out of service until its drive returns. Failed and withdrawn extents stay as they are.
+    pub(crate) fn mark_absent(&mut self, extent: u32) {
+        if self.is_in_service(extent) {
+            self.mark_failed(extent);
+            self.set_state(extent, ExtentState::Absent);
+        }
+    }
+
+    pub(crate) fn is_absent(&self, extent: u32) -> bool {
+        self.extents[extent as usize].state == ExtentState::Absent
+    }
+
     /// Ends the failure of an extent, which has no records. It stays out of service.
     pub(crate) fn reuse_failed(&mut self, extent: u32) {
         self.set_state(extent, ExtentState::Absent);

@@ -64,11 +64,44 @@ impl SlabFile {
 
     /// Identifies the file or device: equal for all paths to it.
     pub(crate) fn identity(&self) -> io::Result<(u64, u64)> {
-        let metadata = self.file.metadata()?;
-        Ok(match self.kind {
-            FileKind::File => (metadata.dev(), metadata.ino()),
-            FileKind::BlockDevice => (u64::MAX, metadata.rdev()),
-        })
+        self.file.metadata().map(|metadata| identity_of(&metadata))
+    }
+
+    /// Why the slab no longer has its contents: it has shrunk, or `path` leads elsewhere. A device that was pulled or has
+    /// lost its controller has length 0, and fails writes with the error of a full disk.
+    pub(crate) fn loss(&self, path: &Path) -> Option<String> {
+        let expected_bytes = self.len_bytes();
+        let check = || {
+            let len_bytes = (&self.file).seek(SeekFrom::End(0))?;
+            if len_bytes < expected_bytes {
+                return Ok(Some(format!("it has shrunk from {expected_bytes} to {len_bytes} bytes")));
+            }
+            io::Result::Ok(
+                (identity_of(&std::fs::metadata(path)?) != self.identity()?)
+                    .then(|| "it was replaced".into()),
+            )
+        };
+        let is_lost = |error: &io::Error| {
+            matches!(error.raw_os_error(), Some(libc::ENOENT | libc::EIO | libc::ENXIO | libc::ESTALE))
+        };
+        check().unwrap_or_else(|error| is_lost(&error).then(|| error.to_string()))
+    }
+
+    /// Makes a range read as zeros. [`Self::sync`] makes that durable.
+    ///
+    /// *Source*: fallocate(2). On a block device both modes send "write zeroes", and the kernel writes the zeros of
+    /// `ZERO_RANGE` itself where the device lacks that command.
+    pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<()> {
+        let zero = |mode| fallocate(&self.file, mode | FallocateFlags::KEEP_SIZE, offset, len);
+        Ok(zero(FallocateFlags::PUNCH_HOLE).or_else(|_| zero(FallocateFlags::ZERO_RANGE))?)
+    }
+
+    pub(crate) fn sync(&self) -> io::Result<()> {
+        self.file.sync_all()
+    }
+
+    pub(crate) fn is_block_device(&self) -> bool {
+        self.kind == FileKind::BlockDevice
     }
 
     /// The number of the NUMA node of the device, or of the device that holds the file.
@@ -103,7 +136,7 @@ impl SlabFile {
         &self.file
     }
 
-    pub(super) fn len_bytes(&self) -> u64 {
+    pub(crate) fn len_bytes(&self) -> u64 {
         self.len_bytes.load(Ordering::Acquire)
     }
 
@@ -142,6 +175,10 @@ impl SlabFile {
         self.len_bytes.store(len_bytes, Ordering::Release);
         Ok(())
     }
+}
+
+fn identity_of(metadata: &std::fs::Metadata) -> (u64, u64) {
+    if metadata.is_file() { (metadata.dev(), metadata.ino()) } else { (u64::MAX, metadata.rdev()) }
 }
 
 /// The kind of `path`; a missing one will be created as a file.

@@ -62,6 +62,9 @@ pub(crate) trait Device: Send + Sync {
     /// or on the caller's thread if the device is stopped.
     fn submit(&self, request: Request);
 
+    /// Notifies the device that a record which was valid has failed its checksum.
+    fn record_damage(&self) {}
+
     /// Refuses new requests and waits until all accepted requests have ended. Repeated calls also wait until then. Must
     /// not be called from a completion.
     fn stop(&self);
@@ -75,11 +78,11 @@ pub(crate) trait Device: Send + Sync {
 /// # Errors
 /// The system refuses threads, or a ring for [`DiskDriver::IoUring`].
 pub(crate) fn start(
-    slab: SlabFile,
+    slab: impl Into<Arc<SlabFile>>,
     driver: DiskDriver,
     cipher: Option<SectorCipher>,
 ) -> io::Result<Arc<dyn Device>> {
-    let slab = Arc::new(slab);
+    let slab = slab.into();
     if cipher.is_some() {
         tracing::info!("the slab is encrypted, so threads read and write it");
     } else if driver != DiskDriver::Threads {

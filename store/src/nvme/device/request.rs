@@ -44,7 +44,10 @@ impl Request {
 pub(crate) type CompletionCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
 
 /// The device's end of a read.
-pub(crate) struct ReadCompletion(oneshot::Sender<io::Result<SlotMut>>);
+pub(crate) struct ReadCompletion(oneshot::Sender<io::Result<SlotMut>>, Option<ReadObserver>);
+
+/// Called with the error of a read, if it has one, before its waiter is notified.
+type ReadObserver = Box<dyn FnOnce(Option<&io::Error>) + Send>;
 
 /// The waiter's end of a read: a future of the filled slot, or of an error. Dropping it abandons the read,
 /// which is then not started, or completes without a result.
@@ -53,11 +56,18 @@ pub(crate) struct ReadFuture(oneshot::Receiver<io::Result<SlotMut>>);
 impl ReadCompletion {
     pub(crate) fn new() -> (Self, ReadFuture) {
         let (sender, receiver) = oneshot::channel();
-        (Self(sender), ReadFuture(receiver))
+        (Self(sender, None), ReadFuture(receiver))
+    }
+
+    pub(crate) fn observed(self, observer: ReadObserver) -> Self {
+        Self(self.0, Some(observer))
     }
 
     /// Ends the read. The slot returns to the arena if it was not filled or the read was abandoned.
     pub(crate) fn end(self, slot: io::Result<SlotMut>) {
+        if let Some(observer) = self.1 {
+            observer(slot.as_ref().err());
+        }
         drop(self.0.send(slot));
     }
 

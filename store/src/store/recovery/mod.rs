@@ -4,6 +4,7 @@
 //! verifies its record. Recovery itself reads only the few records in preallocated slots, so its duration
 //! depends on the number of blocks, not on their size.
 
+mod monitor;
 pub(crate) mod open;
 mod slabs;
 pub(crate) mod unindexed;
@@ -217,7 +218,8 @@ impl<'a> IndexLoader<'a> {
         for (extent, stripe) in (0..).zip(&stripes) {
             space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
         }
-        for entry in extents.iter().filter(|entry| entry.failed) {
+        // The failures of a drive that was replaced or is absent do not count.
+        for entry in extents.iter().filter(|entry| entry.failed && volume.has_slab(entry.location.slab)) {
             space.mark_failed(entry.extent);
         }
         let (changes, report) = (DiskIndexChanges::default(), RecoveryReport::default());

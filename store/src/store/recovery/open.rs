@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use super::slabs::{OpenedSlabs, ProbedSlabs};
+use super::monitor::{DriveMonitor, MonitorThread};
+use super::slabs::{OpenedSlabs, ProbedSlabs, start_driver};
 use super::{RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
-use crate::nvme::device::{self, Device, ReadFuture, SlabFile};
+use crate::nvme::device::{Device, ReadFuture, SlabFile};
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
+use crate::nvme::drive::Drive;
 use crate::nvme::format::{StoreId, Superblock};
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::nvme::volume::VolumeSlab;
@@ -26,7 +28,8 @@ const GENERATIONS_PER_SECOND: u64 = 1 << 24;
 pub(crate) struct StoreThreads {
     mailbox: Arc<Mailbox<WriterMessage>>,
     writer: JoinHandle<()>,
-    devices: Vec<Arc<dyn Device>>,
+    pub(crate) drives: Vec<Arc<Drive>>,
+    monitors: Vec<MonitorThread>,
 }
 
 impl StoreThreads {
@@ -37,7 +40,8 @@ impl StoreThreads {
         if self.writer.join().is_err() {
             tracing::error!("the durability thread panicked");
         }
-        self.devices.iter().for_each(|device| device.stop());
+        self.monitors.into_iter().for_each(MonitorThread::stop);
+        self.drives.iter().for_each(|drive| drive.stop());
     }
 }
 
@@ -47,8 +51,8 @@ pub(crate) type WrapParts<'a> = &'a dyn Fn(StoreParts) -> StoreParts;
 /// The store, its threads if it has an NVMe tier, and the report.
 pub(crate) type OpenedStore = (Arc<Core>, Option<StoreThreads>, RecoveryReport);
 
-/// A slab whose driver runs.
-type StartedSlab = (Superblock, Arc<dyn Device>);
+/// A slab whose driver runs, unless its drive is out of service.
+type StartedSlab = (Superblock, Arc<Drive>);
 
 /// Opens a store. Tests use `wrap_parts` to inject failures.
 ///
@@ -107,7 +111,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
         arena.prefault();
     }
     let started = start(config, nvme, slabs)?;
-    let devices: Vec<_> = started.iter().map(|(_, device)| Arc::clone(device)).collect();
+    let drives: Vec<_> = started.iter().map(|(_, drive)| Arc::clone(drive)).collect();
     let slabs = volume_slabs(config, nvme, &started);
     let wait = Box::new(ReadFuture::wait);
     let preallocation = PreallocationLimits::of_bytes(nvme.preallocated_bytes);
@@ -117,18 +121,25 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
         None => parts,
     };
     let opened = assemble(config, arena, parts).and_then(|(core, disk_index, report)| {
+        let monitor = |(slab, (superblock, _))| {
+            let (core, config, drives) = (Arc::clone(&core), (config.clone(), nvme.clone()), drives.clone());
+            DriveMonitor { core, config, drives, slab, superblock }
+                .spawn()
+                .map_err(OpenError::io("start the monitor of a drive"))
+        };
+        let monitors = started.into_iter().enumerate().map(monitor).collect::<Result<_, _>>()?;
         let writer = spawn(&core, disk_index)?;
-        Ok((core, writer, report))
+        Ok((core, writer, monitors, report))
     });
     match opened {
-        Ok((core, writer, mut report)) => {
+        Ok((core, writer, monitors, mut report)) => {
             let nvme = core.nvme.as_ref().expect("it was assembled with an NVMe tier");
-            let threads = StoreThreads { mailbox: Arc::clone(&nvme.mailbox), writer, devices };
+            let threads = StoreThreads { mailbox: Arc::clone(&nvme.mailbox), writer, drives, monitors };
             report.slabs_set_aside = set_aside;
             Ok((core, Some(threads), report))
         }
         Err(error) => {
-            devices.iter().for_each(|device| device.stop());
+            drives.iter().for_each(|drive| drive.stop());
             Err(error)
         }
     }
@@ -159,36 +170,20 @@ fn fill_randomly(bytes: &mut [u8]) -> Result<(), OpenError> {
     filled.map(drop).map_err(|error| OpenError::io("read random bytes")(error.into()))
 }
 
-/// Starts the driver of each slab, on the NUMA node of its device.
+/// Starts the driver of each slab that is open.
 fn start(
     config: &StoreConfig,
     nvme: &NvmeConfig,
-    slabs: Vec<(SlabFile, Superblock)>,
+    slabs: Vec<(Result<SlabFile, String>, Superblock)>,
 ) -> Result<Vec<StartedSlab>, OpenError> {
     let mut all: Vec<StartedSlab> = Vec::new();
-    for (slab, superblock) in slabs {
-        let key = nvme.data_key.as_ref();
-        let cipher = key.map(|key| key.sector_cipher(&superblock.store_id.0, superblock.slab));
-        let number = slab.numa_node();
-        let start_driver = || device::start(slab, nvme.driver, cipher);
-        let started = match config.numa_nodes.iter().find(|node| Some(node.number) == number) {
-            Some(node) => {
-                tracing::info!(
-                    slab = superblock.slab,
-                    numa_node = node.number,
-                    "a slab is served on its NUMA node"
-                );
-                node.run(start_driver)
-            }
-            None => start_driver(),
+    for (slab, (file, superblock)) in nvme.slabs.iter().zip(slabs) {
+        let stop_all = |_: &OpenError| all.iter().for_each(|(_, drive)| drive.stop());
+        let open = match file {
+            Ok(file) => Ok(start_driver(config, nvme, file, &superblock).inspect_err(stop_all)?),
+            Err(cause) => Err(cause),
         };
-        match started {
-            Ok(started) => all.push((superblock, started)),
-            Err(error) => {
-                all.iter().for_each(|(_, device)| device.stop());
-                return Err(OpenError::io("start the driver of a slab")(error));
-            }
-        }
+        all.push((superblock, Arc::new(Drive::new(slab.path.clone(), open))));
     }
     Ok(all)
 }
@@ -196,7 +191,7 @@ fn start(
 fn volume_slabs(config: &StoreConfig, nvme: &NvmeConfig, slabs: &[StartedSlab]) -> Vec<VolumeSlab> {
     let extents_max = |bytes: u64| u32::try_from(bytes / config.extent_bytes as u64).unwrap_or(u32::MAX);
     let opened = |(slab, (superblock, device)): (&SlabConfig, &StartedSlab)| VolumeSlab {
-        device: Arc::clone(device),
+        device: Arc::<Drive>::clone(device),
         number: superblock.slab,
         data_offset: superblock.data_offset,
         extents_max: extents_max(slab.capacity_bytes),

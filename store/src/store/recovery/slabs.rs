@@ -6,15 +6,18 @@ use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use hearth_proto::limits::{SLAB_DATA_OFFSET_BYTES, SUPERBLOCK_BYTES};
 
-use crate::error::OpenError;
-use crate::nvme::device::SlabFile;
+use crate::error::{DeviceError, OpenError};
+use crate::nvme::device::{self, SlabFile};
 use crate::nvme::disk_index::DiskIndexMetadata;
+use crate::nvme::drive::OpenSlab;
 use crate::nvme::format::{CreatedWith, StoreId, Superblock, SuperblockError};
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 
+const ABSENT: &str = "it does not exist; attach or mount the drive, or create an empty file there";
 /// Bytes beyond the start of the first extent that are checked for foreign data.
 const PROBED_BEYOND_DATA_OFFSET: usize = 64 << 10;
 
@@ -25,8 +28,9 @@ pub(crate) struct ProbedSlabs {
 
 /// The open slabs of a store.
 pub(crate) struct OpenedSlabs {
-    /// In the order of the configuration.
-    pub(crate) slabs: Vec<(SlabFile, Superblock)>,
+    /// In the order of the configuration. A failed drive has the cause instead of a file, and the superblock that it
+    /// gets when it returns.
+    pub(crate) slabs: Vec<(Result<SlabFile, String>, Superblock)>,
     /// New paths of damaged files.
     pub(crate) set_aside: Vec<PathBuf>,
 }
@@ -34,8 +38,11 @@ pub(crate) struct OpenedSlabs {
 impl ProbedSlabs {
     /// Reads the start of every slab; changes nothing.
     pub(crate) fn probe(nvme: &NvmeConfig) -> Result<Self, OpenError> {
-        let contents: Vec<_> =
-            nvme.slabs.iter().map(|slab| probe_slab(&slab.path, &nvme.dir)).collect::<Result<_, _>>()?;
+        let probe = |slab: &SlabConfig| {
+            probe_slab(&slab.path, &nvme.dir)
+                .or_else(|error| error.into_drive_fault().map(SlabContent::Failed))
+        };
+        let contents: Vec<_> = nvme.slabs.iter().map(probe).collect::<Result<_, _>>()?;
         for (slab, found) in nvme.slabs.iter().zip(&contents) {
             if let SlabContent::Slab(Superblock { is_encrypted, .. }) = *found
                 && is_encrypted != nvme.data_key.is_some()
@@ -67,37 +74,46 @@ impl ProbedSlabs {
             // The slabs are locked before `check`, whose errors advise deleting a slab. That advice must not be given
             // for the slab of a running node.
             if matches!(found, SlabContent::Slab(_)) {
-                SlabFile::open(&slab.path)?.lock(&slab.path)?;
+                open_locked(&slab.path).map(drop).or_else(|error| error.into_drive_fault().map(drop))?;
             }
         }
         self.check(config, nvme, metadata)?;
         let used = self.superblocks().map(|superblock| superblock.slab);
         let known = metadata.extents.iter().map(|extent| extent.location.slab);
         let mut next = used.chain(known).max().map_or(0, |number| number + 1);
-        let mut aside = Vec::new();
-        let mut slabs = Vec::new();
-        let mut identities = BTreeSet::new();
+        let numbers: BTreeSet<u16> = self.superblocks().map(|superblock| superblock.slab).collect();
+        let is_slab_missing = metadata.extents.iter().any(|extent| !numbers.contains(&extent.location.slab));
+        let (mut aside, mut slabs, mut identities) = (Vec::new(), Vec::new(), BTreeSet::new());
         for (slab, found) in nvme.slabs.iter().zip(self.contents) {
-            if found == SlabContent::Damaged {
-                tracing::error!(path = %slab.path.display(), "a slab is damaged: its blocks are lost");
-                aside.extend(set_aside(&slab.path, unix_ms)?);
-            }
-            let file = SlabFile::open(&slab.path)?;
-            let refuse = OpenError::io(format!("read the metadata of {}", slab.path.display()));
-            if !identities.insert(file.identity().map_err(refuse)?) {
-                return Err(OpenError::SameSlab { path: slab.path.clone() });
-            }
-            file.lock(&slab.path)?;
-            let superblock = match found {
-                SlabContent::Slab(superblock) => superblock,
-                SlabContent::Absent | SlabContent::Blank | SlabContent::Damaged => {
-                    let superblock = new_superblock(config, nvme, metadata.store, next);
+            let superblock = match &found {
+                SlabContent::Slab(superblock) => superblock.clone(),
+                _ => {
                     next += 1;
-                    write_superblock(&slab.path, &superblock)?;
-                    superblock
+                    new_superblock(config, nvme, metadata.store, next - 1)
                 }
             };
-            tracing::info!(path = %slab.path.display(), slab = superblock.slab, "a slab is open");
+            let mut open = || {
+                if found == SlabContent::Damaged {
+                    tracing::error!(path = %slab.path.display(), "a slab is damaged: its blocks are lost");
+                    aside.extend(set_aside(&slab.path, unix_ms)?);
+                }
+                let file = SlabFile::open(&slab.path)?;
+                let refuse = OpenError::io(format!("read the metadata of {}", slab.path.display()));
+                if !identities.insert(file.identity().map_err(refuse)?) {
+                    return Err(OpenError::SameSlab { path: slab.path.clone() });
+                }
+                file.lock(&slab.path)?;
+                if !matches!(found, SlabContent::Slab(_)) {
+                    write_superblock(&file, &slab.path, &superblock)?;
+                }
+                tracing::info!(path = %slab.path.display(), slab = superblock.slab, "a slab is open");
+                Ok(file)
+            };
+            let file = match &found {
+                SlabContent::Failed(cause) => Err(cause.clone()),
+                SlabContent::Absent if is_slab_missing || is_device_path(&slab.path) => Err(ABSENT.into()),
+                _ => open().map(Ok).or_else(|error| error.into_drive_fault().map(Err))?,
+            };
             slabs.push((file, superblock));
         }
         Ok(OpenedSlabs { slabs, set_aside: aside })
@@ -124,15 +140,85 @@ impl ProbedSlabs {
                 return Err(OpenError::SameSlab { path: slab.path.clone() });
             }
         }
-        let is_slab_missing = metadata.extents.iter().any(|extent| !numbers.contains(&extent.location.slab));
-        let absent = nvme.slabs.iter().zip(&self.contents).find(|(_, found)| **found == SlabContent::Absent);
-        match absent {
-            Some((slab, _)) if is_slab_missing => {
-                Err(OpenError::SlabMissing { path: slab.path.clone(), dir: nvme.dir.clone() })
-            }
-            _ => Ok(()),
-        }
+        Ok(())
     }
+}
+
+/// Opens the slab of a drive that was out of service, erases it, and gives it `superblock`. Returns it, and whether it
+/// was blank; `None` if it is the previous slab and `accepts_same` is false.
+///
+/// # Errors
+/// Why the drive cannot return yet. Data of others is left unchanged.
+pub(super) fn reopen(
+    slab: &SlabConfig,
+    dir: &Path,
+    superblock: &Superblock,
+    accepts_same: bool,
+) -> Result<Option<(SlabFile, bool)>, String> {
+    let path = &slab.path;
+    let is_blank = match probe_slab(path, dir).map_err(|error| error.with_cause())? {
+        SlabContent::Absent if !has_file_system(slab) => return Err(ABSENT.into()),
+        SlabContent::Slab(found) if found.store_id != superblock.store_id => {
+            return Err(OpenError::ForeignSlab { path: path.clone() }.to_string());
+        }
+        SlabContent::Slab(_) if !accepts_same => return Ok(None),
+        found => matches!(found, SlabContent::Absent | SlabContent::Blank),
+    };
+    let open = || {
+        let file = open_locked(path)?;
+        // A purge erases only the extents that the store knows, and it does not know those of a drive that was absent.
+        let old_bytes = file.len_bytes().saturating_sub(superblock.data_offset).min(slab.capacity_bytes);
+        let old_bytes = old_bytes - old_bytes % superblock.extent_bytes;
+        if !is_blank && old_bytes > 0 {
+            file.erase(superblock.data_offset, old_bytes).map_err(OpenError::io("erase its old blocks"))?;
+        }
+        write_superblock(&file, path, superblock)?;
+        Ok(Some((file, is_blank)))
+    };
+    open().map_err(|error: OpenError| error.with_cause())
+}
+
+/// Starts the driver of a slab, on the NUMA node of its device.
+pub(super) fn start_driver(
+    config: &StoreConfig,
+    nvme: &NvmeConfig,
+    file: SlabFile,
+    superblock: &Superblock,
+) -> Result<OpenSlab, OpenError> {
+    let cipher = nvme.data_key.as_ref().map(|key| key.sector_cipher(&superblock.store_id.0, superblock.slab));
+    let (number, file) = (file.numa_node(), Arc::new(file));
+    let start = || device::start(Arc::clone(&file), nvme.driver, cipher);
+    let started = match config.numa_nodes.iter().find(|node| Some(node.number) == number) {
+        Some(node) => {
+            tracing::info!(
+                slab = superblock.slab,
+                numa_node = node.number,
+                "a slab is served on its NUMA node"
+            );
+            node.run(start)
+        }
+        None => start(),
+    };
+    Ok(OpenSlab { device: started.map_err(OpenError::io("start the driver of a slab"))?, file })
+}
+
+fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
+    let file = SlabFile::open(path)?;
+    file.lock(path)?;
+    Ok(file)
+}
+
+/// Whether a missing path names a device. A file there would take memory, and hide the device when it returns.
+fn is_device_path(path: &Path) -> bool {
+    path.is_symlink() || path.starts_with("/dev") && !path.starts_with("/dev/shm")
+}
+
+/// Whether a lost slab file may be created again. A file system that is smaller than the slab is probably that of the
+/// system, beneath an empty mount point.
+fn has_file_system(slab: &SlabConfig) -> bool {
+    let system = rustix::fs::statvfs(slab.path.with_file_name("."));
+    !is_device_path(&slab.path)
+        && system.is_ok_and(|system| system.f_blocks.saturating_mul(system.f_frsize) >= slab.capacity_bytes)
 }
 
 fn check_slab(
@@ -178,12 +264,17 @@ enum SlabContent {
     Slab(Superblock),
     /// A slab whose superblock is damaged.
     Damaged,
+    /// The drive cannot be read, with the cause.
+    Failed(String),
 }
 
 /// Reads the start of a slab of the store in `dir`; changes nothing.
 fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
     // Volume labels and superblocks of file systems can begin anywhere in this range.
     let mut probed = vec![0; SLAB_DATA_OFFSET_BYTES as usize + PROBED_BEYOND_DATA_OFFSET];
+    if path.is_dir() {
+        return Err(DeviceError::NotADevice { path: path.into() }.into());
+    }
     let read = File::open(path).and_then(|file| read_up_to(file, &mut probed));
     let len = match read {
         Ok(len) => len,
@@ -215,8 +306,11 @@ fn probe_slab(path: &Path, dir: &Path) -> Result<SlabContent, OpenError> {
 }
 
 /// Writes the superblock of a new slab. It is durable when this returns.
-fn write_superblock(path: &Path, superblock: &Superblock) -> Result<(), OpenError> {
+fn write_superblock(slab: &SlabFile, path: &Path, superblock: &Superblock) -> Result<(), OpenError> {
     let write = || {
+        if slab.is_block_device() && slab.len_bytes() < superblock.data_offset {
+            return Err(io::Error::other(format!("the device has only {} bytes", slab.len_bytes())));
+        }
         let mut file = OpenOptions::new().write(true).open(path)?;
         file.write_all(&superblock.encode())?;
         file.sync_all()

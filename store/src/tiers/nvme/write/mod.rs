@@ -40,6 +40,10 @@ pub(crate) enum WriterMessage {
     Discarded(u32, io::Result<()>),
     /// An extent was taken out of service after an I/O error.
     ExtentFailed(u32),
+    /// Takes the extents of a slab out of service with their blocks, and answers.
+    DriveFailed { slab: usize, done: oneshot::Sender<()> },
+    /// Returns the extents of a slab to service, empty. On a new drive, that includes those that had failed.
+    DriveReturned { slab: usize, is_new: bool },
     /// An extent was withdrawn because the tier becomes smaller.
     ExtentWithdrawn,
     /// Few preallocated slots of this record size are left.

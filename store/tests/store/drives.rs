@@ -1,0 +1,121 @@
+//! Drives that fail one at a time, and their replacements.
+
+use std::fs::{File, create_dir, remove_dir_all};
+use std::ops::Range;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use hearth_proto::{AckLevel, Retention};
+use hearth_store::{PutError, SlabConfig, Store, StoreConfig};
+use tempfile::tempdir;
+
+use crate::common::{BLOCK_BYTES, EXTENT_BYTES, assert_bytes, config, hit, id, put, put_with, soon};
+
+const DRIVE_BYTES: u64 = 8 * EXTENT_BYTES as u64;
+
+/// A store with the slabs `a/slab` and `b/slab`, which hold the blocks 0 to 127.
+async fn fill_two_drives(dir: &Path) -> (Store, StoreConfig) {
+    let mut config = config(Some(dir), 2, 1);
+    let slab = |name| {
+        create_dir(dir.join(name)).unwrap();
+        SlabConfig { path: dir.join(name).join("slab"), capacity_bytes: DRIVE_BYTES }
+    };
+    config.nvme.as_mut().unwrap().slabs = ["a", "b"].map(slab).into();
+    let (store, _) = Store::open(config.clone()).unwrap();
+    put_and_read(&store, 0..128).await;
+    (store, config)
+}
+
+async fn put_and_read(store: &Store, blocks: Range<u64>) {
+    for n in blocks {
+        put(store, n, AckLevel::Durable).await;
+        store.evict_from_arena(&id(n));
+        assert_bytes(&hit(store, n).await, n);
+    }
+}
+
+async fn wait_until(mut condition: impl AsyncFnMut() -> bool) {
+    let deadline = soon();
+    while !condition().await {
+        assert!(Instant::now() < deadline, "the drives did not reach the expected state");
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn has_fault(store: &Store, cause: &str) -> bool {
+    matches!(&store.drive_faults()[..], [fault] if fault.path.ends_with("b/slab") && fault.cause.contains(cause))
+}
+
+/// Checks that the store works with one drive, then with the replacement of `b`, and after a restart.
+async fn check_replacement(store: Store, config: StoreConfig, replace: impl FnOnce()) {
+    let kept: Vec<u64> = (0..128).filter(|n| store.contains(&id(*n)).nvme).collect();
+    assert!((32..=96).contains(&kept.len()), "the blocks of one drive remain: {kept:?}");
+    put_and_read(&store, 200..264).await;
+    replace();
+    wait_until(async || store.stats().nvme_capacity_bytes == 2 * DRIVE_BYTES).await;
+    // More than one drive can hold.
+    put_and_read(&store, 264..800).await;
+    store.close().await;
+    let (store, _) = Store::open(config).unwrap();
+    assert_eq!(store.drive_faults(), []);
+    for n in kept.into_iter().chain(200..800) {
+        assert_bytes(&hit(&store, n).await, n);
+    }
+}
+
+#[tokio::test]
+async fn a_store_starts_without_a_drive_and_takes_its_replacement() {
+    let dir = tempdir().unwrap();
+    let (store, config) = fill_two_drives(dir.path()).await;
+    store.close().await;
+    remove_dir_all(dir.path().join("b")).unwrap();
+    let (store, _) = Store::open(config.clone()).unwrap();
+    assert!(has_fault(&store, "does not exist") && store.stats().nvme_capacity_bytes == DRIVE_BYTES);
+    check_replacement(store, config, || create_dir(dir.path().join("b")).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_drive_that_shrinks_leaves_service_and_that_of_another_store_is_refused() {
+    let [dir, other] = [(); 2].map(|()| tempdir().unwrap());
+    fill_two_drives(other.path()).await.0.close().await;
+    let ((store, config), path) = (fill_two_drives(dir.path()).await, dir.path().join("b/slab"));
+    let foreign = std::fs::read(other.path().join("b/slab")).unwrap();
+    File::create(&path).unwrap();
+    wait_until(async || has_fault(&store, "shrunk")).await;
+    std::fs::rename(other.path().join("b/slab"), &path).unwrap();
+    wait_until(async || has_fault(&store, "another store")).await;
+    assert!(std::fs::read(&path).unwrap() == foreign);
+    check_replacement(store, config, || std::fs::remove_file(&path).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_drive_that_returns_wrong_bytes_leaves_service() {
+    let dir = tempdir().unwrap();
+    let ((store, config), path) = (fill_two_drives(dir.path()).await, dir.path().join("b/slab"));
+    let file = File::options().write(true).open(&path).unwrap();
+    file.write_all_at(&vec![1; file.metadata().unwrap().len() as usize - 4_096], 4_096).unwrap();
+    let mut blocks = (0..128).cycle();
+    wait_until(async || {
+        let block = id(blocks.next().unwrap());
+        store.evict_from_arena(&block);
+        store.get(&block, soon()).await.unwrap();
+        has_fault(&store, "damaged data")
+    })
+    .await;
+    check_replacement(store, config, || std::fs::remove_file(&path).unwrap()).await;
+}
+
+#[tokio::test]
+async fn a_store_without_any_drive_serves_from_memory() {
+    let dir = tempdir().unwrap();
+    let (store, _) = fill_two_drives(dir.path()).await;
+    ["a", "b"].iter().for_each(|name| remove_dir_all(dir.path().join(name)).unwrap());
+    wait_until(async || store.drive_faults().len() == 2).await;
+    let refused = put_with(&store, 200, BLOCK_BYTES, Retention::default(), AckLevel::Durable).await;
+    assert_eq!((refused, store.last_tier().free_bytes), (Err(PutError::NotDurable), 0));
+    for n in 300..600 {
+        put(&store, n, AckLevel::Host).await;
+        assert_bytes(&hit(&store, n).await, n);
+    }
+}
