@@ -87,6 +87,7 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         Command::Demote(demote) => commands::demote(&client, output, demote).await,
         Command::Prefetch(prefetch) => commands::prefetch(&client, output, prefetch).await,
         Command::Namespace { command } => commands::namespace(&client, output, command).await,
+        Command::Purge(purge) => commands::purge(&client, output, purge).await,
         Command::Policy { command } => commands::policy(&client, output, command).await,
         Command::Node(command) => commands::node(&client, output, command).await,
         Command::Directory(command) => commands::directory(&client, output, command).await,

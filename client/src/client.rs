@@ -411,12 +411,28 @@ impl Client {
         self.state.put_namespace(spec).await
     }
 
-    /// Deletes a namespace that has no pins; false if it does not exist.
+    /// Deletes a namespace that has no pins, and starts the purge of its blocks; false if it does not exist.
     ///
     /// # Errors
     /// [`CallError`]; the call is idempotent.
     pub async fn delete_namespace(&self, name: &str) -> Result<bool, CallError> {
         self.state.delete_namespace(name).await
+    }
+
+    /// Orders all nodes to erase the blocks of a model or a layout. [`Client::purges`] shows when they have done so.
+    ///
+    /// # Errors
+    /// [`CallError`]. A repeated call also erases the blocks that were put in between.
+    pub async fn start_purge(&self, request: v1::StartPurgeRequest) -> Result<(), CallError> {
+        self.state.start_purge(request).await
+    }
+
+    /// Lists the purges, and the nodes that have not finished them.
+    ///
+    /// # Errors
+    /// [`CallError`], also if the cluster has no leader.
+    pub async fn purges(&self) -> Result<v1::ListPurgesResponse, CallError> {
+        self.state.purges().await
     }
 
     /// Lists all namespaces and their pinned bytes, as known to the node that answers.

@@ -65,7 +65,7 @@ mod tests;
 
 pub use blocks::{
     BlockSource, ChainReplicas, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, LookupResult,
-    OfflineReplica, PinResult, ReplicaLocation, ReplicaTotals, ReplicationPolicy, RetentionTarget,
+    OfflineReplica, PinResult, PurgePlan, ReplicaLocation, ReplicaTotals, ReplicationPolicy, RetentionTarget,
     WatchResult, assignment,
 };
 pub use cluster::Cluster;

@@ -1,6 +1,7 @@
 //! Block identifiers: the engine's prefix hash, the block key, and the key within a namespace.
 
 use std::fmt;
+use std::ops::Range;
 use std::str::FromStr;
 
 use crate::hex;
@@ -9,6 +10,8 @@ use crate::layout::LayoutId;
 use crate::limits::{PREFIX_HASH_BYTES_MAX, PREFIX_HASH_BYTES_MIN, SEGMENT_PARTS_MAX};
 use crate::retention::Tier;
 
+/// The place of the tag in a key. The key of a part keeps 144 bits of its digest, and any other key 192.
+const TAG_BYTES: Range<usize> = 16..24;
 /// Marks the key of a part. Any other key with these bytes can only lower the rank of its own namespace's blocks.
 const PART_MARKER: [u8; 2] = [0xa7, 0x5e];
 
@@ -67,7 +70,14 @@ impl BlockKey {
         let mut hasher = blake3::Hasher::new_derive_key("hearth.v1 block key");
         hasher.update(&layout.0);
         hasher.update(prefix.as_bytes());
-        Self(*hasher.finalize().as_bytes())
+        let mut key = *hasher.finalize().as_bytes();
+        key[TAG_BYTES].copy_from_slice(layout.tag());
+        Self(key)
+    }
+
+    /// The tag of the key's layout, by which a store finds the blocks of a model or a layout without any metadata.
+    pub fn tag(&self) -> &[u8] {
+        &self.0[TAG_BYTES]
     }
 
     /// Returns the key of one of the `count` parts of the segment with this key. A single part has the key itself.
@@ -172,7 +182,7 @@ mod tests {
         let hash = PrefixHash::new(&[7; 8]).expect("8 bytes are a prefix hash");
         assert_eq!(
             BlockKey::derive(LayoutId([9; 32]), &hash).to_string(),
-            "ed96c513f280de994fb306c5e9787ad5d062ddae04b380ceac9cd7519ae0e133"
+            "ed96c513f280de994fb306c5e9787ad50909090909090909ac9cd7519ae0e133"
         );
     }
 

@@ -7,8 +7,22 @@ use crate::hex;
 use crate::ids::IdError;
 
 /// Digest of a [`Layout`] in canonical form. Equal digests mean interchangeable blocks.
+///
+/// *Shapes*: the first four bytes depend only on the model.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LayoutId(pub [u8; 32]);
+
+impl LayoutId {
+    /// The bytes that the keys of all blocks in this layout contain ([`BlockKey::tag`](crate::BlockKey::tag)).
+    pub fn tag(&self) -> &[u8] {
+        &self.0[..8]
+    }
+
+    /// The bytes with which the tags of all layouts of a model begin.
+    pub fn model_tag(model: &str) -> [u8; 4] {
+        *blake3::derive_key("hearth.v1 model", model.as_bytes()).first_chunk().expect("a digest has 32 bytes")
+    }
+}
 
 impl fmt::Display for LayoutId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -75,7 +89,9 @@ impl Layout {
         for extent in &self.shape {
             hasher.update(&extent.to_le_bytes());
         }
-        LayoutId(*hasher.finalize().as_bytes())
+        let mut id = *hasher.finalize().as_bytes();
+        id[..4].copy_from_slice(&LayoutId::model_tag(&self.model));
+        LayoutId(id)
     }
 }
 

@@ -51,6 +51,7 @@ mod http;
 mod kv_events;
 mod node;
 mod peers;
+mod purge;
 mod redis;
 mod replication;
 pub mod telemetry;

@@ -23,7 +23,7 @@ pub(crate) use router::{CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, Reques
 pub(crate) use size::{ModelArgs, SizeArgs};
 pub(crate) use tenancy::{
     DemoteArgs, NamespaceCommand, NamespacePutArgs, PinArgs, PinId, PolicyCommand, PolicySetArgs,
-    PrefetchArgs, PrefetchTier, RetainArgs,
+    PrefetchArgs, PrefetchTier, PurgeArgs, PurgeWaitArgs, RetainArgs,
 };
 
 /// Operates a Hearth cluster: shows its state, stores and fetches blocks, and drains nodes.
@@ -125,6 +125,8 @@ pub(crate) enum Command {
         #[command(subcommand)]
         command: NamespaceCommand,
     },
+    /// Erases the blocks of a model or a layout, in all namespaces, in memory and on all drives.
+    Purge(PurgeArgs),
     /// Shows or changes the cluster policy.
     #[command(after_help = "Example:\n  hearth policy set --replicas 2")]
     Policy {

@@ -1,7 +1,7 @@
-//! Arguments of `namespace`, `pin`, `retain`, `demote`, `prefetch` and `policy`.
+//! Arguments of `namespace`, `purge`, `pin`, `retain`, `demote`, `prefetch` and `policy`.
 
 use clap::{Args, Subcommand, ValueEnum};
-use hearth_proto::{PrefixHash, hex, size};
+use hearth_proto::{LayoutId, PrefixHash, hex, size};
 
 use super::LayoutArgs;
 
@@ -12,12 +12,38 @@ pub(crate) enum NamespaceCommand {
     /// Lists the namespaces with their quotas and pinned bytes.
     #[command(after_help = "Example:\n  hearth namespace list -o json | jq '.namespaces[].name'")]
     List,
-    /// Deletes a namespace without pins. Its blocks are evicted like all others.
+    /// Deletes a namespace without pins, and erases its blocks in memory and on all drives.
     #[command(after_help = "Example:\n  hearth namespace delete team-a")]
     Delete {
         /// Name of the namespace.
         name: String,
+        #[command(flatten)]
+        wait: PurgeWaitArgs,
     },
+}
+
+#[derive(Debug, Args)]
+#[command(group = clap::ArgGroup::new("blocks").required(true))]
+#[command(after_help = "Examples:\n  hearth purge --model llama\n  hearth purge --status")]
+pub(crate) struct PurgeArgs {
+    /// Erases all layouts of this model (`Layout.model` of the Python package). Engines log the value when they start.
+    #[arg(long, value_name = "NAME", group = "blocks")]
+    pub(crate) model: Option<String>,
+    /// Erases one layout (`Layout.id` of the Python package).
+    #[arg(long, value_name = "HEX", group = "blocks")]
+    pub(crate) layout: Option<LayoutId>,
+    /// Erases nothing, and shows the earlier purges. The exit status is 1 while a node has not finished them.
+    #[arg(long, group = "blocks")]
+    status: bool,
+    #[command(flatten)]
+    pub(crate) wait: PurgeWaitArgs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct PurgeWaitArgs {
+    /// How long to wait until the running nodes have erased the blocks. They continue after that.
+    #[arg(long, default_value_t = 600, value_name = "SECONDS")]
+    pub(crate) timeout_seconds: u64,
 }
 
 #[derive(Debug, Args)]

@@ -33,12 +33,15 @@ pub(crate) async fn namespace(
             )
         }
         NamespaceCommand::List => list_namespaces(&client.namespaces().await?, format),
-        NamespaceCommand::Delete { name } => {
+        NamespaceCommand::Delete { name, wait } => {
             if !client.delete_namespace(&name).await? {
                 let problem = format!("there is no namespace {name:?}; `hearth namespace list` shows all");
                 return Err(BadRequest(problem).into());
             }
-            print_change(format, true, "the namespace was deleted", "")
+            if format != OutputFormat::Json {
+                output::print_line("the namespace was deleted");
+            }
+            super::purge::follow(client, format, &[], &wait).await
         }
     }
 }

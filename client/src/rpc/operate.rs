@@ -20,6 +20,19 @@ impl ClientState {
         Ok(self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await?.changed)
     }
 
+    pub(crate) async fn start_purge(
+        self: &Arc<Self>,
+        request: v1::StartPurgeRequest,
+    ) -> Result<(), CallError> {
+        let call = async |channel, request| OperateClient::new(channel).start_purge(request).await;
+        self.call_any(request, self.deadline(None), RetryPolicy::FewNodes, call).await.map(drop)
+    }
+
+    pub(crate) async fn purges(self: &Arc<Self>) -> Result<v1::ListPurgesResponse, CallError> {
+        let call = async |channel, request| OperateClient::new(channel).list_purges(request).await;
+        self.call_any(v1::ListPurgesRequest {}, self.deadline(None), RetryPolicy::FewNodes, call).await
+    }
+
     pub(crate) async fn namespaces(self: &Arc<Self>) -> Result<Vec<v1::NamespaceUse>, CallError> {
         let call = async |channel, request| OperateClient::new(channel).list_namespaces(request).await;
         let answer = self

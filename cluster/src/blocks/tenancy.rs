@@ -252,7 +252,7 @@ impl LocalNode {
     }
 
     /// Commits a command to the control group, and waits until this node has applied it.
-    async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
+    pub(crate) async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
         let (log_index, kind) = self.commit(GroupId::CONTROL, command::new(body), deadline).await?;
         let Kind::Done(done) = kind else { return Err(CommandError::unexpected(&kind)) };
         self.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();

@@ -10,6 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hearth_proto::v1::command::Body;
 use hearth_proto::{
     BlockId, BlockKey, ClusterId, DirectoryGroups, Incarnation, NamespaceId, NodeId, Retention, v1,
 };
@@ -20,7 +21,7 @@ use tonic::transport::Channel;
 
 use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
 use crate::blocks::{
-    BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, ReplicaTotals,
+    BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, PurgePlan, ReplicaTotals,
     ReplicationPolicy, RetentionTarget, WatchResult,
 };
 use crate::config::{ClusterConfig, Tuning};
@@ -503,12 +504,49 @@ impl Cluster {
         self.0.put_namespace(spec, deadline).await
     }
 
-    /// Deletes a namespace. Returns false if there is no namespace with this name.
+    /// Deletes a namespace, and starts the purge of its blocks. Returns false if there is no namespace with this name.
     ///
     /// # Errors
     /// [`CommandError`]. The default namespace and namespaces with pins cannot be deleted.
     pub async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         self.0.delete_namespace(name, deadline).await
+    }
+
+    /// Orders all nodes to erase the blocks with a tag.
+    ///
+    /// # Errors
+    /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
+    pub async fn start_purge(&self, purge: v1::Purge, deadline: Instant) -> Result<(), CommandError> {
+        self.0.change_control(Body::StartPurge(purge), deadline).await.map(drop)
+    }
+
+    /// Reports that this node has finished all purges up to `purge_id`. `removed` has the blocks of each.
+    ///
+    /// # Errors
+    /// [`CommandError`]. The call may be repeated.
+    pub async fn report_purges(
+        &self,
+        purge_id: u64,
+        removed: Vec<v1::Purge>,
+        deadline: Instant,
+    ) -> Result<(), CommandError> {
+        let report = v1::ReportPurges { node_id: self.node_id().0, purge_id, removed };
+        self.0.change_control(Body::ReportPurges(report), deadline).await.map(drop)
+    }
+
+    /// The purges after this id, according to this node's copy of the control state; `None` if there are none.
+    pub fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
+        self.0.purge_plan(after_id)
+    }
+
+    /// All purges and the nodes that have not finished them, according to this node's copy of the control state.
+    pub fn purges(&self) -> v1::ListPurgesResponse {
+        self.0.purges()
+    }
+
+    /// The replicated time as far as this node knows it, in milliseconds since 1970.
+    pub fn time_ms(&self) -> u64 {
+        self.0.control.known_time_ms()
     }
 
     /// The namespace with this name, according to this node's copy of the control state.

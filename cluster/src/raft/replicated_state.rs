@@ -77,6 +77,7 @@ impl ReplicatedState {
             Some(
                 Body::PinBlocks(_)
                     | Body::UnpinBlocks(_)
+                    | Body::ReportPurges(_)
                     | Body::AdvanceTime(_)
                     | Body::PutEngine(_)
                     | Body::RemoveEngine(_)

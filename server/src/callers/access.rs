@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 88] = [
+pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -57,6 +57,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/hearth.v1.Operate/DrainNode", Operation),
     ("/hearth.v1.Operate/FinalizeVersion", Operation),
     ("/hearth.v1.Operate/ListNamespaces", Status),
+    ("/hearth.v1.Operate/ListPurges", Status),
     ("/hearth.v1.Operate/PutNamespace", Operation),
     ("/hearth.v1.Operate/PutPolicy", Operation),
     ("/hearth.v1.Operate/ReadDirectory", Status),
@@ -64,6 +65,7 @@ pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/hearth.v1.Operate/ReadProgress", Status),
     ("/hearth.v1.Operate/RemoveNode", Operation),
     ("/hearth.v1.Operate/ResizeDirectory", Operation),
+    ("/hearth.v1.Operate/StartPurge", Operation),
     ("/hearth.v1.Operate/UndrainNode", Operation),
     ("/hearth.v1.Pool/CopyPopularBlocks", Membership),
     ("/hearth.v1.Pool/FinishMove", Membership),

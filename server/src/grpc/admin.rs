@@ -20,6 +20,7 @@ impl Admin for DirectoryService {
             uptime_ms: self.started_at.elapsed().as_millis() as u64,
             pool: Some(self.pool.status()),
             groups: self.cluster.groups(),
+            purge_progress: self.purger.progress(),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
             not_ready_reason: self
                 .cluster

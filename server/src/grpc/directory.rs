@@ -14,6 +14,7 @@ use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
+use crate::purge::Purger;
 use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
@@ -28,6 +29,7 @@ pub(crate) struct DirectoryService {
     pub(crate) cluster: Cluster,
     pub(crate) store: Store,
     pub(crate) pool: Arc<Pool>,
+    pub(crate) purger: Arc<Purger>,
     pub(crate) member: Member,
     pub(crate) started_at: Instant,
 }

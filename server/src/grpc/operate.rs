@@ -107,6 +107,30 @@ impl Operate for OperateService {
         Ok(Response::new(v1::DeleteNamespaceResponse { changed }))
     }
 
+    async fn start_purge(
+        &self,
+        request: Request<v1::StartPurgeRequest>,
+    ) -> Result<Response<v1::StartPurgeResponse>, Status> {
+        let deadline = deadline_of(request.metadata());
+        let v1::StartPurgeRequest { tag, subject } = request.into_inner();
+        let started =
+            self.cluster.start_purge(v1::Purge { tag, subject, ..Default::default() }, deadline).await;
+        started.map(|()| Response::new(v1::StartPurgeResponse {})).map_err(|error| status::status_of(&error))
+    }
+
+    async fn list_purges(
+        &self,
+        request: Request<v1::ListPurgesRequest>,
+    ) -> Result<Response<v1::ListPurgesResponse>, Status> {
+        // An old state would show a new purge as finished.
+        if !self.cluster.refresh_control(refresh_deadline_of(request.metadata())).await {
+            return Err(Status::unavailable(
+                "no leader has confirmed the state of the purges; see `hearth doctor`",
+            ));
+        }
+        Ok(Response::new(self.cluster.purges()))
+    }
+
     async fn list_namespaces(
         &self,
         request: Request<v1::ListNamespacesRequest>,

@@ -22,6 +22,7 @@ use hearth_store::{
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
+use crate::purge::Purger;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
@@ -40,6 +41,7 @@ pub(crate) struct StoreService {
     pub(crate) member: Member,
     pub(crate) new_blocks: Arc<NewBlocks>,
     pub(crate) pool: Arc<Pool>,
+    pub(crate) purger: Arc<Purger>,
     /// Arena bytes of blocks that puts wait for until they are durable. On a slow disk, the rest of the arena still accepts
     /// other puts. All transports share the budget.
     pub(crate) durable_budget: MemoryBudget,
@@ -159,6 +161,9 @@ impl BlockService for StoreService {
             slot.set_crc32(crc32);
         }
         let id = BlockId { namespace, key: request.key };
+        if self.purger.refuses(&id, request.is_copy) {
+            return Err(BlockStatus::BadRequest);
+        }
         // A replica has the retention of its source. Other blocks without an explicit one get the default of
         // their namespace.
         let retention = match request.retention {

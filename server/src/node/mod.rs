@@ -45,6 +45,7 @@ use crate::config::{Config, SettingsFile};
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 use crate::peers::OwnRails;
+use crate::purge::Purger;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
 use crate::replication::{NewBlocks, ReplicationCounters};
@@ -110,6 +111,9 @@ pub enum NodeError {
     /// The block store cannot be opened.
     #[error("cannot open the block store: {0}")]
     Store(#[from] hearth_store::OpenError),
+    /// The blocks of another cluster's tenants cannot be removed.
+    #[error("cannot remove the blocks of the previous cluster: {0}")]
+    Erase(#[from] hearth_store::EraseError),
     /// The cluster refused this node, or no member answered.
     #[error("cannot join the cluster: {0}")]
     Join(#[from] JoinError),
@@ -169,6 +173,7 @@ pub struct Node {
     endpoints: Endpoints,
     store: Store,
     admission: PutAdmission,
+    purger: Arc<Purger>,
     cluster: Cluster,
     access: AccessControl,
     health: Arc<NodeHealth>,
@@ -309,6 +314,8 @@ impl Node {
             Err(error) => return Err(error.into()),
         };
         data_dir.record_metadata()?;
+        let purger =
+            Purger::open(cluster.clone(), store.clone(), data_dir.path("purged.json"), member).await?;
         let replication = ReplicationParts {
             new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
             counters: Arc::default(),
@@ -331,6 +338,7 @@ impl Node {
             endpoints,
             store,
             admission: PutAdmission::new(cluster.clone()),
+            purger,
             cluster,
             access,
             health,

@@ -60,6 +60,7 @@ impl Node {
             store: self.store.clone(),
             pool: Arc::clone(&self.replication.pool),
             member,
+            purger: Arc::clone(&self.purger),
             started_at: Instant::now(),
         };
         let handoff = HandoffCheck {
@@ -112,6 +113,11 @@ impl Node {
         let (health, stop) = (Arc::clone(&self.health), self.stop.clone());
         self.tasks.spawn(async move {
             stop.run_until_cancelled(health.follow_faults()).await;
+            Ok(())
+        });
+        let purges = self.stop.clone().run_until_cancelled_owned(Arc::clone(&self.purger).run());
+        self.tasks.spawn(async move {
+            purges.await;
             Ok(())
         });
         let BlockListeners { data, rdma, redis, .. } = listeners;
@@ -183,6 +189,7 @@ impl Node {
                 member,
                 new_blocks: Arc::clone(&self.replication.new_blocks),
                 pool: Arc::clone(&self.replication.pool),
+                purger: Arc::clone(&self.purger),
                 durable_budget: durable_budget.clone(),
                 numa_runtimes: self.data_plane.numa_runtimes(),
             })

@@ -129,6 +129,11 @@ impl Arena {
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
+    /// Zeroes and releases a record that [`SpaceMap::begin_scrub`] has allocated.
+    pub(crate) fn erase(self: &Arc<Self>, sectors: Range<u64>) {
+        self.slot_at(sectors.start, (sectors.end - sectors.start) as u32, 0).record_mut().fill(0);
+    }
+
     fn slot_at(self: &Arc<Self>, sector: u64, sectors: u32, payload_len: usize) -> SlotMut {
         SlotMut::new(Slot::new(Arc::clone(self), sector, sectors, payload_len))
     }

@@ -1,6 +1,7 @@
 //! The public API of a store. Each method delegates to the module that owns the mechanism.
 
 mod config;
+mod erase;
 mod get;
 mod pool;
 mod put;
@@ -17,6 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 pub use config::{NvmeConfig, SlabConfig, StoreConfig};
+pub use erase::{EraseError, Scrub};
 use get::Promotion;
 pub use get::{GetOutcome, MissReason};
 use hearth_proto::{AckLevel, BlockDelta, BlockId, NamespaceId, Retention, Urgency};

@@ -206,6 +206,10 @@ impl Writer {
                     self.next_batch.set_extent(nvme.extent_entry(extent, true));
                 }
             }
+            WriterMessage::ReleasePreallocated => {
+                let slots = lock(&nvme.preallocated).take_slots(|_| true);
+                self.release_preallocated(nvme, slots);
+            }
             WriterMessage::PreallocationLow(sectors) => drop(self.sizes_to_preallocate.insert(sectors)),
             WriterMessage::GenerationsLow => {
                 self.next_batch.generations = Some(nvme.generations.next_until());

@@ -9,6 +9,7 @@ mod damage;
 mod drives;
 mod earlier_build;
 mod encryption;
+mod erasure;
 mod eviction_history;
 mod limits;
 mod replicas;

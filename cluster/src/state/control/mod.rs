@@ -7,6 +7,7 @@ pub(super) mod namespaces;
 mod node_index;
 pub(crate) mod peer_commands;
 pub(super) mod pins;
+mod purges;
 mod tenancy;
 
 use std::collections::BTreeMap;
@@ -145,6 +146,8 @@ impl Control {
                 },
                 None => refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet"),
             },
+            Body::StartPurge(purge) => self.start_purge(purge),
+            Body::ReportPurges(report) => self.report_purges(report),
             Body::RemoveNode(remove) => self.remove(stamp_ms, remove),
             Body::FinalizeVersion(finalize) => self.finalize(finalize),
             Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),

@@ -109,6 +109,8 @@ impl Control {
                 | Body::RemoveNode(_)
                 | Body::PutNamespace(_)
                 | Body::DeleteNamespace(_)
+                | Body::StartPurge(_)
+                | Body::ReportPurges(_)
                 | Body::PinBlocks(_)
                 | Body::UnpinBlocks(_)
                 | Body::PutPolicy(_)

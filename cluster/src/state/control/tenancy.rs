@@ -6,6 +6,7 @@ use v1::command::Body;
 
 use super::namespaces::Namespaces;
 use super::pins::Pins;
+use super::purges;
 use crate::state::outcome::{self, done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
@@ -45,7 +46,14 @@ impl Tenancy {
             Body::PutNamespace(put) => self.namespaces.put(put, &mut cluster.last_namespace_id),
             Body::DeleteNamespace(delete) => {
                 let id = NamespaceId(delete.namespace_id);
-                self.namespaces.delete(id, self.pins.usage(id).pins)
+                let outcome = self.namespaces.delete(id, self.pins.usage(id).pins);
+                if outcome == done(true) {
+                    purges::append(
+                        cluster,
+                        v1::Purge { subject: "deleted namespaces".into(), ..Default::default() },
+                    );
+                }
+                outcome
             }
             Body::PinBlocks(pin) => {
                 let namespace = self.namespaces.find(NamespaceId(pin.namespace_id));

@@ -18,6 +18,7 @@
 mod free_runs;
 mod record_table;
 mod reservation;
+mod scrub;
 mod stripes;
 #[cfg(test)]
 mod tests;
@@ -32,6 +33,7 @@ use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
 pub(crate) use record_table::Record;
 use record_table::RecordTable;
 use reservation::ReservedRange;
+pub(crate) use scrub::ScrubStep;
 use stripes::StripeCursor;
 
 use crate::planted_bugs::PlantedBug;
@@ -355,7 +357,7 @@ impl SpaceMap {
         self.add_free(self.sectors_of(extent));
     }
 
-    fn sectors_of(&self, extent: u32) -> Range<u64> {
+    pub(crate) fn sectors_of(&self, extent: u32) -> Range<u64> {
         u64::from(extent) * self.extent_sectors..(u64::from(extent) + 1) * self.extent_sectors
     }
 

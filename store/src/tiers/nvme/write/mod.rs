@@ -46,6 +46,8 @@ pub(crate) enum WriterMessage {
     DriveReturned { slab: usize, is_new: bool },
     /// An extent was withdrawn because the tier becomes smaller.
     ExtentWithdrawn,
+    /// Frees the preallocated slots, so that their old contents can be erased.
+    ReleasePreallocated,
     /// Few preallocated slots of this record size are left.
     PreallocationLow(u32),
     /// Reserves more generations.

@@ -1,0 +1,120 @@
+//! `purge`, and the progress of the purge that `namespace delete` starts.
+
+use std::time::{Duration, Instant};
+
+use anyhow::Context;
+use futures::future::join_all;
+use hearth_client::Client;
+use hearth_proto::{LayoutId, v1};
+use serde_json::json;
+
+use crate::args::{OutputFormat, PurgeArgs, PurgeWaitArgs};
+use crate::exit::{BadRequest, ExitStatus};
+use crate::output;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Pending nodes that are asked for their progress.
+const DESCRIBED_NODES_MAX: usize = 16;
+
+/// Starts a purge and waits for it, or shows the earlier ones.
+pub(crate) async fn purge(
+    client: &Client,
+    format: OutputFormat,
+    args: PurgeArgs,
+) -> anyhow::Result<ExitStatus> {
+    let (tag, subject) = match (args.model, args.layout) {
+        (Some(model), _) => (LayoutId::model_tag(&model).to_vec(), format!("model {model}")),
+        (_, Some(layout)) => (layout.tag().to_vec(), format!("layout {layout}")),
+        _ => {
+            let state = client.purges().await?;
+            print_state(client, format, &state, false).await?;
+            return Ok(if state.pending_nodes.is_empty() { ExitStatus::Done } else { ExitStatus::Failed });
+        }
+    };
+    client.start_purge(v1::StartPurgeRequest { tag: tag.clone().into(), subject }).await?;
+    follow(client, format, &tag, &args.wait).await
+}
+
+/// Shows the progress of the purge of `tag` until only nodes that are down have not finished it.
+pub(super) async fn follow(
+    client: &Client,
+    format: OutputFormat,
+    tag: &[u8],
+    wait: &PurgeWaitArgs,
+) -> anyhow::Result<ExitStatus> {
+    let (started, mut last_line) = (Instant::now(), String::new());
+    loop {
+        let mut state =
+            client.purges().await.context("the purge continues; follow it with `hearth purge --status`")?;
+        state.purges.retain(|purge| purge.tag == tag);
+        let running = state.pending_nodes.iter().find(|node| node.state() != v1::NodeState::Down);
+        if let Some(node) = running.filter(|_| started.elapsed().as_secs() < wait.timeout_seconds) {
+            let line = format!(
+                "pending nodes: {}; {}: {}",
+                state.pending_nodes.len(),
+                node.name,
+                progress_of(client, node).await
+            );
+            if line != last_line {
+                eprintln!("{line}");
+                last_line = line;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+            continue;
+        }
+        print_state(client, format, &state, true).await?;
+        return match &state.purges[..] {
+            _ if running.is_some() => Ok(ExitStatus::Failed),
+            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() => Err(BadRequest(format!(
+                "no running node had blocks of the {subject}; check the name, which engines log when they start"
+            ))
+            .into()),
+            _ => Ok(ExitStatus::Done),
+        };
+    }
+}
+
+async fn progress_of(client: &Client, node: &v1::Node) -> String {
+    if node.state() == v1::NodeState::Down {
+        return "down; it erases the blocks when it returns".into();
+    }
+    match client.status(&node.control_address).await {
+        Ok(status) if status.purge_progress.is_empty() => "starting".into(),
+        Ok(status) => status.purge_progress,
+        Err(error) => error.to_string(),
+    }
+}
+
+async fn print_state(
+    client: &Client,
+    format: OutputFormat,
+    state: &v1::ListPurgesResponse,
+    changed: bool,
+) -> anyhow::Result<()> {
+    let described =
+        join_all(state.pending_nodes.iter().take(DESCRIBED_NODES_MAX).map(|node| progress_of(client, node)))
+            .await;
+    let pending =
+        state.pending_nodes.iter().zip(described.into_iter().chain(std::iter::repeat(String::new())));
+    if format == OutputFormat::Json {
+        let purges: Vec<_> = state.purges.iter().map(|purge| json!({ "subject": purge.subject, "started_at_ms": purge.id, "blocks": purge.blocks })).collect();
+        let pending: Vec<_> =
+            pending.map(|(node, progress)| json!({ "name": node.name, "progress": progress })).collect();
+        output::print_json(&json!({ "changed": changed, "purges": purges, "pending_nodes": pending }))?;
+        return Ok(());
+    }
+    output::print_table(
+        &["PURGE", "ERASED BLOCKS"],
+        state.purges.iter().map(|purge| vec![purge.subject.clone(), purge.blocks.to_string()]),
+    );
+    if state.pending_nodes.is_empty() {
+        output::print_line("no node is pending");
+    } else {
+        output::print_table(
+            &["PENDING NODE", "PROGRESS"],
+            pending.map(|(node, progress)| vec![node.name.clone(), progress]),
+        );
+        output::print_line("follow these nodes with `hearth purge --status`");
+    }
+    Ok(())
+}

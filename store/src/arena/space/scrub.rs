@@ -1,0 +1,39 @@
+//! A pass over all sectors of a tier that hold no block, so that their old contents can be erased while the tier serves.
+
+use std::ops::Range;
+
+use super::SpaceMap;
+
+/// What the first sectors of a range need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ScrubStep {
+    /// They are allocated as a record now. The caller erases and releases it.
+    Erase,
+    /// They belong to a stored block, whose record has overwritten all of them.
+    Skip,
+    /// They are leased, reserved or being transferred, or their drive is out of service. The caller tries again later.
+    Defer,
+}
+
+impl SpaceMap {
+    /// Examines the start of a range within one extent. Returns the step, and the end of the sectors that it covers.
+    pub(crate) fn begin_scrub(&mut self, range: Range<u64>, sectors_max: u32) -> (ScrubStep, u64) {
+        let (start, extent) = (range.start, self.extents_of(range.clone()).start);
+        let end = match self.records.overlapping(range.clone()).next() {
+            Some(record) if record.start <= start => {
+                let step = if record.owner.is_some() { ScrubStep::Skip } else { ScrubStep::Defer };
+                return (step, record.end().min(range.end));
+            }
+            next => next.map_or(range.end, |record| record.start).min(start + u64::from(sectors_max)),
+        };
+        let end = match self.free.at(start) {
+            Some(run) => run.end.min(end),
+            None if self.is_in_service(extent) || self.is_absent(extent) => return (ScrubStep::Defer, end),
+            // Failed and withdrawn extents have no free runs.
+            None => end,
+        };
+        self.cut_free(start..end);
+        self.add_record(start, (end - start) as u32);
+        (ScrubStep::Erase, end)
+    }
+}
