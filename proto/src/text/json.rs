@@ -250,7 +250,7 @@ mod tests {
             (r#"{"ids": [[N]]}"#, true),
             (r#"["ids", [N]]"#, true),
         ] {
-            let count = count_values(template.replace('N', &numbers).as_bytes(), Some((1, "ids")));
+            let count = super::count_values(template.replace('N', &numbers).as_bytes(), Some((1, "ids")));
             assert_eq!(count > 10, is_counted, "{template}");
         }
     }

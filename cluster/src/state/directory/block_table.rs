@@ -67,17 +67,28 @@ impl BlockTable {
     ) {
         let mut slots = SmallVec::<[Option<u32>; CHAIN_CURSORS]>::from_elem(None, fingerprints.len());
         self.find_slots(fingerprints, &mut slots);
-        self.prefetch_runs(&slots);
-        let (mut extent, mut run) = (0..0, None);
-        for (fingerprint, slot) in fingerprints.iter().zip(&slots) {
-            let found = slot.and_then(|slot| {
-                if !extent.contains(&(slot as usize)) {
-                    (extent, run) = (self.blocks.extent(slot), Some(self.blocks.run(slot)));
-                }
-                run.filter(|run| is_in(run, fingerprint.namespace)).or_else(|| self.run(fingerprint))
-            });
+        for (fingerprint, run) in fingerprints.iter().zip(self.runs_of(&slots)) {
+            let found = match run {
+                Some(run) if !is_in(run, fingerprint.namespace) => self.run(fingerprint),
+                run => run,
+            };
             visit(range_of(hash(fingerprint)), found.map_or(&[], BlockRun::replicas));
         }
+    }
+
+    /// Returns the run of each slot, and prefetches it. The extent of a run is only worth computing for adjacent slots.
+    #[inline]
+    fn runs_of(&self, slots: &[Option<u32>]) -> Vec<Option<&BlockRun>> {
+        let (mut extent, mut run, mut last) = (0..0, None, u32::MAX);
+        let mut run_of = |slot: u32| {
+            if !extent.contains(&(slot as usize)) {
+                run = Some(self.blocks.run(slot)).inspect(|run| prefetch(*run));
+                extent = if slot.abs_diff(last) == 1 { self.blocks.extent(slot) } else { 0..0 };
+            }
+            last = slot;
+            run
+        };
+        slots.iter().map(|slot| slot.and_then(&mut run_of)).collect()
     }
 
     /// Prefetches the runs of the slots that are not adjacent to their predecessors.
