@@ -18,13 +18,21 @@ use crate::deadline::{TIMEOUT, measure_overrun};
 /// # Panics
 /// `count` is not between 1 and 4,096.
 pub fn chain(seed: u64, count: usize) -> Chain {
+    chain_in(LayoutId([0x7e; 32]), seed, count)
+}
+
+/// Like [`chain`], in another layout.
+///
+/// # Panics
+/// `count` is not between 1 and 4,096.
+pub fn chain_in(layout: LayoutId, seed: u64, count: usize) -> Chain {
     let keys = (0..count as u64)
         .map(|index| {
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&seed.to_le_bytes());
             bytes[8..].copy_from_slice(&index.to_le_bytes());
             let prefix = PrefixHash::new(&bytes).expect("16 bytes are a prefix hash");
-            BlockKey::derive(LayoutId([0x7e; 32]), &prefix)
+            BlockKey::derive(layout, &prefix)
         })
         .collect();
     Chain::from_keys(keys).expect("the count is within the limits")

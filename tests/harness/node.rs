@@ -29,6 +29,7 @@ pub struct NodeOptions {
     /// Whether the node serves Redis clients.
     pub resp: bool,
     /// Additional flags.
+    /// `{data}` stands for the data folder.
     pub extra: Vec<String>,
     /// Whether the gRPC services listen on 0.0.0.0.
     pub on_all_addresses: bool,
@@ -168,7 +169,12 @@ impl NodeProcess {
             .args(["--data-listen", &format!("{}:{}", self.host, self.data_port)])
             .args(["--http-listen", &format!("{}:{}", self.host, self.http_port)])
             .args(["--host-capacity", &self.options.host_capacity])
-            .args(&self.options.extra)
+            .args(
+                self.options
+                    .extra
+                    .iter()
+                    .map(|flag| flag.replace("{data}", &self.data_dir().to_string_lossy())),
+            )
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(log);

@@ -28,11 +28,19 @@ pub enum Event {
     NodeAdded,
     /// A node is removed by an operator.
     NodeRemoved,
+    /// One of the two drives of a node disappears, and is replaced by an empty one.
+    DriveLost,
+    /// All nodes but one are killed, and return later.
+    MajorityLost,
+    /// A node that has formed a cluster of its own restarts with the seeds of this one. It is then switched off.
+    SecondCluster,
+    /// A layout is purged while a node with its blocks is down.
+    Purged,
 }
 
 impl Event {
     /// All events.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 15] = [
         Self::DiskLost,
         Self::FolderRestored,
         Self::AddressChanged,
@@ -44,6 +52,10 @@ impl Event {
         Self::Paused,
         Self::NodeAdded,
         Self::NodeRemoved,
+        Self::DriveLost,
+        Self::MajorityLost,
+        Self::SecondCluster,
+        Self::Purged,
     ];
 
     /// Draws the next event. Each one occurs once before any occurs again; `remaining` has those that did not yet.

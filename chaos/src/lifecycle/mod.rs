@@ -1,6 +1,7 @@
 //! The life of a cluster of real processes under load: disks are lost, folders restored, addresses and clocks change, and
 //! nodes come and go. After each event every living node must become ready again without intervention (INV-RECOVER), and
-//! nothing that was acknowledged may be lost, except what the event destroyed.
+//! nothing that was acknowledged may be lost, except what the event destroyed. While a fault lasts, `hearth doctor` must
+//! name the node and the cause.
 
 mod event;
 
@@ -11,14 +12,15 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use hearth_proto::AckLevel;
-use hearth_tests::blocks::{chain, put_all};
+use hearth_proto::{AckLevel, LayoutId};
+use hearth_tests::blocks::{chain, chain_in, get_all, put_all};
 use hearth_tests::{
-    ClusterOptions, FakeClock, NodeOptions, TIMEOUT, TestCluster, hearth_command, http_get, http_post,
+    ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster, hearth_command, http_get,
+    http_post,
 };
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use rustix::process::{Pid, Resource, Rlimit, prlimit};
+use rustix::process::Resource;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
@@ -34,6 +36,10 @@ const READY_TIMEOUT: Duration = Duration::from_secs(90);
 const EXHAUSTED: Duration = Duration::from_secs(3);
 /// Time in which answers of a killed node are still recorded by the load.
 const ANSWERS_DELAY: Duration = Duration::from_secs(1);
+/// The drives of each node, as files in its data folder.
+const DRIVES: [&str; 2] = ["first.slab", "second.slab"];
+/// How `hearth doctor` describes a node whose process has ended.
+const REFUSED: &str = "refused";
 /// A pin that is renewed after each event. A clock that is an hour ahead would end it.
 const PIN: [u8; 16] = [7; 16];
 const PIN_TTL: Duration = Duration::from_secs(1_800);
@@ -76,7 +82,13 @@ struct Run {
 /// The cluster does not start, or a node does not become ready after an event. The message names the event and has the end
 /// of the node's log.
 pub async fn run(options: LifecycleOptions) -> anyhow::Result<LifecycleOutcome> {
-    let node_options = NodeOptions { clock: FakeClock::find(), ..NodeOptions::default() };
+    let extra = DRIVES.map(|drive| format!("--nvme-slab={{data}}/{drive}:512MiB")).into();
+    let node_options = NodeOptions {
+        clock: FakeClock::find(),
+        nvme_capacity: String::new(),
+        extra,
+        ..NodeOptions::default()
+    };
     let cluster = TestCluster::start_together(ClusterOptions {
         nodes: NODES,
         node: node_options.clone(),
@@ -170,6 +182,7 @@ impl Run {
             }
             Event::AddressChanged => {
                 self.cluster.nodes[target].kill()?;
+                self.wait_diagnosis(target, REFUSED).await?;
                 self.cluster.nodes[target].change_ports();
             }
             Event::AllRestarted | Event::AllAddressesChanged => {
@@ -179,21 +192,30 @@ impl Run {
                         node.change_ports();
                     }
                 }
+                self.wait_finding(&self.cluster.nodes[target].control_address(), REFUSED).await?;
             }
-            Event::DescriptorsExhausted => self.exhaust(target, Resource::Nofile, 16).await?,
-            Event::FilesNotWritable => self.exhaust(target, Resource::Fsize, 1).await?,
+            Event::DescriptorsExhausted => {
+                self.exhaust(target, Resource::Nofile, 16, "file descriptors").await?
+            }
+            Event::FilesNotWritable => self.exhaust(target, Resource::Fsize, 1, "disk").await?,
             Event::ClockJumped => {
                 let offset_ms = if self.rng.random_bool(0.5) { 3_600_000 } else { -3_600_000 };
                 // The clocks of the majority decide after a restart of all nodes, so only one is wrong at a time.
                 for (index, node) in self.cluster.nodes.iter().enumerate() {
                     node.set_clock(if index == target { offset_ms } else { 0 })?;
                 }
+                self.wait_diagnosis(target, "clocks differ").await?;
             }
             Event::Paused => {
                 self.cluster.nodes[target].pause()?;
                 tokio::time::sleep(EXHAUSTED * 2).await;
+                self.wait_diagnosis(target, "no answer").await?;
                 self.cluster.nodes[target].resume()?;
             }
+            Event::DriveLost => self.lose_drive(target).await?,
+            Event::MajorityLost => self.lose_majority(target).await?,
+            Event::SecondCluster => self.meet_second_cluster().await?,
+            Event::Purged => self.purge(target).await?,
             Event::NodeAdded => self.cluster.add_node(&self.options)?,
             Event::NodeRemoved => {
                 let node_id = self.cluster.node_id(target).await?;
@@ -213,18 +235,96 @@ impl Run {
         self.cluster.nodes[target].kill()?;
         tokio::time::sleep(ANSWERS_DELAY).await;
         self.durable_acks.forget_node(node_id);
-        Ok(())
+        self.wait_diagnosis(target, REFUSED).await
     }
 
     /// Lowers a limit of the node's process for some seconds.
-    async fn exhaust(&self, target: usize, resource: Resource, limit: u64) -> anyhow::Result<()> {
-        let id = self.cluster.nodes[target].process_id().context("the node runs")?;
-        let pid = Pid::from_raw(i32::try_from(id)?).context("a pid is not zero")?;
-        let maximum = rustix::process::getrlimit(resource).maximum;
-        prlimit(Some(pid), resource, Rlimit { current: Some(limit), maximum })?;
+    async fn exhaust(
+        &self,
+        target: usize,
+        resource: Resource,
+        limit: u64,
+        cause: &str,
+    ) -> anyhow::Result<()> {
+        self.cluster.nodes[target].set_limit(resource, Some(limit))?;
         tokio::time::sleep(EXHAUSTED).await;
-        prlimit(Some(pid), resource, Rlimit { current: maximum, maximum })?;
+        self.wait_diagnosis(target, cause).await?;
+        self.cluster.nodes[target].set_limit(resource, None)
+    }
+
+    async fn lose_drive(&mut self, target: usize) -> anyhow::Result<()> {
+        let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
+        let path = self.cluster.nodes[target].data_dir().join(drive);
+        // The folder keeps the node from creating a new slab at once.
+        std::fs::remove_file(&path)?;
+        std::fs::create_dir(&path)?;
+        self.wait_diagnosis(target, drive).await?;
+        tokio::time::sleep(ANSWERS_DELAY).await;
+        self.durable_acks.forget_node(self.cluster.node_id(target).await?);
+        std::fs::remove_dir(&path)?;
+        let is_replaced =
+            async || self.cluster.status(target).await.is_ok_and(|status| status.drive_faults.is_empty());
+        TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await
+    }
+
+    async fn lose_majority(&mut self, survivor: usize) -> anyhow::Result<()> {
+        for index in (0..self.cluster.nodes.len()).filter(|index| *index != survivor) {
+            self.cluster.nodes[index].kill()?;
+        }
+        self.wait_diagnosis(survivor, "no leader").await?;
+        self.wait_diagnosis(usize::from(survivor == 0), REFUSED).await
+    }
+
+    async fn meet_second_cluster(&self) -> anyhow::Result<()> {
+        let folder = tempfile::tempdir_in(self.cluster.folder())?;
+        let mut stray = NodeProcess::start(folder.path().to_owned(), None, NodeOptions::minimal(&[]))?;
+        stray.wait_ready(READY_TIMEOUT).await?;
+        stray.kill()?;
+        stray.join = Some(self.cluster.seeds(0).join(","));
+        stray.launch()?;
+        self.wait_finding(&stray.control_address(), "another cluster").await?;
+        let is_suspended =
+            async || matches!(http_get(stray.http_port, "/readyz", TIMEOUT).await, Ok((503, _)));
+        TestCluster::wait_until("INV-MEMBER: the newer cluster stops serving", TIMEOUT, is_suspended).await
+    }
+
+    async fn purge(&mut self, target: usize) -> anyhow::Result<()> {
+        let (layout, seeds) = (LayoutId(self.rng.random()), self.cluster.seeds(0).join(","));
+        let blocks = chain_in(layout, 0, 4);
+        for index in 0..self.cluster.nodes.len() {
+            self.cluster.put_on(index, &blocks, 1 << 16, AckLevel::Durable).await?;
+        }
+        self.cluster.nodes[target].kill()?;
+        run_hearth(&seeds, &["purge", "--layout", &layout.to_string()])?;
+        self.cluster.launch_all().await?;
+        let is_finished = async || run_hearth(&seeds, &["purge", "--status"]).is_ok();
+        TestCluster::wait_until("all nodes have finished the purge", READY_TIMEOUT, is_finished).await?;
+        let got = get_all(&self.cluster.client(target).await?, &blocks, 1 << 16, TIMEOUT).await?;
+        ensure!(got.hits.is_empty(), "purged blocks are readable: {got:?}");
         Ok(())
+    }
+
+    async fn wait_diagnosis(&self, target: usize, cause: &str) -> anyhow::Result<()> {
+        self.wait_finding(self.cluster.nodes[target].name.as_ref().context("the node has a name")?, cause)
+            .await
+    }
+
+    /// Waits until one warning or error of `hearth doctor` contains both texts.
+    async fn wait_finding(&self, node: &str, cause: &str) -> anyhow::Result<()> {
+        let mut printed = String::new();
+        let is_reported = async || {
+            let mut doctor = hearth_command(&self.cluster.seeds(0).join(","));
+            let output = tokio::task::block_in_place(|| {
+                doctor.args(["doctor", "--only=cluster", "--deadline-ms=2000"]).output()
+            });
+            printed =
+                String::from_utf8_lossy(&output.map(|output| output.stdout).unwrap_or_default()).into_owned();
+            let mut problems =
+                printed.lines().filter(|line| line.starts_with("ERROR") || line.starts_with("WARNING"));
+            problems.any(|line| line.contains(node) && line.contains(cause))
+        };
+        let what = format!("hearth doctor names {node} and {cause:?}");
+        TestCluster::wait_until(&what, READY_TIMEOUT, is_reported).await.context(printed)
     }
 
     /// Creates a pin and registers an engine, which must survive all events.

@@ -65,6 +65,7 @@ class HearthConnector:
             raise ConfigError('LMCache does not report weight versions; remove "run" from adapter_params')
         report_untested("LMCache", RELEASE, TESTED)
         layout = layout_of(f"revision {self._settings.revision}")
+        log.info("`hearth purge --layout %s` erases the chunks of this revision", layout.id.hex())
         self._client = Client(self._settings.addr, layout=layout, tls_dir=self._settings.tls_dir)
         self._used = UsedBlocks()
         self._is_shared = True

@@ -287,6 +287,7 @@ class HearthHiCache(HiCacheStorage):
         elif head_groups := head_groups_of(self._config, host_pool):
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
         layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, bool(head_groups))
+        log.info("`hearth purge --model %r` erases the pages of these weights", layout.model)
         shard = shard_of(self._config, name, host_pool)
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 

@@ -65,7 +65,14 @@ class WorkerRegistration:
 @lru_cache(LAYOUTS_MAX)
 def with_weights(layout: Layout, weights: str) -> Layout:
     """Returns the layout of the blocks that are computed with the weights of this name."""
+    _log_model(layout.model + weights)
     return replace(layout, model=layout.model + weights)
+
+
+@lru_cache(maxsize=16)
+def _log_model(model: str) -> None:
+    # vLLM prints only the INFO lines of its own loggers.
+    logging.getLogger("vllm.hearth").info("`hearth purge --model %r` erases the blocks of these weights", model)
 
 
 def worker_registration(

@@ -1,0 +1,87 @@
+//! `hearth namespace delete` and `hearth purge`, checked against the bytes in the nodes' slabs.
+
+use std::collections::HashSet;
+use std::fs::File;
+use std::io::Read;
+
+use hearth_client::{Chain, Client};
+use hearth_proto::{AckLevel, LayoutId};
+use hearth_tests::blocks::{chain, chain_in, get_all, get_until_found, put_all};
+use hearth_tests::{CertificateAuthority, NodeProcess, TIMEOUT};
+use hearth_workload::content;
+
+use super::{BLOCK, config, start_alone};
+use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
+
+/// Whether the node's slab has the first bytes of any of these blocks.
+fn has_traces(node: &NodeProcess, blocks: &Chain) -> bool {
+    let first_bytes = |key| {
+        let mut payload = vec![0; BLOCK];
+        content::fill(key, &mut payload);
+        payload[..32].to_vec()
+    };
+    let wanted: HashSet<Vec<u8>> = blocks.keys().iter().map(first_bytes).collect();
+    let mut slab = File::open(node.data_dir().join("blocks/blocks.slab")).expect("the node has a slab");
+    let mut sector = [0; 4_096];
+    std::iter::from_fn(|| slab.read_exact(&mut sector).ok().map(|()| wanted.contains(&sector[..32])))
+        .any(|is_found| is_found)
+}
+
+fn layout_of(model: &str, number: u8) -> LayoutId {
+    let mut layout = LayoutId([number; 32]);
+    layout.0[..4].copy_from_slice(&LayoutId::model_tag(model));
+    layout
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_deleted_namespace_leaves_no_bytes_and_other_tenants_keep_theirs() {
+    let (authority, folder) =
+        (CertificateAuthority::new().expect("keys"), tempfile::tempdir().expect("a folder"));
+    let certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let node = start_alone(folder.path(), certificate.path()).await;
+    let tls = format!("--tls-dir={}", certificate.path().display());
+    let mut tenants = Vec::new();
+    for (seed, name) in [(0, "alice"), (1, "bob")] {
+        hearth_ok(&node.control_address(), &[&tls, "namespace", "put", name]);
+        let certificate = authority.issue_to_tenant(name).expect("a certificate is issued");
+        let client =
+            Client::connect(config(&node, Some(certificate.path()))).await.expect("the node answers");
+        put_all(&client, &chain(seed, 20), BLOCK, AckLevel::Durable).await.expect("stored");
+        assert!(has_traces(&node, &chain(seed, 20)));
+        tenants.push(client);
+    }
+    let delete = || hearth(&node.control_address(), &[&tls, "namespace", "delete", "alice"]);
+    delete().assert_printed(0, "no node is pending");
+    assert!(!has_traces(&node, &chain(0, 20)) && has_traces(&node, &chain(1, 20)));
+    assert_eq!(get_all(&tenants[1], &chain(1, 20), BLOCK, TIMEOUT).await.expect("INV-BYTES").hits.len(), 20);
+    delete().assert_refused("there is no namespace");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
+    let mut cluster = start_nodes(3).await;
+    let address = cluster.nodes[0].control_address();
+    let layouts = [layout_of("a", 1), layout_of("a", 2), layout_of("b", 1), layout_of("b", 2)];
+    let chains = layouts.map(|layout| chain_in(layout, 0, 20));
+    for (blocks, node) in chains.iter().zip([0, 2, 1, 1]) {
+        cluster.put_on(node, blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    }
+    hearth(&address, &["purge", "--model=c"]).assert_refused("check the name");
+
+    cluster.nodes[2].kill().expect("the node runs");
+    hearth(&address, &["purge", "--model=a"]).assert_printed(0, "it erases the blocks when it returns");
+    assert!(!has_traces(&cluster.nodes[0], &chains[0]) && has_traces(&cluster.nodes[2], &chains[1]));
+    cluster.launch_all().await.expect("the node returns");
+    wait_until("no node is pending", async || hearth(&address, &["purge", "--status"]).code == Some(0)).await;
+
+    let drained = cluster.node_id(1).await.expect("the node answers").to_string();
+    std::thread::scope(|scope| {
+        scope.spawn(|| hearth_ok(&address, &["node", "drain", &drained]));
+        hearth_ok(&address, &["purge", "--layout", &layouts[2].to_string()]);
+    });
+    for node in &cluster.nodes {
+        assert_eq!(chains[..3].iter().position(|blocks| has_traces(node, blocks)), None);
+    }
+    let client = cluster.client(0).await.expect("the node answers");
+    assert_eq!(get_until_found(&client, &chains[3], BLOCK).await.expect("INV-BYTES").hits.len(), 20);
+}
