@@ -4,7 +4,6 @@
 //! cluster_simulation/  the program hearth-chaos-cluster: one simulated history, determined by its seed
 //! simulation_runner    runs that program for many seeds
 //! linearizability/     real processes under faults; checks claims, pins and reads for linearizability
-//! formation            real processes that start for the first time, all at once
 //! lifecycle/           real processes that lose disks, change addresses, and come and go
 //! process_faults/      real processes under load; checks every byte, deadline and acknowledgement
 //! moves/               blocks that move between nodes under faults: real processes, and a simulation
@@ -15,7 +14,6 @@
 //! Types to know first: [`ChaosOptions`], [`linearizability::LinearOptions`] and [`linearizability::Verdict`].
 //! docs/internals/testing.md shows how to repeat a failed seed.
 
-pub mod formation;
 pub mod hostile_clients;
 pub mod lifecycle;
 pub mod linearizability;

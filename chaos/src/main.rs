@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::{Parser, Subcommand};
-use hearth_chaos::{ChaosOptions, formation, run};
+use hearth_chaos::lifecycle::formation;
+use hearth_chaos::{ChaosOptions, run};
 
 use commands::{cluster, hostile, lifecycle, linear, moves, store};
 

@@ -51,7 +51,6 @@ mod http;
 mod kv_events;
 mod node;
 mod peers;
-mod purge;
 mod redis;
 mod replication;
 pub mod telemetry;

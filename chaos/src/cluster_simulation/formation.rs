@@ -1,17 +1,21 @@
 //! Histories of clusters with irregular shapes, without a workload (INV-MEMBER).
 //!
 //! The seed draws the number of nodes, their roles, their seed lists and the order of their starts. After the formation,
-//! the first three machines return with empty disks and their old names, sometimes behind a partition.
+//! the first three machines return with empty disks and their old names, sometimes behind a partition. Real clients run
+//! meanwhile, and know the addresses that then pass to a second cluster.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
+use hearth_client::{Client, ClientConfig};
 use hearth_cluster::Cluster;
 use turmoil::Sim;
 
-use crate::world::World;
 use crate::world::machine::{Machine, StartPlan};
+use crate::world::network::CURRENT_PORT;
 use crate::world::rng::Rng;
+use crate::world::{World, world};
 
 /// The first machines, of which each seed list has at least two.
 const COMMON_SEEDS: usize = 3;
@@ -51,6 +55,15 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     let (seeds, others) = world.machines.split_at(COMMON_SEEDS);
     let links = || seeds.iter().flat_map(|seed| others.iter().map(|other| (&*seed.name, &*other.name)));
     wait(sim, world, "INV-RECOVER: a new node is not ready", || all(&world.machines, Cluster::is_ready))?;
+    let clients = [seeds, others].map(|machines| {
+        let seed = machines[world.rng().index(machines.len())].clone();
+        Arc::new(SimulatedClient { seed, is_current: AtomicBool::new(false) })
+    });
+    for (index, client) in clients.iter().cloned().enumerate() {
+        sim.host(format!("client{index}"), move || client.clone().run());
+    }
+    let are_current = || clients.iter().all(|client| client.is_current.load(Ordering::Relaxed));
+    wait(sim, world, "INV-RECOVER: a client does not find its cluster", are_current)?;
     let is_partitioned = world.rng().chance(50);
     world.record_event(&format!("the seeds lose their disks; partitioned: {is_partitioned}"));
     for seed in seeds {
@@ -69,6 +82,8 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     world.allows_second_cluster.store(true, Ordering::Relaxed);
     links().for_each(|(seed, other)| sim.partition(seed, other));
     wait(sim, world, "INV-RECOVER: an empty seed is not ready", || all(seeds, Cluster::is_ready))?;
+    clients.iter().for_each(|client| client.is_current.store(false, Ordering::Relaxed));
+    wait(sim, world, "INV-RECOVER: a client does not follow its seed", are_current)?;
     world.record_event("the partition ends");
     links().for_each(|(seed, other)| sim.repair(seed, other));
     // A single remaining node does not stop the newer cluster.
@@ -76,6 +91,33 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     wait(sim, world, "INV-MEMBER: two clusters serve", || {
         all(yielding, |cluster| cluster.suspension().is_some())
     })
+}
+
+/// A client with one seed. It turns to other addresses when the seed is down or detached from its cluster.
+struct SimulatedClient {
+    seed: Arc<Machine>,
+    /// Whether the last answer was from the present cluster of the seed.
+    is_current: AtomicBool,
+}
+
+impl SimulatedClient {
+    async fn run(self: Arc<Self>) -> turmoil::Result {
+        let client = Client::new(ClientConfig::new([format!("{}:{CURRENT_PORT}", self.seed.name)]))?;
+        let first = self.seed.cluster_id();
+        loop {
+            if let Ok(answer) = client.nodes().await {
+                let found = answer.cluster_id[..].try_into().ok();
+                self.is_current.store(found == self.seed.cluster_id(), Ordering::Relaxed);
+                if ![first, self.seed.cluster_id()].contains(&found) {
+                    world().report_violation(format!(
+                        "INV-MEMBER: a client of {} uses another cluster",
+                        self.seed.name
+                    ));
+                }
+            }
+            tokio::time::sleep(Duration::from_millis(200)).await;
+        }
+    }
 }
 
 fn all(machines: &[Arc<Machine>], condition: impl Fn(&Cluster) -> bool) -> bool {

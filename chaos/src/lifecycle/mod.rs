@@ -4,6 +4,7 @@
 //! name the node and the cause.
 
 mod event;
+pub mod formation;
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -195,7 +196,7 @@ impl Run {
                 self.wait_finding(&self.cluster.nodes[target].control_address(), REFUSED).await?;
             }
             Event::DescriptorsExhausted => {
-                self.exhaust(target, Resource::Nofile, 16, "file descriptors").await?
+                self.exhaust(target, Resource::Nofile, 16, "file descriptors").await?;
             }
             Event::FilesNotWritable => self.exhaust(target, Resource::Fsize, 1, "disk").await?,
             Event::ClockJumped => {

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_chaos::lifecycle::{LifecycleOptions, run};
+use hearth_chaos::lifecycle::{LifecycleOptions, formation, run};
 
 use crate::{MACHINE_LOCK, seed};
 
@@ -20,6 +20,6 @@ async fn nodes_recover_from_every_event_by_themselves() {
 async fn simultaneous_first_starts_form_one_cluster() {
     let (_machine, first) = (MACHINE_LOCK.lock().await, seed());
     for seed in [first, first ^ 1] {
-        hearth_chaos::formation::run(seed).await.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
+        formation::run(seed).await.unwrap_or_else(|error| panic!("seed {seed}: {error:#}"));
     }
 }

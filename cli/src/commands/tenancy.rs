@@ -41,7 +41,7 @@ pub(crate) async fn namespace(
             if format != OutputFormat::Json {
                 output::print_line("the namespace was deleted");
             }
-            super::purge::follow(client, format, &[], &wait).await
+            super::cluster::purge::follow(client, format, &[], &wait).await
         }
     }
 }

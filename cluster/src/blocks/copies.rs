@@ -100,11 +100,21 @@ impl LocalNode {
         ids: &[BlockId],
         deadline: Instant,
     ) -> Result<Vec<Vec<NodeReplica>>, ReadError> {
-        let mut blocks = Vec::with_capacity(ids.len());
-        let fingerprints: Vec<Fingerprint> = ids.iter().map(Fingerprint::of).collect();
-        for fingerprints in fingerprints.chunk_by(|a, b| a.namespace == b.namespace) {
-            let query = ReplicaQuery { fingerprints, freshness: &Freshness::Any, announced_except: None };
-            blocks.extend(self.find_replicas(query, deadline).await?.replicas.iter().map(copies_by_node));
+        let mut blocks = vec![Vec::new(); ids.len()];
+        // Each call to a directory node is for one namespace.
+        let mut positions: Vec<usize> = (0..ids.len()).collect();
+        positions.sort_by_key(|at| ids[*at].namespace);
+        let namespaces = positions.chunk_by(|a, b| ids[*a].namespace == ids[*b].namespace);
+        for positions in namespaces.collect::<Vec<_>>() {
+            for positions in positions.chunks(hearth_proto::limits::CHAIN_BLOCKS_MAX) {
+                let fingerprints: &Vec<_> = &positions.iter().map(|at| Fingerprint::of(&ids[*at])).collect();
+                let query = ReplicaQuery { fingerprints, freshness: &Freshness::Any, announced_except: None };
+                for (at, replicas) in
+                    positions.iter().zip(self.find_replicas(query, deadline).await?.replicas.iter())
+                {
+                    blocks[*at] = copies_by_node(replicas);
+                }
+            }
         }
         Ok(blocks)
     }
@@ -132,9 +142,8 @@ impl LocalNode {
     /// Asks a directory node for the hints that callers on this storage node have missed. Never returns.
     pub(crate) async fn fetch_hints(&self) {
         loop {
-            let (mut ids, wants_usage) = self.hints.take_requests().await;
+            let (ids, wants_usage) = self.hints.take_requests().await;
             let deadline = Instant::now() + HINT_TIMEOUT;
-            ids.sort_unstable_by_key(|id| id.namespace);
             let found = self.block_copies(&ids, deadline).await.unwrap_or_default();
             for (at, id) in ids.iter().enumerate() {
                 self.hints.set_durable_elsewhere(

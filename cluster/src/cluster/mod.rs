@@ -232,6 +232,16 @@ impl Cluster {
         self.0.suspension()
     }
 
+    /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.
+    pub fn report_exhaustion(&self) {
+        self.0.own_exhaustion.set(&self.0.config.name);
+    }
+
+    /// The name of a node that has recently called [`Self::report_exhaustion`].
+    pub fn exhausted_node(&self) -> Option<String> {
+        self.0.confirmed_exhaustion.current()
+    }
+
     /// Describes a member of another cluster that is a seed of this node or has it as a seed, if there is one.
     pub fn foreign_member(&self) -> Option<String> {
         self.0.other_clusters.met.current()

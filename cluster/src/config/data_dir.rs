@@ -42,6 +42,9 @@ pub struct NodeIdentity {
     pub start_count: u64,
     /// Addresses of the members of the cluster that this node was in before it lost its metadata. It joins through them.
     pub last_members: Vec<String>,
+    /// The id of that cluster. The addresses may have passed to another one (INV-MEMBER).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_cluster: Option<ClusterId>,
 }
 
 /// Membership of a node in its cluster.
@@ -332,7 +335,7 @@ impl DataDir {
         Ok(self.identity.start_count)
     }
 
-    /// Sets the metadata aside and gives the node a new identity. At its next start it joins a cluster as a new node,
+    /// Sets the metadata aside and gives the node a new identity. At its next start it joins its cluster as a new node,
     /// through `members` or its seeds, and keeps its blocks.
     ///
     /// # Errors
@@ -349,7 +352,10 @@ impl DataDir {
             std::fs::rename(&metadata, &old)
         };
         set_aside().map_err(|source| IdentityError::Io { path: metadata.clone(), source })?;
-        self.identity = NodeIdentity::new(self.identity.name.clone(), members);
+        let last_cluster =
+            self.identity.member.map(|member| member.cluster_id).or(self.identity.last_cluster);
+        self.identity =
+            NodeIdentity { last_cluster, ..NodeIdentity::new(self.identity.name.clone(), members) };
         self.save()
     }
 
@@ -430,6 +436,7 @@ impl NodeIdentity {
             has_voted: false,
             start_count: 0,
             last_members,
+            last_cluster: None,
         }
     }
 

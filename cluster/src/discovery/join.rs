@@ -12,7 +12,7 @@ use v1::join_cluster_response::Result as JoinReply;
 
 use crate::config::{NodeAddresses, PROPOSE_RETRY_MS};
 use crate::error::JoinError;
-use crate::raft::{connect, endpoint};
+use crate::raft::endpoint;
 use crate::state::command;
 
 /// Pause after a refusal whose cause may end by itself. It is long, because each attempt adds an entry to the log.
@@ -80,7 +80,7 @@ pub async fn request_join(
         // The pause grows, because hundreds of nodes may wait for their admission at the same time.
         let mut pause = backoff;
         backoff = (backoff * 2).min(REFUSED_PAUSE);
-        match tokio::time::timeout(remaining, connect(&endpoint, tls)).await {
+        match tokio::time::timeout(remaining, hearth_tls::connect_grpc(&endpoint, tls)).await {
             Ok(Ok(channel)) => match send_join(seed, channel, message.clone(), deadline).await {
                 Ok(response) => match parse_response(seed, response, expected) {
                     Err(error @ JoinError::NotAdmittedYet { .. }) => (last, pause) = (error, REFUSED_PAUSE),

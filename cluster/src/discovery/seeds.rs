@@ -9,7 +9,7 @@ use hearth_proto::v1::discovery_client::DiscoveryClient;
 use hearth_tls::Tls;
 use tonic::Request;
 
-use crate::raft::{connect, endpoint};
+use crate::raft::endpoint;
 
 /// Pause between two rounds in which a member calls its seeds.
 pub(crate) const SEED_CALL_INTERVAL: Duration = Duration::from_secs(2);
@@ -102,7 +102,7 @@ async fn ask(address: &str, request: v1::IntroduceNodeRequest, tls: Option<&Tls>
         Ok(endpoint) => endpoint,
         Err(error) => return failure(address, &error.to_string()),
     };
-    let channel = match connect(&endpoint, tls).await {
+    let channel = match hearth_tls::connect_grpc(&endpoint, tls).await {
         Ok(channel) => channel,
         Err(error) => {
             let cause = std::error::Error::source(&error).map_or(error.to_string(), ToString::to_string);

@@ -51,11 +51,7 @@ static HOOKS: OnceLock<Hooks> = OnceLock::new();
 /// If functions were installed before.
 pub fn install(hooks: Hooks) {
     assert!(HOOKS.set(hooks).is_ok(), "one process simulates one history");
-}
-
-/// The channel to a peer, in a simulation.
-pub(crate) fn connect(endpoint: &Endpoint) -> Option<Channel> {
-    HOOKS.get().map(|hooks| (hooks.connect)(endpoint))
+    hearth_tls::SIMULATED_CONNECT.get_or_init(|| hooks.connect);
 }
 
 pub(crate) fn disk_of(dir: &Path) -> Option<SimDisk> {

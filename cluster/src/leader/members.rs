@@ -99,6 +99,8 @@ impl LocalNode {
     /// directory nodes, and the directory groups follow its choice.
     fn candidates(&self, group: GroupId) -> (Vec<VoterCandidate>, usize) {
         let (now, limit) = (Instant::now(), Duration::from_millis(self.tuning.voter_lost_after_ms));
+        let followers = self.serving_groups().skip(1).filter(|_| group == GroupId::CONTROL);
+        let other_voters: Vec<NodeId> = followers.flat_map(|other| other.membership().voters).collect();
         let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return (Vec::new(), 0) };
         let (directory_nodes, is_control) = (replicated.members(), group == GroupId::CONTROL);
@@ -113,6 +115,7 @@ impl LocalNode {
                 draining: node.draining,
                 removed: node.state() == v1::NodeState::Removed,
                 storage_only: node.storage_only || !is_control && !directory_nodes.contains(id),
+                votes_elsewhere: other_voters.contains(&id),
                 lost: !serving && self.down_nodes.down_for(id, now) > limit,
             }
         };

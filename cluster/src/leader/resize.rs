@@ -16,7 +16,6 @@ use hearth_proto::{BlockKey, GroupId, NodeId, v1};
 
 use crate::config::PROPOSE_ATTEMPT_MS;
 use crate::node::{GroupSet, GroupSets, LocalNode};
-use crate::raft::Group;
 use crate::state::{State, command, is_serving};
 
 /// How long the leader waits if no further node reports. The blocks of the remaining nodes are missing from the
@@ -43,10 +42,7 @@ impl LocalNode {
                 waiting.filter(|(known, _)| *known == progress).unwrap_or((progress, Instant::now())),
             );
             // Once a group is sealed, clients wait for the switch.
-            if current.groups.iter().any(|group| is_sealed(group))
-                || progress.1 == Some(0)
-                || since.elapsed() > REPORT_TIMEOUT
-            {
+            if current.is_sealed() || progress.1 == Some(0) || since.elapsed() > REPORT_TIMEOUT {
                 match self.switch_groups(&current, &next).await {
                     Ok(()) => tracing::info!(groups = next.groups.len(), "the directory has new groups"),
                     Err(error) => tracing::debug!(%error, "the directory groups were not replaced yet"),
@@ -102,10 +98,6 @@ impl LocalNode {
         )
         .await
     }
-}
-
-fn is_sealed(group: &Group) -> bool {
-    matches!(&group.replicated().state, State::Directory(directory) if directory.expiring().is_sealed())
 }
 
 /// Returns the claims and retentions of the current groups for each of the next ones.

@@ -26,6 +26,8 @@ pub(super) struct VoterCandidate {
     pub(super) storage_only: bool,
     /// Whether the node has been down for so long that another node should vote in its place.
     pub(super) lost: bool,
+    /// Whether the node votes in a directory group. Set only for the control group, whose members those groups follow.
+    pub(super) votes_elsewhere: bool,
 }
 
 impl VoterCandidate {
@@ -160,7 +162,9 @@ impl<F: Fn(NodeId) -> bool> MembershipView<'_, F> {
         let surplus = learners().max_by_key(|learner| {
             (learner.disqualification().is_some(), !learner.serving, in_zone(&learner.zone), learner.node)
         })?;
-        Some(MembershipStep::RemoveLearner(surplus.node))
+        // The replacement of a draining node may need minutes to receive the directory (INV-ACK).
+        let is_needed = surplus.draining && surplus.serving && surplus.votes_elsewhere;
+        (!is_needed).then_some(MembershipStep::RemoveLearner(surplus.node))
     }
 
     fn member_nodes(&self) -> impl Iterator<Item = &VoterCandidate> {
@@ -396,5 +400,14 @@ mod tests {
         nodes[1].draining = true;
         assert_eq!(step(&nodes, &[1, 2, 3], &[4]), change(Some(4), Some(2)));
         assert_eq!(step(&nodes[..3], &[1, 2, 3], &[]), None);
+    }
+
+    #[test]
+    fn a_draining_node_stays_a_directory_node_until_it_has_handed_over_its_votes() {
+        let mut nodes: Vec<_> = (1..=6).map(|node| up(node, "")).collect();
+        (nodes[3].draining, nodes[3].votes_elsewhere) = (true, true);
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5, 6]), None);
+        nodes[3].votes_elsewhere = false;
+        assert_eq!(step(&nodes, &[1, 2, 3], &[4, 5, 6]), Some(MembershipStep::RemoveLearner(NodeId(4))));
     }
 }

@@ -18,6 +18,7 @@ use crate::environment::spawn_blocking;
 use crate::error::{MemberError, StartError};
 use crate::raft::{Database, Group, ReplicatedState, WalSync};
 use crate::state::GroupRange;
+use crate::state::State;
 
 /// Pauses before the attempts to restart the groups. Each pause is twice as long as the previous one.
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
@@ -42,6 +43,11 @@ pub(crate) struct GroupSet {
 }
 
 impl GroupSet {
+    /// Whether the switch from these groups to their replacement has begun.
+    pub(crate) fn is_sealed(&self) -> bool {
+        self.groups.iter().any(|group| matches!(&group.replicated().state, State::Directory(directory) if directory.expiring().is_sealed()))
+    }
+
     /// The group that holds a block.
     pub(crate) fn group_of(&self, fingerprint: &Fingerprint) -> &Arc<Group> {
         &self.groups[self.range.groups.position_of_fingerprint(fingerprint)]

@@ -7,7 +7,6 @@ mod failure_detector;
 mod groups;
 mod introductions;
 mod operations;
-mod other_clusters;
 mod proposals;
 mod readiness;
 mod recovery;
@@ -28,7 +27,7 @@ pub use self::consistency::Freshness;
 use self::failure_detector::{DownNodes, FailureDetector};
 pub(crate) use self::groups::{GroupSet, GroupSets};
 use self::groups::{MetadataStorage, run_blocking};
-use self::other_clusters::OtherClusters;
+use self::introductions::other_clusters::{OtherClusters, RecentMember};
 pub(crate) use self::proposals::ProposalStream;
 pub use self::recovery::{FormerMember, Survivor};
 pub(crate) use self::registration::pause_before_retry;
@@ -62,6 +61,13 @@ pub(crate) struct LocalNode {
     pub(crate) peers: Peers,
     pub(crate) relay: Relay,
     pub(crate) other_clusters: OtherClusters,
+    /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
+    /// report that.
+    pub(crate) own_exhaustion: RecentMember,
+    /// On the leader: the last such name in a heartbeat.
+    reported_exhaustion: RecentMember,
+    /// The one in the leader's last answer to a heartbeat.
+    pub(crate) confirmed_exhaustion: RecentMember,
     pub(crate) announcements: Announcements,
     pub(crate) hints: DirectoryHints,
     pub(crate) is_directory_full: AtomicBool,
@@ -128,6 +134,9 @@ impl LocalNode {
             peers,
             relay: Relay::default(),
             other_clusters: OtherClusters::default(),
+            own_exhaustion: RecentMember::default(),
+            reported_exhaustion: RecentMember::default(),
+            confirmed_exhaustion: RecentMember::default(),
             announcements: Announcements::default(),
             hints: DirectoryHints::default(),
             failure_detector: FailureDetector::default(),

@@ -119,7 +119,10 @@ impl LocalNode {
                 }
                 Some(HeartbeatReply::RegisterAgain(_)) => return HeartbeatEnd::Down,
                 Some(HeartbeatReply::Removed(_)) => return HeartbeatEnd::Removed,
-                Some(HeartbeatReply::Ack(ack)) => self.other_clusters.confirmed.set(&ack.preceding_member),
+                Some(HeartbeatReply::Ack(ack)) => {
+                    self.other_clusters.confirmed.set(&ack.preceding_member);
+                    self.confirmed_exhaustion.set(&ack.exhausted_node);
+                }
                 Some(HeartbeatReply::NotLeader(_)) | None => {}
             }
             if self.is_registration_outdated(incarnation) {
@@ -172,6 +175,7 @@ impl LocalNode {
             boot_id: self.config.boot_id.to_vec().into(),
             reported_group: self.reported_group.load(Ordering::Relaxed),
             preceding_member: self.other_clusters.preceding.current().unwrap_or_default(),
+            lacks_descriptors: self.own_exhaustion.current().is_some(),
         }
     }
 

@@ -233,7 +233,11 @@ impl LocalNode {
                 self.other_clusters.reported.set(&heartbeat.preceding_member);
             }
             let preceding_member = self.other_clusters.reported.current().unwrap_or_default();
-            return HeartbeatReply::Ack(v1::HeartbeatAck { preceding_member });
+            if heartbeat.lacks_descriptors {
+                self.reported_exhaustion.set(&known.name);
+            }
+            let exhausted_node = self.reported_exhaustion.current().unwrap_or_default();
+            return HeartbeatReply::Ack(v1::HeartbeatAck { preceding_member, exhausted_node });
         }
         HeartbeatReply::RegisterAgain(v1::RegisterAgain {})
     }

@@ -21,7 +21,7 @@ pub(crate) use group::{
 pub(crate) use log::{Database, Identity, OpenError, WalSync};
 #[cfg(feature = "sim")]
 pub(crate) use log::{log_entries, stored_vote};
-pub(crate) use network::{Peers, connect, endpoint};
+pub(crate) use network::{Peers, endpoint};
 pub(crate) use replicated_state::{Members, ReplicatedState};
 #[cfg(test)]
 pub(crate) use service::forgeries;

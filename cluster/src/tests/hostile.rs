@@ -24,7 +24,7 @@ const GROUPS: [GroupId; 2] = [GroupId::CONTROL, GroupId::DIRECTORY];
 
 fn channel(member: &Member) -> Channel {
     let endpoint = crate::raft::endpoint(&member.addresses.control).unwrap();
-    member.block_on(async |_| crate::raft::connect(&endpoint, None).await.unwrap())
+    member.block_on(async |_| hearth_tls::connect_grpc(&endpoint, None).await.unwrap())
 }
 
 fn forger(member: &Member, group: GroupId) -> Forger {

@@ -9,6 +9,10 @@ use tonic::transport::{Channel, Endpoint, Error};
 
 use crate::{ClientStream, Tls};
 
+/// If set, creates all gRPC connections of the process, those of nodes and those of clients.
+#[cfg(feature = "sim")]
+pub static SIMULATED_CONNECT: std::sync::OnceLock<fn(&Endpoint) -> Channel> = std::sync::OnceLock::new();
+
 /// Creates a gRPC endpoint for `host:port`. [`connect_grpc`] and [`connect_grpc_lazy`] connect to it.
 ///
 /// # Errors
@@ -22,6 +26,10 @@ pub fn grpc_endpoint(address: &str) -> Result<Endpoint, Error> {
 /// # Errors
 /// The node does not accept the connection.
 pub async fn connect_grpc(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Channel, Error> {
+    #[cfg(feature = "sim")]
+    if let Some(connect) = SIMULATED_CONNECT.get() {
+        return Ok(connect(endpoint));
+    }
     match tls {
         None => endpoint.connect().await,
         Some(tls) => endpoint.connect_with_connector(connector(tls.clone())).await,
@@ -31,6 +39,10 @@ pub async fn connect_grpc(endpoint: &Endpoint, tls: Option<&Tls>) -> Result<Chan
 /// Creates a channel that connects when it is first used, and again after each failure. Each connection uses the current
 /// certificates.
 pub fn connect_grpc_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
+    #[cfg(feature = "sim")]
+    if let Some(connect) = SIMULATED_CONNECT.get() {
+        return connect(endpoint);
+    }
     match tls {
         None => endpoint.connect_lazy(),
         Some(tls) => endpoint.connect_with_connector_lazy(connector(tls.clone())),

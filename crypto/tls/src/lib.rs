@@ -34,6 +34,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant, SystemTime};
 
 pub use client_stream::{ClientStream, NodeCertificate};
+#[cfg(feature = "sim")]
+pub use grpc::SIMULATED_CONNECT;
 pub use grpc::{connect_grpc, connect_grpc_lazy, grpc_endpoint};
 pub use peer::PeerCertificate;
 use peer::expiry_of;

@@ -51,6 +51,11 @@ impl AcceptGuard {
         None
     }
 
+    /// Whether a descriptor is left for a further connection.
+    pub fn has_descriptor(&self) -> bool {
+        io::stderr().as_fd().try_clone_to_owned().is_ok_and(|descriptor| self.leaves_reserve(&descriptor))
+    }
+
     /// Whether enough descriptors remain after this one. The kernel assigns the lowest free number, so a number near the
     /// limit means that nearly all are in use.
     fn leaves_reserve(&self, stream: &impl AsFd) -> bool {

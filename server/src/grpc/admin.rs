@@ -27,6 +27,7 @@ impl Admin for DirectoryService {
                 .failure()
                 .or_else(|| self.cluster.not_ready_reason())
                 .unwrap_or_default(),
+            exhausted_node: self.cluster.exhausted_node().unwrap_or_default(),
             foreign_member: self.cluster.foreign_member().unwrap_or_default(),
             store: Some(v1::StoreStatus {
                 host_capacity_bytes: s.host_capacity_bytes,

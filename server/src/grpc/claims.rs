@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, Freshness, WatchResult};
+use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, Freshness, ReadError, WatchResult};
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, CLAIMANT_BYTES_MAX};
 use hearth_proto::v1::claims_server::Claims;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
@@ -36,11 +36,19 @@ impl ClaimService {
         known: &FxHashSet<usize>,
         deadline: Instant,
     ) -> Result<Option<usize>, CommandError> {
-        let replicas = self.cluster.lookup_fresh(namespace, keys, &Freshness::Any, deadline).await?.replicas;
-        Ok((0..keys.len()).find(|&index| {
+        let answer = self.cluster.lookup_fresh(namespace, keys, &Freshness::Any, deadline).await?;
+        let missing = (0..keys.len()).find(|&index| {
             let id = BlockId { namespace, key: keys[index] };
-            !known.contains(&index) && replicas[index].is_empty() && !self.store.contains(&id).any()
-        }))
+            !known.contains(&index) && answer.replicas[index].is_empty() && !self.store.contains(&id).any()
+        });
+        // Claiming one block after the other instead would turn a refused read into several writes.
+        if missing.is_some() && answer.applied.is_empty() {
+            return Err(ReadError::NoDirectory {
+                detail: "the lookup before the claim has no answer".into(),
+            }
+            .into());
+        }
+        Ok(missing)
     }
 }
 

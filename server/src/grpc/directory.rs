@@ -14,8 +14,8 @@ use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
-use crate::purge::Purger;
 use crate::replication::pool::Pool;
+use crate::replication::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
 
 /// Time in which a restarted node finds its leaders. Its clients stay meanwhile, because only it knows its blocks.

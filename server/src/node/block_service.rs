@@ -22,10 +22,10 @@ use hearth_store::{
 use tokio::runtime::Handle;
 
 use crate::callers::AccessControl;
-use crate::purge::Purger;
 use crate::replication::NewBlocks;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
+use crate::replication::purge::Purger;
 use crate::telemetry;
 use crate::telemetry::metrics::transfers::{GET_MISSES, PUT_CONFLICTS, PUT_FAILURES, TransferMetrics};
 

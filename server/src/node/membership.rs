@@ -42,7 +42,7 @@ pub(super) async fn resolve(
             name: identity.name.clone(),
             zone: config.zone.clone(),
             addresses: addresses.clone(),
-            expected_cluster: config.cluster_id,
+            expected_cluster: config.cluster_id.or(identity.last_cluster),
             storage_only: config.storage_only,
         };
         find_cluster(

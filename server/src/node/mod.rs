@@ -45,9 +45,9 @@ use crate::config::{Config, SettingsFile};
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 use crate::peers::OwnRails;
-use crate::purge::Purger;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
+use crate::replication::purge::Purger;
 use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::middleware;
-use hearth_cluster::Member;
-use hearth_fabric::{RdmaListener, TransportKind};
+use hearth_cluster::{Cluster, Member};
+use hearth_fabric::{AcceptGuard, RdmaListener, TransportKind};
 use hearth_proto::limits::CONNECTIONS_MAX;
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
@@ -115,9 +115,11 @@ impl Node {
             stop.run_until_cancelled(health.follow_faults()).await;
             Ok(())
         });
-        let purges = self.stop.clone().run_until_cancelled_owned(Arc::clone(&self.purger).run());
+        let duties =
+            futures::future::join(Arc::clone(&self.purger).run(), watch_descriptors(self.cluster.clone()));
+        let duties = self.stop.clone().run_until_cancelled_owned(duties);
         self.tasks.spawn(async move {
-            purges.await;
+            duties.await;
             Ok(())
         });
         let BlockListeners { data, rdma, redis, .. } = listeners;
@@ -349,4 +351,14 @@ pub(super) async fn serve_probes(
     let listener = listener.map_err(|error| listener_failed("probe", &error))?;
     server.serve(listener, http::probe_routes(health), stop).await;
     Ok(())
+}
+
+/// Reports to the cluster, once per second, that the gRPC port cannot accept connections. Never returns.
+async fn watch_descriptors(cluster: Cluster) {
+    loop {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        if !AcceptGuard::essential("gRPC").has_descriptor() {
+            cluster.report_exhaustion();
+        }
+    }
 }

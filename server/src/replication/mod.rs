@@ -19,6 +19,7 @@ pub(crate) mod drain;
 mod new_blocks;
 pub(crate) mod pool;
 mod prefetch;
+pub(crate) mod purge;
 mod queue;
 mod search;
 mod stabilization;

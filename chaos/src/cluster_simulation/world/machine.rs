@@ -121,6 +121,10 @@ impl Machine {
         self.lock().cluster.clone()
     }
 
+    pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
+        self.lock().identity.member.map(|(cluster, _)| cluster)
+    }
+
     pub(crate) fn node_id(&self) -> Option<NodeId> {
         self.lock().identity.member.map(|(_, node)| node)
     }
@@ -275,7 +279,7 @@ impl Machine {
         };
         let cluster = start(config, LIMITS).await?;
         let incoming = listen(self.port(), CancellationToken::new()).await?;
-        let routes = NodeServices::new(cluster.clone()).add_to_routes(cluster.services());
+        let routes = NodeServices::new(cluster.clone(), cluster_id).add_to_routes(cluster.services());
         let server = tonic::transport::Server::builder().add_routes(routes);
         tokio::spawn(server.serve_with_incoming(incoming));
         self.lock().cluster = Some(cluster.clone());

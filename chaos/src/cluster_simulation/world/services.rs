@@ -8,7 +8,7 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, Freshness, WatchResult};
 use hearth_proto::v1::claims_server::{Claims, ClaimsServer};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::v1::retention_server::{Retention as RetentionRpc, RetentionServer};
-use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
+use hearth_proto::{BlockKey, ClusterId, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
@@ -24,11 +24,11 @@ const NAMESPACE: NamespaceId = NamespaceId::DEFAULT;
 
 /// The services of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeServices(Cluster);
+pub(crate) struct NodeServices(Cluster, ClusterId);
 
 impl NodeServices {
-    pub(crate) fn new(cluster: Cluster) -> Self {
-        Self(cluster)
+    pub(crate) fn new(cluster: Cluster, id: ClusterId) -> Self {
+        Self(cluster, id)
     }
 
     pub(crate) fn add_to_routes(self, routes: Routes) -> Routes {
@@ -81,7 +81,12 @@ impl Directory for NodeServices {
         &self,
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
-        Ok(Response::new(v1::ListNodesResponse { nodes: self.0.nodes(), ..Default::default() }))
+        Ok(Response::new(v1::ListNodesResponse {
+            cluster_id: self.1.0.to_vec().into(),
+            is_detached: self.0.is_detached(),
+            nodes: self.0.nodes(),
+            ..Default::default()
+        }))
     }
 }
 

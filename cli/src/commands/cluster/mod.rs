@@ -1,6 +1,7 @@
-//! `status`, `nodes` and `directory`.
+//! `status`, `nodes`, `directory` and `purge`.
 
 mod directory;
+pub(super) mod purge;
 
 use std::collections::BTreeMap;
 

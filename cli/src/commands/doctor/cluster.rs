@@ -70,6 +70,7 @@ impl ClusterFacts {
             findings.push(self.version_finding(&statuses));
         }
         findings.extend(reported_findings(&statuses));
+        findings.extend(descriptor_finding(&statuses));
         findings.extend(disk_error_finding(&statuses));
         findings.extend(self.slow_node_finding(&statuses));
         findings.extend(self.replica_finding());
@@ -279,6 +280,17 @@ fn reported_findings(statuses: &[(String, &v1::ReadStatusResponse)]) -> impl Ite
     ]
     .into_iter()
     .flatten()
+}
+
+fn descriptor_finding(statuses: &[(String, &v1::ReadStatusResponse)]) -> Option<Finding> {
+    let names: BTreeSet<_> = statuses.iter().map(|(_, status)| status.exhausted_node.clone()).collect();
+    let names = list(names.into_iter().filter(|name| !name.is_empty()))?;
+    let fix = "raise the limit of open files there (ulimit -n), or close the connections that use them";
+    Some(Finding::warning(
+        "descriptors",
+        format!("{names} had no file descriptors left in the last seconds"),
+        fix,
+    ))
 }
 
 fn knows_leader(status: &v1::ReadStatusResponse) -> bool {

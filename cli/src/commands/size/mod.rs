@@ -157,6 +157,8 @@ impl Sizing {
         // The context grows during a session, so the mean turn loads half of it.
         let load_rate = sessions * reloaded * session_bytes / 2.0 / turn_seconds / nodes;
         let (arena_gib, nvme_gib, router_mib) = (arena >> 30, nvme >> 30, router >> 20);
+        // A change of the number of groups needs a second copy.
+        let directory_gib = whole_gib(2.0 * directory) >> 30;
         Ok(Self {
             bytes_per_token: token_bytes as u64,
             block_bytes: block_bytes as u64,
@@ -173,12 +175,12 @@ impl Sizing {
             network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
             directory_bytes: directory as u64,
-            directory_node_memory_bytes: whole_gib((needed + directory).max(required)),
+            directory_node_memory_bytes: whole_gib((needed + 2.0 * directory).max(required)),
             directory_node_disk_bytes: disk(metadata + directory),
             next_limit: next_limit(args.nodes),
             hearthd_flags: format!(
                 "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB \
-                 --router-memory {router_mib}MiB"
+                 --router-memory {router_mib}MiB --directory-memory {directory_gib}GiB"
             ),
         })
     }
@@ -255,7 +257,7 @@ mod tests {
         // 180 GiB on disk and 7.5 GiB in memory, with a sector for each footer and 7% of unused space.
         assert_eq!(
             sizing.hearthd_flags,
-            "--host-capacity 9GiB --nvme-capacity 195GiB --expected-block-size 1024KiB --router-memory 256MiB"
+            "--host-capacity 9GiB --nvme-capacity 195GiB --expected-block-size 1024KiB --router-memory 256MiB --directory-memory 1GiB"
         );
         // Each node gets 51.2 MiB of new blocks per second, and its engines load 768 MiB.
         assert_eq!(sizing.disk_write_bytes_per_second >> 20, 102);

@@ -128,7 +128,9 @@ impl GroupReporter<'_> {
         let is_wanted =
             move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
         let visit = spawn_blocking(move || send_inventory(&*source, is_wanted, &sender));
-        while let Some(batch) = batches.recv().await {
+        while let Some(mut batch) = batches.recv().await {
+            // The store lists its blocks by hash. Sorted ones share runs in the directory, which saves most of its memory.
+            batch.sort_by_key(|delta| (delta.id.namespace, delta.tier, delta.payload_len));
             // New changes are not included, because a later batch of the inventory may be older than a change and would
             // then undo it.
             match self.report(batch, false).await? {

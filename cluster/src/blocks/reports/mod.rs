@@ -223,7 +223,9 @@ impl LocalNode {
             let outcome = match tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await {
                 Ok(NextReport::Inventory(digests)) => {
                     let outcome = reporter.resync(digests, source).await;
+                    // An inventory of which a full directory has skipped blocks does not count.
                     if matches!(outcome, Ok(ReportOutcome::Applied))
+                        && reporter.relist_at.is_none()
                         && !std::mem::replace(&mut has_reported, true)
                         && target.unreported_groups.fetch_sub(1, Ordering::Relaxed) == 1
                     {

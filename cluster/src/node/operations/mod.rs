@@ -87,6 +87,11 @@ impl LocalNode {
                 );
                 refused(RefusalReason::Quota, detail)
             }
+            Some(Body::ResizeDirectory(resize)) if resize.force && self.is_switching_groups() => {
+                let detail =
+                    "the directory is switching to its new groups; repeat the command in a few seconds";
+                refused(RefusalReason::InUse, detail.into())
+            }
             Some(Body::ResizeDirectory(resize)) => {
                 let founders = self.control.members().0.into_iter().map(|voter| voter.0).collect();
                 let body = Body::ResizeDirectory(v1::ResizeDirectory { founders, ..resize.clone() });
@@ -103,6 +108,12 @@ impl LocalNode {
             State::Control(_) => 0,
         });
         counts.sum::<usize>().div_ceil(RETENTIONS_MAX) as u32
+    }
+
+    /// Whether the last step of a change of groups has begun and can end. Other groups would then take over while empty.
+    fn is_switching_groups(&self) -> bool {
+        self.current_set().is_some_and(|set| set.is_sealed())
+            && self.all_groups().all(|group| group.has_leader())
     }
 
     fn has_memory_for_new_groups(&self) -> bool {

@@ -112,9 +112,15 @@ impl LocalNode {
         let mut rebalance_at = opened_at + REBALANCE_INTERVAL;
         loop {
             let update = tokio::time::timeout(self.relay_timeout(), updates.message()).await?;
-            let update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let mut update = update.map_err(io::Error::other)?.ok_or(io::ErrorKind::UnexpectedEof)?;
             let staleness = Duration::from_millis(update.staleness_ms);
+            let retentions = std::mem::take(&mut update.retentions);
             self.apply_update(update, &mut state_parts)?;
+            if !retentions.is_empty() {
+                // If the store does not keep up, the next stream begins with all retentions.
+                let sent = self.relay.retention_sender.send_timeout(retentions, self.relay_timeout());
+                sent.await.map_err(io::Error::other)?;
+            }
             state.failures = 0;
             self.set_followed(Some(node));
             self.save_control(state).await;
@@ -149,9 +155,6 @@ impl LocalNode {
         }
         for entry in &update.entries {
             events.publish(self.control_copies.apply(entry)?);
-        }
-        if !update.retentions.is_empty() && self.relay.retention_sender.try_send(update.retentions).is_err() {
-            tracing::debug!("the store does not keep up with the retentions of its blocks");
         }
         *self.relay.left_groups.lock().unwrap_or_else(PoisonError::into_inner) = update.left_groups;
         self.control.observe_time(update.time_ms);

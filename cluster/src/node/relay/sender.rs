@@ -143,6 +143,9 @@ impl UpdateStream {
         if self.node.local_directory().is_none() || self.node.control.stopped().is_some() {
             return Err(Status::failed_precondition("this node is no working directory node"));
         }
+        if self.node.serving_groups().any(|group| group.has_leader() && group.own_staleness().is_none()) {
+            return Err(Status::failed_precondition("this directory node has not caught up since its start"));
+        }
         let is_member = self.node.read_local_control(|control| {
             control.node(self.follower).is_some() && !control.is_removed(self.follower)
         });

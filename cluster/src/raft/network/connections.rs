@@ -267,37 +267,13 @@ impl Peers {
         }
         let timeout = self.0.answer_timeout;
         let endpoint = endpoint(&address)?.connect_timeout(timeout / 2).keep_alive_timeout(timeout);
-        let channel = connect_lazy(&endpoint, self.0.tls.as_ref());
+        let channel = hearth_tls::connect_grpc_lazy(&endpoint, self.0.tls.as_ref());
         if channels.len() >= NODES_MAX {
             channels.clear();
         }
         channels.insert(node, (address, channel.clone()));
         Ok(channel)
     }
-}
-
-/// Connects to an address.
-///
-/// # Errors
-/// The address does not accept the connection.
-pub(crate) async fn connect(
-    endpoint: &Endpoint,
-    tls: Option<&Tls>,
-) -> Result<Channel, tonic::transport::Error> {
-    #[cfg(feature = "sim")]
-    if let Some(channel) = crate::environment::sim_hooks::connect(endpoint) {
-        return Ok(channel);
-    }
-    hearth_tls::connect_grpc(endpoint, tls).await
-}
-
-/// Creates a channel that connects when it is first used.
-fn connect_lazy(endpoint: &Endpoint, tls: Option<&Tls>) -> Channel {
-    #[cfg(feature = "sim")]
-    if let Some(channel) = crate::environment::sim_hooks::connect(endpoint) {
-        return channel;
-    }
-    hearth_tls::connect_grpc_lazy(endpoint, tls)
 }
 
 /// Configures a connection from this node to another one.

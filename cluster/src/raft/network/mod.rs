@@ -5,4 +5,4 @@ mod connections;
 pub(super) mod plausibility;
 
 pub(super) use client::{Network, PAYLOAD_VERSION};
-pub(crate) use connections::{Peers, connect, endpoint};
+pub(crate) use connections::{Peers, endpoint};

@@ -14,8 +14,8 @@ use tonic::Request;
 
 use super::{BlockTotals, PutAdmission};
 
-/// Number of blocks that are looked up at a time.
-const BATCH_BLOCKS: usize = 1_024;
+/// Number of blocks that are looked up at a time. With 16 tenants, each still fills a call to a directory node.
+const BATCH_BLOCKS: usize = 65_536;
 
 /// Compares the blocks of a node with the directory.
 #[derive(Clone)]

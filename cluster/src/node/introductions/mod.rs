@@ -1,5 +1,7 @@
 //! Introductions between members, through which they find each other after their addresses have changed.
 
+pub(super) mod other_clusters;
+
 use std::collections::BTreeSet;
 use std::sync::PoisonError;
 use std::sync::atomic::Ordering;

@@ -25,13 +25,13 @@ pub(crate) struct OtherClusters {
     /// The last member of any other cluster that this node has met.
     pub(crate) met: RecentMember,
     /// The last one whose cluster takes precedence. Heartbeats report it to the leader.
-    pub(super) preceding: RecentMember,
+    pub(crate) preceding: RecentMember,
     /// On the leader: the last one in a heartbeat.
-    pub(super) reported: RecentMember,
+    pub(crate) reported: RecentMember,
     /// The one in the leader's last answer to a heartbeat.
-    pub(super) confirmed: RecentMember,
+    pub(crate) confirmed: RecentMember,
     /// Whether another member of this cluster has answered the last round of introductions.
-    pub(super) has_own_contact: AtomicBool,
+    pub(crate) has_own_contact: AtomicBool,
 }
 
 /// The description of a member, which expires unless it is repeated.
@@ -40,7 +40,7 @@ pub(crate) struct RecentMember(Mutex<Option<(String, Instant)>>);
 
 impl RecentMember {
     /// Replaces the description. An empty one stands for no member.
-    pub(super) fn set(&self, member: &str) {
+    pub(crate) fn set(&self, member: &str) {
         let recent = (!member.is_empty())
             .then(|| (member.chars().take(2 * NODE_TEXT_BYTES_MAX).collect(), Instant::now()));
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = recent;
@@ -54,7 +54,7 @@ impl RecentMember {
 
 impl LocalNode {
     /// Calls the seeds regularly. Storage nodes leave that to the directory nodes while they reach one. Never returns.
-    pub(super) async fn call_seeds(&self) {
+    pub(crate) async fn call_seeds(&self) {
         loop {
             tokio::time::sleep(SEED_CALL_INTERVAL).await;
             if self.is_storage_node() && !self.is_cut_off() && self.control.has_leader() {
@@ -74,7 +74,7 @@ impl LocalNode {
     }
 
     /// Records a seed, or a node that has this one as its seed, if it belongs to another cluster.
-    pub(super) fn compare_clusters(&self, other: &v1::Introduction) {
+    pub(crate) fn compare_clusters(&self, other: &v1::Introduction) {
         let (Ok(cluster), Ok(epoch)) =
             (ClusterId::try_from(&other.cluster_id[..]), ClusterEpoch::try_from(&other.epoch[..]))
         else {
@@ -97,7 +97,7 @@ impl LocalNode {
     }
 
     /// Whether this node has no contact with another member of its cluster.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         match self.control.has_leader() {
             true => self.read_local_control(Control::serving_count) <= Some(1),
             false => !self.other_clusters.has_own_contact.load(Ordering::Relaxed),

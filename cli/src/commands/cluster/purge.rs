@@ -36,7 +36,7 @@ pub(crate) async fn purge(
 }
 
 /// Shows the progress of the purge of `tag` until only nodes that are down have not finished it.
-pub(super) async fn follow(
+pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
     tag: &[u8],
