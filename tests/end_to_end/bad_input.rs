@@ -245,12 +245,17 @@ async fn floods_of_values_and_of_failures_are_bounded() {
         let (code, answer) = hearth_tests::http_post(node.http_port, path, body.as_bytes(), TIMEOUT)
             .await
             .expect("the node answers");
-        assert!(code == 413 || answer.contains("too many values"), "{path} {key}: {answer}");
+        assert!(code == 413, "{path} {key}: {answer}");
     }
+    // Only failures of traced requests are logged.
+    let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let request = format!("POST /v1/place HTTP/1.0\r\nhost: localhost\r\ntraceparent: {trace}\r\n\r\n");
     let mut failures = 0;
     crate::support::wait_until("the log counts suppressed events", async || {
-        failures +=
-            usize::from(hearth_tests::http_post(node.http_port, "/v1/place", b"{", TIMEOUT).await.is_ok());
+        let mut stream =
+            std::net::TcpStream::connect(("127.0.0.1", node.http_port)).expect("the node listens");
+        std::io::Write::write_all(&mut stream, request.as_bytes()).expect("the node reads");
+        failures += usize::from(std::io::read_to_string(stream).is_ok());
         node.read_log().contains("suppressed=")
     })
     .await;

@@ -256,13 +256,11 @@ impl Run {
     async fn lose_drive(&mut self, target: usize) -> anyhow::Result<()> {
         let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
         let path = self.cluster.nodes[target].data_dir().join(drive);
-        // The folder keeps the node from creating a new slab at once.
         std::fs::remove_file(&path)?;
-        std::fs::create_dir(&path)?;
         self.wait_diagnosis(target, drive).await?;
         tokio::time::sleep(ANSWERS_DELAY).await;
         self.durable_acks.forget_node(self.cluster.node_id(target).await?);
-        std::fs::remove_dir(&path)?;
+        std::fs::File::create(&path)?;
         let is_replaced =
             async || self.cluster.status(target).await.is_ok_and(|status| status.drive_faults.is_empty());
         TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await

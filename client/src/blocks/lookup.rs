@@ -217,7 +217,7 @@ impl ClientState {
         control_peer: &ControlPeer,
         answer: v1::LookupBlocksResponse,
     ) -> Option<LookupResult> {
-        if let Err(error) = self.check_cluster(control_peer, &answer.cluster_id) {
+        if let Err(error) = self.check_cluster(control_peer, &answer.cluster_id, false) {
             control_peer.record_failure();
             tracing::warn!(%error, "ignored a lookup response from another cluster");
             return None;

@@ -87,10 +87,17 @@ impl Topology {
     /// Returns the cluster to which answers must belong, after `peer` has answered for `found`.
     ///
     /// Only the seeds decide, because any other address may have passed to an unrelated cluster. If a seed is in a new
-    /// cluster, the nodes of the old one are forgotten: the new nodes have the same ids.
-    pub(crate) fn follow_cluster(&self, peer: &ControlPeer, found: ClusterId) -> ClusterId {
+    /// cluster, the nodes of the old one are forgotten: the new nodes have the same ids. A seed that
+    /// `is_detached` does not decide, because its cluster may be suspended.
+    pub(crate) fn follow_cluster(
+        &self,
+        peer: &ControlPeer,
+        found: ClusterId,
+        is_detached: bool,
+    ) -> ClusterId {
         let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
-        if known.cluster.is_some_and(|cluster| cluster != found)
+        if !is_detached
+            && known.cluster.is_some_and(|cluster| cluster != found)
             && self.seeds.iter().any(|seed| seed.address == peer.address)
         {
             tracing::warn!(seed = %peer.address, cluster = %found, "a seed belongs to another cluster now");

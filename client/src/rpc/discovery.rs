@@ -84,7 +84,8 @@ impl ClientState {
                     ControlFlow::Continue(())
                 }
                 Err(DiscoveryError::OtherCluster { .. })
-                    if !self.config.seeds.contains(&control_peer.address) =>
+                    if self.config.cluster.is_none()
+                        || !self.config.seeds.contains(&control_peer.address) =>
                 {
                     ControlFlow::Continue(())
                 }
@@ -117,7 +118,7 @@ impl ClientState {
     ) -> Result<v1::ListNodesResponse, DiscoveryError> {
         match result {
             Ok(answer) => {
-                self.check_cluster(control_peer, &answer.cluster_id)?;
+                self.check_cluster(control_peer, &answer.cluster_id, answer.is_detached)?;
                 control_peer.record_success();
                 // The list of a detached node is frozen, and names that node as up.
                 if !answer.is_detached || self.topology.failover().is_none() {
@@ -174,10 +175,12 @@ impl ClientState {
         &self,
         control_peer: &ControlPeer,
         found: &[u8],
+        is_detached: bool,
     ) -> Result<(), DiscoveryError> {
         // A missing or malformed id cannot match.
         let found = ClusterId::try_from(found).unwrap_or(ClusterId([0; 16]));
-        let wanted = self.config.cluster.unwrap_or_else(|| self.topology.follow_cluster(control_peer, found));
+        let wanted =
+            self.topology.follow_cluster(control_peer, self.config.cluster.unwrap_or(found), is_detached);
         if found == wanted {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! The blocks that a node has to erase, according to its copy of the control state.
 
 use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
 
 use hearth_proto::{BlockId, v1};
 
@@ -41,6 +42,18 @@ impl LocalNode {
                 last_namespace: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
             })
         })?
+    }
+
+    pub(crate) fn record_removal(&self, purge_id: u64) {
+        self.removed_purge_id.store(purge_id, Ordering::Relaxed);
+    }
+
+    pub(crate) fn may_copy(&self, id: &BlockId) -> bool {
+        // With a leader, the control state is some seconds old at most. Receivers refuse the blocks of a newer purge.
+        self.control.has_leader()
+            && self
+                .purge_plan(self.removed_purge_id.load(Ordering::Relaxed))
+                .is_none_or(|plan| plan.position_of(id).is_none())
     }
 
     pub(crate) fn purges(&self) -> v1::ListPurgesResponse {

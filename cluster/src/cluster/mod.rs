@@ -218,18 +218,32 @@ impl Cluster {
         self.0.not_ready_reason()
     }
 
-    /// Whether this node exchanges no metadata with the others now: it is not registered, or has lost its leaders.
+    /// Whether this node exchanges no metadata with the others now: it is not registered, has lost its leaders,
+    /// or is in a suspended cluster.
     pub fn is_detached(&self) -> bool {
         let node = &self.0;
         let serving =
             node.read_local_control(|control| control.serving_incarnation(node.node_id())).flatten();
-        node.incarnation().and(serving).is_none() || node.serving_groups().any(|group| !group.has_leader())
+        node.incarnation().and(serving).is_none()
+            || node.suspension().is_some()
+            || node.serving_groups().any(|group| !group.has_leader())
     }
 
     /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
     /// again some seconds after the last contact.
     pub fn suspension(&self) -> Option<String> {
         self.0.suspension()
+    }
+
+    /// Records that the blocks of all purges up to this one have left the node's store.
+    pub fn record_removal(&self, purge_id: u64) {
+        self.0.record_removal(purge_id);
+    }
+
+    /// Whether this node may send a block to another one. It may not if a purge after [`Self::record_removal`] selects the
+    /// block, or if the node may have missed a purge.
+    pub fn may_copy(&self, id: &hearth_proto::BlockId) -> bool {
+        self.0.may_copy(id)
     }
 
     /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.

@@ -61,6 +61,8 @@ pub(crate) struct LocalNode {
     pub(crate) peers: Peers,
     pub(crate) relay: Relay,
     pub(crate) other_clusters: OtherClusters,
+    /// The last purge whose blocks have left this node's store.
+    pub(crate) removed_purge_id: std::sync::atomic::AtomicU64,
     /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
     /// report that.
     pub(crate) own_exhaustion: RecentMember,
@@ -134,6 +136,7 @@ impl LocalNode {
             peers,
             relay: Relay::default(),
             other_clusters: OtherClusters::default(),
+            removed_purge_id: 0.into(),
             own_exhaustion: RecentMember::default(),
             reported_exhaustion: RecentMember::default(),
             confirmed_exhaustion: RecentMember::default(),

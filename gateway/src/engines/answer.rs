@@ -144,8 +144,7 @@ impl AnswerStream {
         struct Embeddings {
             #[serde(rename = "data")]
             _data: IgnoredAny,
-            #[serde(default)]
-            usage: Value,
+            usage: Option<Box<serde_json::value::RawValue>>,
         }
         let (engine, is_embeddings) = (&self.request.0, self.protocol == Protocol::Embeddings);
         let failed = |problem: &dyn std::fmt::Display| {
@@ -165,6 +164,8 @@ impl AnswerStream {
             return parse_bounded(&body, BODY_VALUES_MAX).map_err(|error| failed(&error));
         }
         let Embeddings { usage, .. } = serde_json::from_slice(&body).map_err(|error| failed(&error))?;
+        let usage = usage.map(|usage| parse_bounded::<Value>(usage.get().as_bytes(), JSON_VALUES_MAX));
+        let usage = usage.transpose().map_err(|error| failed(&error))?;
         self.embeddings = body;
         Ok(json!({ "usage": usage }))
     }

@@ -19,8 +19,8 @@ pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
 /// Reason why the router refuses a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ApiError {
-    #[error("the request is not valid JSON for this call: {0}")]
-    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Json(#[from] crate::json::JsonError),
     #[error("{0} is missing; add it")]
     Missing(&'static str),
     #[error("a chain needs exactly one of `token_ids`, `seq_hashes` and `block_hashes`; omit the others")]
@@ -112,9 +112,13 @@ impl From<ApiError> for Status {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let code = match (&self, self.code()) {
-            (Self::Query(_) | Self::StoredChainTooLong | Self::TooManyMeasurements, _) => {
-                StatusCode::PAYLOAD_TOO_LARGE
-            }
+            (
+                Self::Query(_)
+                | Self::StoredChainTooLong
+                | Self::TooManyMeasurements
+                | Self::Json(crate::json::JsonError::TooManyValues),
+                _,
+            ) => StatusCode::PAYLOAD_TOO_LARGE,
             (_, Code::NotFound) => StatusCode::NOT_FOUND,
             (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
             (_, Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,

@@ -3,7 +3,7 @@
 use hearth_proto::json::count_values;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use serde::Serialize;
-use serde::de::{DeserializeOwned, Error};
+use serde::de::DeserializeOwned;
 use utoipa::ToSchema;
 
 /// Values in a request besides its tokens, as a multiple of the longest chain of hashes.
@@ -15,6 +15,15 @@ pub(crate) struct ErrorResponse {
     pub(crate) error: String,
 }
 
+/// Why a body was not parsed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JsonError {
+    #[error("the request is not valid JSON for this call: {0}")]
+    Invalid(#[from] serde_json::Error),
+    #[error("the request has too many values; send {JSON_VALUES_MAX} at the most besides the tokens")]
+    TooManyValues,
+}
+
 /// Parses a JSON body. `tokens_depth` is the depth at which `T` has the field `token_ids` or ignores it. Tokens do not
 /// count as values, because a prompt has up to a million, and each takes only four bytes.
 ///
@@ -23,11 +32,9 @@ pub(crate) struct ErrorResponse {
 pub(crate) fn parse_json<T: DeserializeOwned>(
     body: &[u8],
     tokens_depth: Option<usize>,
-) -> serde_json::Result<T> {
+) -> Result<T, JsonError> {
     if count_values(body, tokens_depth.map(|depth| (depth, "token_ids"))) > JSON_VALUES_MAX {
-        return Err(serde_json::Error::custom(format!(
-            "too many values; send at most {JSON_VALUES_MAX} besides the tokens"
-        )));
+        return Err(JsonError::TooManyValues);
     }
-    serde_json::from_slice(body)
+    Ok(serde_json::from_slice(body)?)
 }

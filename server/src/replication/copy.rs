@@ -171,6 +171,9 @@ pub(super) async fn send_copy(
     durable: bool,
     deadline: Instant,
 ) -> Result<PutAck, BlockStatus> {
+    if !cluster.may_copy(&id) {
+        return Err(BlockStatus::Disconnected);
+    }
     let item = PutItem {
         key: id.key,
         payload: Bytes::from_owner(copy.lease.clone()),

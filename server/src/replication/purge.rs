@@ -69,7 +69,8 @@ impl Purger {
             purger.blocking(|this| this.store.remove_all(|id| id.namespace != NamespaceId::DEFAULT)).await?;
         }
         if own.is_none() {
-            purger.save(|_| ()).await;
+            // No purge has the id 1. It makes the node erase the space of the other cluster's blocks.
+            purger.save(move |mark| mark.removed_id = stored.is_some().into()).await;
         }
         Ok(purger)
     }
@@ -94,9 +95,11 @@ impl Purger {
     async fn remove_blocks(self: &Arc<Self>) {
         let mut known_id = 0;
         loop {
+            let removed_id = self.mark.borrow().removed_id;
+            self.cluster.record_removal(removed_id);
             if let Some(all) = self.cluster.purge_plan(known_id).and_then(|_| self.cluster.purge_plan(0)) {
                 known_id = all.purges.last().map_or(0, |last| last.id);
-                let (mut plan, removed_id) = (all.clone(), self.mark.borrow().removed_id);
+                let mut plan = all.clone();
                 *self.known.write().unwrap_or_else(PoisonError::into_inner) = all;
                 plan.purges.retain(|purge| purge.id > removed_id);
                 plan.purges.iter_mut().for_each(|purge| purge.blocks = 0);

@@ -5,7 +5,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use hearth_proto::limits::SECTOR_BYTES;
@@ -126,7 +126,10 @@ impl Scrub {
                 lock(&nvme.space).release(sectors.start, None);
                 erased.map_err(|error| failure = Some(error)).is_ok()
             });
-            for error in drives.iter().filter_map(|drive| with_file(drive, SlabFile::sync).err()) {
+            let finish = |drive: &Drive| {
+                with_file(drive, |file| file.sync().and_then(|()| delete_damaged_copies(&drive.path)))
+            };
+            for error in drives.iter().filter_map(|drive| finish(drive).err()) {
                 // After a failed sync, the erased ranges may have their old contents again (INV-EIO).
                 if matches!(error, EraseError::Io(..)) {
                     self.drives.clone_from(&before);
@@ -164,6 +167,15 @@ fn scrub(
         }
     }
     ranges.append(&mut deferred);
+}
+
+/// Deletes the former slabs at `path` that were renamed because they were damaged.
+fn delete_damaged_copies(path: &Path) -> io::Result<()> {
+    let prefix = format!("{}.damaged-", path.file_name().unwrap_or_default().display());
+    let entries = std::fs::read_dir(path.with_file_name("."))?.flatten();
+    entries
+        .filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix))
+        .try_for_each(|entry| std::fs::remove_file(entry.path()))
 }
 
 fn with_file(drive: &Drive, operation: impl FnOnce(&SlabFile) -> io::Result<()>) -> Result<(), EraseError> {

@@ -396,7 +396,7 @@ impl Store {
     /// The drives that are out of service. The store continues with the others, or in memory, and takes a drive back
     /// once its path can be used again.
     pub fn drive_faults(&self) -> Vec<DriveFault> {
-        self.inner.drives.iter().filter_map(|drive| drive.slab().err()).collect()
+        self.inner.drives.iter().filter_map(|drive| drive.fault()).collect()
     }
 
     /// A snapshot of the counters.

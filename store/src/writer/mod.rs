@@ -207,6 +207,7 @@ impl Writer {
                 }
             }
             WriterMessage::ReleasePreallocated => {
+                self.encoder.erase();
                 let slots = lock(&nvme.preallocated).take_slots(|_| true);
                 self.release_preallocated(nvme, slots);
             }

@@ -65,10 +65,12 @@ pub(crate) async fn follow(
         print_state(client, format, &state, true).await?;
         return match &state.purges[..] {
             _ if running.is_some() => Ok(ExitStatus::Failed),
-            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() => Err(BadRequest(format!(
-                "no running node had blocks of the {subject}; check the name, which engines log when they start"
-            ))
-            .into()),
+            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() && state.pending_nodes.is_empty() => {
+                Err(BadRequest(format!(
+                    "no node had blocks of the {subject}; check the name, which engines log when they start"
+                ))
+                .into())
+            }
             _ => Ok(ExitStatus::Done),
         };
     }

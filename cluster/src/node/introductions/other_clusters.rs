@@ -24,8 +24,10 @@ use crate::state::Control;
 pub(crate) struct OtherClusters {
     /// The last member of any other cluster that this node has met.
     pub(crate) met: RecentMember,
-    /// The last one whose cluster takes precedence. Heartbeats report it to the leader.
+    /// The last one whose cluster takes precedence over this node.
     pub(crate) preceding: RecentMember,
+    /// The last one that also takes precedence over nodes with contact to each other. Heartbeats report it to the leader.
+    pub(crate) preceding_all: RecentMember,
     /// On the leader: the last one in a heartbeat.
     pub(crate) reported: RecentMember,
     /// The one in the leader's last answer to a heartbeat.
@@ -93,6 +95,9 @@ impl LocalNode {
             && !PlantedBug::OlderClusterIgnored.is_on()
         {
             self.other_clusters.preceding.set(&member);
+            if !other.is_alone && epoch.0 < self.epoch().0 {
+                self.other_clusters.preceding_all.set(&member);
+            }
         }
     }
 

@@ -61,6 +61,9 @@ enum CompatError {
 impl CompatError {
     fn code(&self) -> StatusCode {
         match self {
+            Self::Query(_) | Self::Request(RequestError::Json(crate::json::JsonError::TooManyValues)) => {
+                StatusCode::PAYLOAD_TOO_LARGE
+            }
             Self::Request(_) => StatusCode::BAD_REQUEST,
             Self::Follow(FollowError::Stopping | FollowError::Starting) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Follow(FollowError::Cluster(
@@ -69,7 +72,6 @@ impl CompatError {
             Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
             Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => StatusCode::NOT_FOUND,
             Self::Select(SelectError::Ambiguous { .. }) => StatusCode::BAD_REQUEST,
-            Self::Query(_) => StatusCode::PAYLOAD_TOO_LARGE,
         }
     }
 }

@@ -16,8 +16,8 @@ use crate::partition_names::{DEFAULT_TENANT, model_with_salt};
 /// Error in a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RequestError {
-    #[error("the request is not valid JSON for this call: {0}")]
-    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Json(#[from] crate::json::JsonError),
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
@@ -299,7 +299,7 @@ mod tests {
     use crate::partition_names::model_and_salt;
 
     fn register(request: serde_json::Value) -> Result<Registration, RequestError> {
-        serde_json::from_value::<RegisterRequest>(request)?.validate()
+        serde_json::from_value::<RegisterRequest>(request).map_err(crate::json::JsonError::from)?.validate()
     }
 
     #[test]

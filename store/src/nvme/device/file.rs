@@ -2,7 +2,7 @@
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, Seek, SeekFrom};
-use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -20,6 +20,8 @@ use crate::error::DeviceError;
 const DEVICE_BUSY_MS_MAX: u64 = 1_000;
 /// Pause between attempts to open a block device that is busy.
 const DEVICE_BUSY_RETRY_MS: u64 = 10;
+/// Bytes of one write on a file system that cannot zero a range by itself.
+const ZEROS_BYTES: usize = 1 << 20;
 /// Unit in which stat counts the blocks of a file, on every file system.
 const STAT_BLOCK_BYTES: u64 = 512;
 
@@ -93,7 +95,16 @@ impl SlabFile {
     /// `ZERO_RANGE` itself where the device lacks that command.
     pub(crate) fn erase(&self, offset: u64, len: u64) -> io::Result<()> {
         let zero = |mode| fallocate(&self.file, mode | FallocateFlags::KEEP_SIZE, offset, len);
-        Ok(zero(FallocateFlags::PUNCH_HOLE).or_else(|_| zero(FallocateFlags::ZERO_RANGE))?)
+        match zero(FallocateFlags::PUNCH_HOLE).or_else(|_| zero(FallocateFlags::ZERO_RANGE)) {
+            Err(Errno::OPNOTSUPP | Errno::NOSYS) => {}
+            result => return Ok(result?),
+        }
+        // Direct transfers need aligned memory.
+        let memory = vec![0; ZEROS_BYTES + SECTOR_BYTES];
+        let zeros: &[u8] = &memory[memory.as_ptr().align_offset(SECTOR_BYTES)..];
+        (0..len).step_by(ZEROS_BYTES).try_for_each(|at| {
+            self.file.write_all_at(&zeros[..ZEROS_BYTES.min((len - at) as usize)], offset + at)
+        })
     }
 
     pub(crate) fn sync(&self) -> io::Result<()> {

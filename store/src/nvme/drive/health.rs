@@ -63,6 +63,11 @@ impl DriveHealth {
         (slowdown > SLOWDOWN_MAX).then(|| format!("it is {slowdown:.0} times slower than the other drives"))
     }
 
+    /// Why the drive would leave service beside a healthy one that is idle.
+    pub(crate) fn own_fault(&self) -> Option<String> {
+        self.fault([Self([DriveActivity::default(); 2].into())].iter())
+    }
+
     /// Samples are counted instead of time, so that a pause of the whole process counts once.
     fn busy_samples(&self) -> usize {
         self.count(|before, after| after.busy - before.busy > Duration::from_millis(500))
@@ -108,6 +113,7 @@ mod tests {
     fn a_drive_fails_only_beside_a_better_one() {
         let (idle, fast, slow) = (drive(0, 0, 0, 0), drive(30, 10, 30, 0), drive(30, 1_000, 30, 0));
         let (hung, failing) = (drive(30, 1_000, 0, 0), drive(3, 1, 0, 1));
+        assert_eq!([&hung, &failing, &slow].map(|own| own.own_fault().is_some()), [true, true, false]);
         for (name, own, others, has_failed) in [
             ("slow", &slow, vec![&fast], true),
             ("slow like most", &slow, vec![&slow, &fast], false),

@@ -19,13 +19,13 @@ use crate::sync::lock;
 /// The fixed cost of a transfer, as the bytes that a drive moves in that time.
 const TRANSFER_COST_BYTES: u64 = 256 << 10;
 
-/// A drive that is out of service.
+/// A drive that has failed. It is out of service, unless no other drive works better.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{path} is out of service: {cause}")]
+#[error("{path} has failed: {cause}")]
 pub struct DriveFault {
     /// The configured path of its slab.
     pub path: PathBuf,
-    /// Why it has left service, or cannot return.
+    /// How it has failed, or why it cannot return.
     pub cause: String,
 }
 
@@ -42,6 +42,8 @@ pub(crate) struct Drive {
     /// The error is the cause of the fault.
     slab: Mutex<Result<OpenSlab, String>>,
     transfers: Arc<Mutex<DriveTransfers>>,
+    /// How the drive fails while it stays in service.
+    pub(crate) tolerated_fault: Mutex<Option<String>>,
 }
 
 #[derive(Default)]
@@ -49,6 +51,8 @@ struct DriveTransfers {
     last_number: u64,
     /// The requests in flight, with the callbacks of writes and discards.
     in_flight: FxHashMap<u64, Option<CompletionCallback>>,
+    /// The discards that the driver has not completed. Their duration tells nothing about the speed of the drive.
+    discards: usize,
     /// The time up to which `activity` is counted.
     counted_at: Option<Instant>,
     activity: DriveActivity,
@@ -56,12 +60,17 @@ struct DriveTransfers {
 
 impl Drive {
     pub(crate) fn new(path: PathBuf, slab: Result<OpenSlab, String>) -> Self {
-        Self { path, slab: Mutex::new(slab), transfers: Arc::default() }
+        Self { path, slab: Mutex::new(slab), transfers: Arc::default(), tolerated_fault: Mutex::default() }
     }
 
     /// The slab while the drive is in service.
     pub(crate) fn slab(&self) -> Result<OpenSlab, DriveFault> {
         lock(&self.slab).clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
+    }
+
+    pub(crate) fn fault(&self) -> Option<DriveFault> {
+        let tolerated = lock(&self.tolerated_fault).clone();
+        self.slab().err().or_else(|| tolerated.map(|cause| DriveFault { path: self.path.clone(), cause }))
     }
 
     /// The sums of all transfers until now.
@@ -82,28 +91,32 @@ impl Drive {
         previous.device.stop();
     }
 
-    /// Records the start of a request, and returns the function that records its end and returns `done`.
+    /// Records the start of a request, and returns the function that records its end and returns `done`. A discard has
+    /// no `bytes`.
     fn begin(
         &self,
-        bytes: u64,
+        bytes: Option<u64>,
         done: Option<CompletionCallback>,
     ) -> impl FnOnce(Option<&io::Error>) -> Option<CompletionCallback> + use<> {
         let (shared, mut transfers) = (Arc::clone(&self.transfers), lock(&self.transfers));
         transfers.count_time();
         transfers.last_number += 1;
+        transfers.discards += usize::from(bytes.is_none());
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
         move |error| {
             let mut transfers = lock(&shared);
             transfers.count_time();
+            transfers.discards -= usize::from(bytes.is_none());
             let done = transfers.in_flight.remove(&number)?;
-            transfers.activity.cost_bytes += if error.is_none() { bytes + TRANSFER_COST_BYTES } else { 0 };
+            transfers.activity.cost_bytes +=
+                bytes.filter(|_| error.is_none()).map_or(0, |bytes| bytes + TRANSFER_COST_BYTES);
             transfers.activity.errors += u64::from(error.is_some_and(is_fault_of_drive));
             done
         }
     }
 
-    fn track(&self, bytes: u64, done: CompletionCallback) -> CompletionCallback {
+    fn track(&self, bytes: Option<u64>, done: CompletionCallback) -> CompletionCallback {
         let end = self.begin(bytes, Some(done));
         Box::new(move |result| {
             if let Some(done) = end(result.as_ref().err()) {
@@ -116,7 +129,7 @@ impl Drive {
 impl DriveTransfers {
     fn count_time(&mut self) {
         let now = Instant::now();
-        if let Some(since) = self.counted_at.replace(now).filter(|_| !self.in_flight.is_empty()) {
+        if let Some(since) = self.counted_at.replace(now).filter(|_| self.in_flight.len() > self.discards) {
             self.activity.busy += now - since;
         }
     }
@@ -138,7 +151,7 @@ impl Device for Drive {
     fn submit(&self, request: Request) {
         let request = match request {
             Request::Read { offset, slot, urgency, deadline, done } => {
-                let end = self.begin(slot.slot().record_len() as u64, None);
+                let end = self.begin(Some(slot.slot().record_len() as u64), None);
                 Request::Read {
                     offset,
                     slot,
@@ -147,11 +160,13 @@ impl Device for Drive {
                     done: done.observed(Box::new(|error| drop(end(error)))),
                 }
             }
-            Request::Write { offset, block, done } => {
-                Request::Write { offset, done: self.track(block.slot().record_len() as u64, done), block }
-            }
+            Request::Write { offset, block, done } => Request::Write {
+                offset,
+                done: self.track(Some(block.slot().record_len() as u64), done),
+                block,
+            },
             Request::Discard { offset, len, done } => {
-                Request::Discard { offset, len, done: self.track(len, done) }
+                Request::Discard { offset, len, done: self.track(None, done) }
             }
         };
         match self.slab() {

@@ -7,7 +7,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::oneshot;
 
@@ -17,11 +17,14 @@ use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
 use crate::nvme::growth::lengthen;
 use crate::store::{NvmeConfig, StoreConfig};
+use crate::sync::lock;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
 /// Interval of all checks, and the unit of the pauses.
 const TICK: Duration = Duration::from_secs(1);
+/// Longest wait until the index has forgotten the blocks of a failed drive.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before each attempt to open a drive that is out of service.
 const REOPEN_TICKS: u32 = 5;
 /// Pauses before a drive that was slow or had errors gets another trial. Each is twice as long as the previous one,
@@ -72,6 +75,11 @@ impl DriveMonitor {
                     Err(_) => *health = DriveHealth::default(),
                 }
             }
+            let leaves_service = healths[self.slab].fault(
+                healths.iter().enumerate().filter(|(slab, _)| *slab != self.slab).map(|(_, health)| health),
+            );
+            *lock(&self.drive().tolerated_fault) =
+                healths[self.slab].own_fault().filter(|_| leaves_service.is_none());
             let Ok(OpenSlab { file, .. }) = self.drive().slab() else {
                 offline_ticks += 1;
                 if offline_ticks % REOPEN_TICKS == 0 {
@@ -80,8 +88,7 @@ impl DriveMonitor {
                 continue;
             };
             offline_ticks = 0;
-            let others = healths.iter().enumerate().filter(|(slab, _)| *slab != self.slab);
-            if let Some(cause) = healths[self.slab].fault(others.map(|(_, health)| health)) {
+            if let Some(cause) = leaves_service {
                 (ticks_until_trial, trial_ticks) = (trial_ticks, (2 * trial_ticks).min(TRIAL_TICKS_MAX));
                 self.retire(cause);
             } else if let Some(cause) = file.loss(&self.drive().path) {
@@ -94,9 +101,15 @@ impl DriveMonitor {
     fn retire(&self, cause: String) {
         tracing::error!(path = %self.drive().path.display(), cause, "a drive leaves service, and its blocks are lost");
         // The index forgets the blocks first, so that gets are misses instead of errors.
-        let (done, removed) = oneshot::channel();
+        let (done, mut removed) = oneshot::channel();
         if self.nvme().mailbox.send(WriterMessage::DriveFailed { slab: self.slab, done }).is_ok() {
-            removed.blocking_recv().ok();
+            // The writer itself may hang on this drive, while it lengthens a file.
+            let started = Instant::now();
+            while removed.try_recv() == Err(oneshot::error::TryRecvError::Empty)
+                && started.elapsed() < REMOVAL_TIMEOUT
+            {
+                std::thread::sleep(TICK / 100);
+            }
         }
         self.drive().replace(Err(cause));
     }

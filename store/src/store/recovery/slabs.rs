@@ -38,11 +38,15 @@ pub(crate) struct OpenedSlabs {
 impl ProbedSlabs {
     /// Reads the start of every slab; changes nothing.
     pub(crate) fn probe(nvme: &NvmeConfig) -> Result<Self, OpenError> {
-        let probe = |slab: &SlabConfig| {
-            probe_slab(&slab.path, &nvme.dir)
-                .or_else(|error| error.into_drive_fault().map(SlabContent::Failed))
+        let probed: Vec<_> = nvme.slabs.iter().map(|slab| probe_slab(&slab.path, &nvme.dir)).collect();
+        // Unknown data beside intact slabs may be what a broken drive returns. It is never overwritten.
+        let has_slab = probed.iter().any(|found| matches!(found, Ok(SlabContent::Slab(_))));
+        let tolerate = |error| match error {
+            OpenError::NotASlab { .. } if has_slab => Ok(SlabContent::Failed(error.with_cause())),
+            _ => error.into_drive_fault().map(SlabContent::Failed),
         };
-        let contents: Vec<_> = nvme.slabs.iter().map(probe).collect::<Result<_, _>>()?;
+        let contents: Vec<_> =
+            probed.into_iter().map(|found| found.or_else(tolerate)).collect::<Result<_, _>>()?;
         for (slab, found) in nvme.slabs.iter().zip(&contents) {
             if let SlabContent::Slab(Superblock { is_encrypted, .. }) = *found
                 && is_encrypted != nvme.data_key.is_some()
@@ -157,7 +161,8 @@ pub(super) fn reopen(
 ) -> Result<Option<(SlabFile, bool)>, String> {
     let path = &slab.path;
     let is_blank = match probe_slab(path, dir).map_err(|error| error.with_cause())? {
-        SlabContent::Absent if !has_file_system(slab) => return Err(ABSENT.into()),
+        // Elsewhere, the new file could be on the disk of the system, beneath an empty mount point.
+        SlabContent::Absent if path.parent() != Some(dir) => return Err(ABSENT.into()),
         SlabContent::Slab(found) if found.store_id != superblock.store_id => {
             return Err(OpenError::ForeignSlab { path: path.clone() }.to_string());
         }
@@ -211,14 +216,6 @@ fn open_locked(path: &Path) -> Result<SlabFile, OpenError> {
 /// Whether a missing path names a device. A file there would take memory, and hide the device when it returns.
 fn is_device_path(path: &Path) -> bool {
     path.is_symlink() || path.starts_with("/dev") && !path.starts_with("/dev/shm")
-}
-
-/// Whether a lost slab file may be created again. A file system that is smaller than the slab is probably that of the
-/// system, beneath an empty mount point.
-fn has_file_system(slab: &SlabConfig) -> bool {
-    let system = rustix::fs::statvfs(slab.path.with_file_name("."));
-    !is_device_path(&slab.path)
-        && system.is_ok_and(|system| system.f_blocks.saturating_mul(system.f_frsize) >= slab.capacity_bytes)
 }
 
 fn check_slab(

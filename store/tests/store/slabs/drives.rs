@@ -53,6 +53,7 @@ async fn check_replacement(store: Store, config: StoreConfig, replace: impl FnOn
     assert!((32..=96).contains(&kept.len()), "the blocks of one drive remain: {kept:?}");
     put_and_read(&store, 200..264).await;
     replace();
+    File::create(&config.nvme.as_ref().unwrap().slabs[1].path).unwrap();
     wait_until(async || store.stats().nvme_capacity_bytes == 2 * DRIVE_BYTES).await;
     // More than one drive can hold.
     put_and_read(&store, 264..800).await;

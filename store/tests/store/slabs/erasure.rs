@@ -28,6 +28,8 @@ async fn only_the_bytes_of_stored_blocks_remain_while_puts_continue() {
     for n in 0..200 {
         put(&store, n, AckLevel::Durable).await;
     }
+    let damaged = dir.path().join("blocks.slab.damaged-1");
+    std::fs::write(&damaged, payload(1, BLOCK_BYTES)).unwrap();
     // One block has left the store before, and a client still reads another one.
     assert!(store.remove(&id(1)).await);
     let lease = hit(&store, 3).await;
@@ -46,6 +48,7 @@ async fn only_the_bytes_of_stored_blocks_remain_while_puts_continue() {
         put(&store, n, AckLevel::Durable).await;
     }
     scrubbing.await.unwrap();
+    assert!(!damaged.exists());
     assert_eq!(traces(&store, dir.path()), (0..200).step_by(2).collect::<Vec<_>>());
     store.close().await;
     let (store, report) = open(Some(dir.path()), 16, 32);

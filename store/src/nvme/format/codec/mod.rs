@@ -85,6 +85,13 @@ impl Lz4Encoder {
         }
     }
 
+    /// Overwrites what the buffers still hold of earlier payloads.
+    pub(crate) fn erase(&mut self) {
+        self.stored.clear();
+        self.stored.resize(self.stored.capacity(), 0);
+        self.packed.fill(0);
+    }
+
     /// Returns the stored bytes of `payload`, or `None` if they are longer than `len_max`.
     pub(crate) fn encode(&mut self, payload: &[u8], len_max: usize) -> Option<&[u8]> {
         self.stored.clear();
