@@ -42,10 +42,13 @@ AGENTS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/agents
 DIST_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/dist
 DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
 
+# Folder for Kubernetes, and for the images and logs of its last run.
+KUBERNETES_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/kubernetes
+
 # Folder for the kernel of the emulated machine (tests/lab/README.md).
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
-.PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
+.PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy test-kubernetes deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
 .PHONY: dist-environment dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
@@ -72,6 +75,7 @@ help:
 	@echo "make miri    checks the router's unsafe code and memory orders (needs a nightly compiler with miri)"
 	@echo "make dist    builds the wheel, the Debian package, the tarball and the image in dist/ (needs PyPI and Debian)"
 	@echo "make test-deploy  tests packaging, chart, alerts, traces and console with real programs (needs PyPI and Debian)"
+	@echo "make test-kubernetes  tests the chart on a real Kubernetes (needs root, Debian, PyPI and micromamba)"
 	@echo "make build   builds the binaries hearthd, hearth and hearth-bench"
 	@echo "make gateway builds the binary hearth-gateway, for agents"
 	@echo "make wheel   builds the Python package hearth-kv, to install for an engine"
@@ -139,6 +143,12 @@ DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/con
 
 test-deploy: deploy-environment
 	$(DEPLOY_TESTS)
+
+# Tests the chart and the image on a Kubernetes with one node. Needs root.
+test-kubernetes: dev-build
+	@scripts/setup.sh python dist
+	tests/kubernetes/install.sh "$(KUBERNETES_DIR)"
+	tests/kubernetes/run.sh "$(KUBERNETES_DIR)" "$(DEBUG_DIR)" python -m pytest $(PYTEST_FLAGS)
 
 # Tests the artifacts of `make dist`.
 test-dist: deploy-environment
@@ -332,7 +342,7 @@ test-lab-nvme-changed:
 
 # Runs all tests for a machine without a GPU, and the release build. Takes hours and downloads 8 GB of packages.
 ci-full: lint test build wheel
-	$(MAKE) demo test-lab test-lab-nvme test-python test-engines test-agents test-deploy dist test-dist
+	$(MAKE) demo test-lab test-lab-nvme test-python test-engines test-agents test-deploy test-kubernetes dist test-dist
 
 # Checks that every planted bug is found. TEST_FLAGS=--nocapture prints the seeds that find them.
 planted-bugs: setup

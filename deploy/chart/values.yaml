@@ -20,6 +20,16 @@ storage:
   hugepages: false
   # Disk space for blocks on each host. 0 disables the disk tier.
   nvmeCapacity: 500Gi
+  # Replaces the DaemonSet and its hostPaths with a StatefulSet and a volume for each pod, as Pod Security `restricted`
+  # requires. Engines then use TCP instead of shared memory. hostPath, socketHostPath and chownHostPaths have no effect.
+  volumeClaim:
+    enabled: false
+    # The number of storage nodes.
+    replicas: 3
+    # Must hold nvmeCapacity, 1Gi of metadata and the overhead of the file system. Size and class are fixed at the installation.
+    size: 550Gi
+    # Use a class of local NVMe disks. Default: the default class of the cluster.
+    storageClassName: ""
   # Mount point of the local NVMe disk. The node uses the folder hearth-NAMESPACE in it. The pod does not start if the
   # path is missing, so that blocks never fill the system disk.
   hostPath: /mnt/nvme
@@ -38,6 +48,7 @@ storage:
   # Time after SIGTERM for writing blocks from memory to disk.
   shutdownSeconds: 20
   # Pods that a rolling update stops at a time. Keep it below the number of replicas of a block to avoid misses.
+  # With volumeClaim, this limits evictions, and an update stops one pod at a time.
   maxUnavailable: 1
   # Pause of a rolling update after each pod, in which the node reports the blocks on its disk.
   minReadySeconds: 10
@@ -143,6 +154,18 @@ tls:
   duration: 2160h
   # Namespaces of Hearth (tenants) that get a certificate for their engines.
   engineNamespaces: [default]
+
+# Limits connections to voters and storage nodes, if the cluster's network plugin enforces policies. The pods of the chart
+# may always connect. Both lists have the format of `from` in a NetworkPolicy.
+networkPolicy:
+  enabled: true
+  # Engines and other clients, for all ports. Default: all pods of this namespace. Pods with hostNetwork need an ipBlock.
+  clients:
+    - podSelector: {}
+  # Prometheus and request routers, for the HTTP port only.
+  httpClients:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
 
 # Name of a secret whose entry `key` encrypts the data on disk (docs/operations/encryption.md). Only for empty volumes.
 encryptionSecret: ""

@@ -1,7 +1,32 @@
 # Generated from deploy/chart by render.sh. The guide is docs/operations/kubernetes.md.
 ---
+# Source: hearth/templates/network-policy.yaml
+# Limits connections to the nodes. Kubernetes always admits the probes of the kubelet.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: hearth
+  namespace: "hearth"
+  labels:
+    app.kubernetes.io/name: hearth
+    app.kubernetes.io/instance: "hearth"
+    app.kubernetes.io/version: "0.1.0"
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: hearth}
+    matchExpressions:
+      - {key: app.kubernetes.io/component, operator: In, values: [voter, storage]}
+  policyTypes: [Ingress]
+  ingress:
+    # All ports, because settings open further ones for clients.
+    - from:
+        - podSelector:
+            matchLabels: {app.kubernetes.io/name: hearth}
+        - {"podSelector":{}}
+    - from: [{"namespaceSelector":{"matchLabels":{"kubernetes.io/metadata.name":"monitoring"}}}]
+      ports: [{port: 7402}]
+---
 # Source: hearth/templates/voters.yaml
-# Storage nodes have no budget, because `kubectl drain` does not evict the pods of a DaemonSet.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -45,28 +70,32 @@ data:
     # The value `settings` of the chart.
   start.sh: |
     #!/bin/sh
-    # Starts hearthd in a pod. On a storage host it first compares the data folder with the cluster of the voters.
+    # Starts hearthd in a pod. For a storage node it first compares the data folder with the cluster of the voters.
     set -eu
     # The first process of a container ignores signals without a handler.
     trap 'exit 0' TERM
     log() { echo "start: $*" >&2; }
     # Waits for an answer of a voter. Sets `cluster` to its id, and `states` to those of the records with this node's name.
     read_cluster() {
-      until nodes=$(hearth --addr "$HEARTH_JOIN" nodes); do
-        log "waiting for a voter; check the pods hearth-voter-0 to hearth-voter-2"
+      attempts=0
+      until nodes=$(hearth --addr "$HEARTH_JOIN" nodes 2>&1); do
+        attempts=$((attempts + 1))
+        [ "$attempts" != 1 ] || log "waiting for the pods hearth-voter-0 to hearth-voter-2"
+        # Calls fail during every installation, until the voters have their volumes and DNS names. Only a long wait is an error.
+        [ $((attempts % 120)) != 0 ] || log "no voter has answered $attempts calls: $nodes"
         sleep 1
       done
       cluster=$(echo "$nodes" | awk '$1 == "cluster" { print $2 }')
       states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name { print $3 }' | sort -u)
     }
-    # A hostPath outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.
+    # A volume outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.
     check_owner() {
       owner=$(cat "$VOLUME/cluster" 2>/dev/null || true)
       [ "$owner" != "$cluster" ] || return 0
       if [ -n "$owner" ]; then
         if [ "$owner" != "$ERASE_CLUSTER" ]; then
-          log "$HOST_FOLDER on $HEARTH_NAME belongs to cluster $owner, but the voters form cluster $cluster. Nothing was changed." \
-            "To delete that data, upgrade with --set-string storage.eraseCluster=$owner; to keep it, change storage.hostPath"
+          log "${HOST_FOLDER:-the volume} of $HEARTH_NAME belongs to cluster $owner, but the voters form cluster $cluster. Nothing was changed." \
+            "To delete that data, upgrade with --set-string storage.eraseCluster=$owner; to keep it, use another hostPath or volume"
           exit 1
         fi
         log "deleting the data of cluster $owner"
@@ -92,6 +121,8 @@ data:
         log "this node was removed from the cluster, and joins as a new one"
         rm -rf "$HEARTH_DATA_DIR/meta"
       fi
+    fi
+    if [ "$HEARTH_SOCKET_DIR" != off ]; then
       # Only root, this user and this group may open the socket.
       chmod 750 "$HEARTH_SOCKET_DIR"
       umask 007
@@ -149,7 +180,7 @@ metadata:
     app.kubernetes.io/version: "0.1.0"
 data:
   HEARTH_ADDR: hearth-local.hearth.svc.cluster.local:7400,hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400
-  HEARTH_SOCKET_DIR: /run/hearth
+  HEARTH_SOCKET_DIR: "/run/hearth"
   HEARTH_TLS_DIR: /etc/hearth/tls
 ---
 # Source: hearth/templates/storage.yaml
@@ -281,11 +312,11 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             # The name and the address of the pod change with every restart. The name of its host identifies the node.
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-            - {name: HEARTH_STORAGE_ONLY, value: "true"}
             - {name: HEARTH_SOCKET_DIR, value: /run/hearth}
+            - {name: HOST_FOLDER, value: "/mnt/nvme/hearth-hearth"}
+            - {name: HEARTH_STORAGE_ONLY, value: "true"}
             - {name: HEARTH_SHUTDOWN_TIMEOUT_S, value: "20"}
             - {name: VOLUME, value: /var/lib/hearth}
-            - {name: HOST_FOLDER, value: "/mnt/nvme/hearth-hearth"}
             - {name: ERASE_CLUSTER, value: ""}
             - {name: DRAIN_SECONDS, value: "5"}
             - {name: HEARTH_JOIN, value: "hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400"}
@@ -398,11 +429,11 @@ spec:
             - {name: ROLE, value: voter}
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+            - {name: HEARTH_SOCKET_DIR, value: "off"}
             # With the same name and address, a voter that has lost its volume replaces its old record at once.
             - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.hearth.svc.cluster.local"}
             - {name: HEARTH_EXPECT, value: "3"}
             - {name: HEARTH_DIRECTORY_MEMORY, value: "2Gi"}
-            - {name: HEARTH_SOCKET_DIR, value: "off"}
             - {name: HEARTH_JOIN, value: "hearth-voter-0.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-1.hearth-voters.hearth.svc.cluster.local:7400,hearth-voter-2.hearth-voters.hearth.svc.cluster.local:7400"}
             - {name: HEARTH_CONFIG, value: /etc/hearth/config/hearthd.toml}
             - {name: HEARTH_DATA_DIR, value: /var/lib/hearth/node}

@@ -11,8 +11,7 @@ import pytest
 import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate, Issuer
 from cloudcoil.models.prometheus_operator.v1 import ServiceMonitor
-from kubelet.api import api_server
-from kubelet.helm import CHART, NAMESPACE, ROOT, Manifests, Refused, render
+from kubelet.helm import CHART, ROOT, Manifests, Refused, render
 
 # Models that are generated from the definitions of these resources.
 CUSTOM_KINDS = {"Certificate": Certificate, "Issuer": Issuer, "ServiceMonitor": ServiceMonitor}
@@ -42,6 +41,7 @@ ALL_OPTIONS = {
     },
     "zone": {"label": "example.com/rack"},
     "tls": {"issuerRef": {"kind": "ClusterIssuer", "name": "company"}, "engineNamespaces": ["default", "team-a"]},
+    "networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/16"}}]},
     "encryptionSecret": "key",
     "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     "settings": {"rdma_listen": "0.0.0.0:7403", "rdma_trusted": True, "log_level": "debug", "remove_down_after_s": 8_640_000},
@@ -54,8 +54,10 @@ FEWEST_OPTIONS = {
     "voters": {"separateHosts": False},
     "gateway": {"enabled": True, "resources": None, "settings": GATEWAY["settings"] | {"insecure": True}},
     "tls": {"source": "none"},
+    "networkPolicy": {"enabled": False},
     "serviceMonitor": {"enabled": True},
 }
+VOLUME_CLAIMS = {"storage": {"volumeClaim": {"enabled": True, "storageClassName": "nvme"}}, "serviceMonitor": {"enabled": True}}
 
 
 def pod_templates(manifests: Manifests) -> list[dict]:
@@ -79,7 +81,7 @@ def storage_resources(**storage: object) -> dict:
 
 
 @pytest.mark.parametrize("version", ["1.27", "1.37"])
-@pytest.mark.parametrize("values", [{}, ALL_OPTIONS, FEWEST_OPTIONS], ids=["default", "all", "fewest"])
+@pytest.mark.parametrize("values", [{}, ALL_OPTIONS, FEWEST_OPTIONS, VOLUME_CLAIMS], ids=["default", "all", "fewest", "claims"])
 def test_objects_match_their_schemas(values: dict, version: str) -> None:
     for (kind, _), item in render(values, "--kube-version", version).items():
         if model := CUSTOM_KINDS.get(kind):
@@ -144,6 +146,16 @@ def test_the_monitor_selects_the_services_and_the_budget_the_voters() -> None:
     assert manifests["Certificate", endpoint["tlsConfig"]["keySecret"]["name"]]["spec"]["uris"] == ["hearth://reader"]
     protected = manifests["PodDisruptionBudget", "hearth-voter"]["spec"]["selector"]["matchLabels"].items()
     assert protected <= voter and not protected <= storage
+
+
+def test_a_network_policy_without_clients_admits_only_the_pods_of_the_chart() -> None:
+    manifests = render({"gateway": GATEWAY, "networkPolicy": {"clients": [], "httpClients": []}})
+    policy = manifests["NetworkPolicy", "hearth"]["spec"]
+    pods = [template["metadata"]["labels"] for template in (*pod_templates(manifests), gateway_template(manifests))]
+    common, [roles] = policy["podSelector"]["matchLabels"], policy["podSelector"]["matchExpressions"]
+    assert common and all(common.items() <= labels.items() for labels in pods)
+    assert [labels[roles["key"]] in roles["values"] for labels in pods] == [True, True, False], "agents reach the gateway"
+    assert policy["ingress"] == [{"from": [{"podSelector": {"matchLabels": common}}]}]
 
 
 def test_only_settings_that_need_a_restart_replace_pods() -> None:
@@ -239,6 +251,8 @@ def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
         ({"voters": {"resources": {"limits": {"memory": "703Mi"}}}}, "voters.resources.limits.memory is 703Mi"),
         ({"voters": {"resources": {"requests": {"memory": "5Gi"}, "limits": {"memory": "4Gi"}}}}, "exceeds the limit"),
         ({"storage": {"nvmeCapacity": "1Mi"}}, "use 0, or at least 128Mi"),
+        ({"storage": {"volumeClaim": {"enabled": True, "size": "500Gi"}}}, "must exceed storage.nvmeCapacity (500Gi)"),
+        ({"storage": {"hostNetwork": True}}, "add an ipBlock"),
         ({"settings": {"log_level": "verbose"}}, "log_level"),
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
         ({"extraEnv": [{"name": "A", "value": 1}]}, "extraEnv"),
@@ -252,28 +266,3 @@ def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
 def test_invalid_values_are_refused_by_name(values: dict, message: str) -> None:
     with pytest.raises(Refused, match=re.escape(message)):
         render(values)
-
-
-def test_a_second_release_in_a_namespace_is_refused(tmp_path: Path) -> None:
-    first = render({}, release="first")
-    objects = {
-        "/version": {"major": "1", "minor": "35", "gitVersion": "v1.35.0"},
-        "/api": {"versions": ["v1"]},
-        f"/api/v1/namespaces/{NAMESPACE}/configmaps/hearth": first["ConfigMap", "hearth"],
-    }
-    kinds = {item["kind"]: item["apiVersion"] for item in first.values()}
-    for kind, version in kinds.items():
-        path = f"/apis/{version}" if "/" in version else f"/api/{version}"
-        resources = objects.setdefault(path, {"groupVersion": version, "resources": []})["resources"]
-        resources.append({"name": f"{kind.lower()}s", "kind": kind, "namespaced": True, "verbs": ["get"]})
-    groups = {version.removesuffix("/v1") for version in kinds.values()} - {"v1"}
-    objects["/apis"] = {
-        "groups": [{"name": name, "versions": [{"groupVersion": f"{name}/v1", "version": "v1"}]} for name in groups]
-    }
-    with api_server(objects, ("127.0.0.1", 0)) as port:
-        (config := tmp_path / "kubeconfig").touch()
-        flags = ["--dry-run=server", f"--kubeconfig={config}", f"--kube-apiserver=http://127.0.0.1:{port}"]
-        flags += ["--disable-openapi-validation", "--take-ownership"]
-        with pytest.raises(Refused, match=f'the namespace {NAMESPACE} has the release "first" of Hearth already'):
-            render({}, *flags, release="second")
-        assert render({}, *flags, release="first") == first, "an upgrade is accepted"

@@ -1,13 +1,11 @@
-"""The lifecycle of the chart's pods, with real nodes that start from the rendered commands, environment, probes and hooks.
+"""Events that need several hosts, IPv6 or cert-manager, with real nodes in imitated pods. tests/kubernetes has the others.
 
 `pytest test_lifecycle.py -s` prints the table of docs/operations/kubernetes.md.
 """
 
-import copy
 import json
 import os
 import re
-import shutil
 import ssl
 import sys
 import time
@@ -30,11 +28,9 @@ VALUES = {
     "storage": {
         "hostCapacity": "128Mi",
         "nvmeCapacity": "4Gi",
-        "minReadySeconds": 2,
         # The lowest limit that the chart accepts, which hearthd must accept too.
         "resources": {"limits": {"memory": "712Mi"}},
     },
-    "zone": {"label": "example.com/rack"},
     "tls": {"engineNamespaces": ["default", TENANT]},
 }
 TABLE_HEAD = """
@@ -43,8 +39,7 @@ TABLE_HEAD = """
 
 
 def add_gpu_host(cluster: Cluster, number: int) -> str:
-    labels = {"nvidia.com/gpu.present": "true", "example.com/rack": f"rack-{number}"}
-    cluster.add_host(f"gpu-{number}", labels | {"topology.kubernetes.io/zone": f"zone-{number}"})
+    cluster.add_host(f"gpu-{number}", {"nvidia.com/gpu.present": "true", "topology.kubernetes.io/zone": f"zone-{number}"})
     return f"gpu-{number}"
 
 
@@ -138,7 +133,7 @@ class Release:
         shares = [f"{misses:,} of {reads:,}" for misses, reads in self.engine.stop_reading()]
         lost = self.engine.misses([prompts[lost_host]]) if lost_host else [0, 0]
         cluster.wait(lambda: is_complete(cluster))
-        assert [(pod.name, pod.log) for pod in cluster.pods.values() if pod.exits] == [], "no container has crashed"
+        assert [(pod.name, pod.log) for pod in cluster.pods.values() if pod.has_exited] == [], "no container has crashed"
         self.rows.append(f"| {event} | {seconds:.0f} s | {shares[0]} | {shares[1]} | {lost[0]} / {lost[1]} |")
 
 
@@ -155,19 +150,7 @@ def test_pods_form_one_cluster_with_the_zones_of_their_hosts(release: Release) -
     cluster.wait(lambda: is_complete(cluster))
     assert len({hearth(cluster.pods[name], "nodes")["cluster_id"] for name in cluster.wanted_pods()}) == 1
     zones = {name: node["zone"] for name, node in members(cluster).items()}
-    assert zones == dict.fromkeys(VOTERS, "") | {"gpu-1": "rack-1", "gpu-2": "rack-2"}
-
-
-@pytest.mark.parametrize("has_group", [True, False])
-def test_an_engine_of_another_user_needs_the_group_for_shared_memory(release: Release, has_group: bool) -> None:
-    template = engine_template("sh", "-c", "echo started; sleep 600")
-    context = template["spec"]["securityContext"] if has_group else {}
-    template["spec"]["securityContext"] = context | {"runAsUser": 1000, "runAsGroup": 1000}
-    pod = release.cluster.create("other-user", template, release.cluster.hosts["gpu-1"])
-    release.cluster.wait(lambda: "started" in pod.log)
-    probes = json.loads(pod.exec("hearth", "-o", "json", "fabric", "probe", "--block-bytes=4KiB", "--blocks=1").stdout)
-    release.cluster.pods.pop("other-user").kill()
-    assert any(probe["transport"] == "shm" and "error" not in probe for probe in probes["transports"]) == has_group
+    assert zones == dict.fromkeys(VOTERS, "") | {"gpu-1": "zone-1", "gpu-2": "zone-2"}
 
 
 def test_the_cluster_recovers_from_each_event(release: Release) -> None:
@@ -178,14 +161,6 @@ def test_the_cluster_recovers_from_each_event(release: Release) -> None:
         del cluster.hosts["gpu-2"]
         cluster.create(add_gpu_host(cluster, 3))
 
-    def update() -> None:
-        before, pods = members(cluster), dict(cluster.pods)
-        cluster.apply(VALUES | {"settings": {"compression": "lz4"}})
-        cluster.roll()
-        assert all(cluster.pods[name] is not pods[name] for name in cluster.wanted_pods())
-        assert all(node["node_id"] == before[name]["node_id"] for name, node in members(cluster).items())
-        assert all("no longer being drained" in cluster.pods[name].log for name in ("gpu-1", "gpu-3"))
-
     def renew() -> None:
         for (kind, _), item in cluster.manifests.items():
             if kind == "Certificate" and not item["spec"].get("isCA"):
@@ -194,69 +169,24 @@ def test_the_cluster_recovers_from_each_event(release: Release) -> None:
             address = (cluster.pods[name].ip, 7402)
             cluster.wait(lambda address=address: ssl.get_server_certificate(address) == cluster.secrets["hearth-node"]["tls.crt"])
 
-    def lose_volume() -> None:
-        cluster.pods[VOTERS[1]].kill()
-        shutil.rmtree(cluster.claim(VOTERS[1]))
-        cluster.create(VOTERS[1])
-
     def lose_power() -> None:
         in_parallel(Pod.kill, map(cluster.pods.get, cluster.wanted_pods()))
         start_all(cluster)
 
     release.measure("a GPU host is lost for good, another is added", lose_host, lost_host="gpu-2")
-    release.measure("rolling update", update)
     release.measure("certificates renewed", renew)
-    release.measure("a voter loses its volume", lose_volume)
-    release.measure("all pods deleted at once (SIGTERM)", lambda: in_parallel(cluster.replace, cluster.wanted_pods()))
     release.measure("all pods killed at once", lose_power)
     lost = members(cluster)["gpu-2"]
     release.measure("the lost host returns with an empty disk", lambda: cluster.create(add_gpu_host(cluster, 2)))
     assert lost["state"] == "down" and members(cluster)["gpu-2"]["node_id"] != lost["node_id"]
 
 
-def test_the_drain_of_an_operator_outlasts_a_restart(release: Release) -> None:
-    cluster = release.cluster
-    hearth(cluster.pods[VOTERS[0]], "node", "drain", "gpu-2")
-    cluster.wait(lambda: "draining" in cluster.pods["gpu-2"].exec("hearth", "nodes").stdout)
-    pod = cluster.replace("gpu-2")
-    cluster.wait(lambda: pod.is_ready and members(cluster)["gpu-2"]["control_address"] == f"{pod.address}:7400")
-    assert members(cluster)["gpu-2"]["state"] == "draining"
-    hearth(cluster.pods[VOTERS[0]], "node", "undrain", "gpu-2")
-    cluster.wait(lambda: is_complete(cluster))
-
-
-def test_a_host_that_returns_after_its_removal_joins_with_its_blocks(release: Release) -> None:
-    cluster = release.cluster
-    prompt = release.put("removed", "gpu-2")
-    cluster.pods["gpu-2"].kill()
-    hearth(cluster.pods[VOTERS[0]], "node", "remove", "gpu-2", "--force")
-    pod = cluster.create("gpu-2")
-    cluster.wait(lambda: pod.is_ready and is_complete(cluster) and release.engine.misses([prompt]) == [0, 0])
-
-
-def test_a_host_path_of_another_cluster_is_refused_until_its_id_is_given(release: Release) -> None:
-    """The second installation also has the other choices of values and network. It ends the first, so it comes last."""
-    cluster = release.cluster
-    old_id = hearth(cluster.pods[VOTERS[0]], "nodes")["cluster_id"]
-    in_parallel(Pod.kill, cluster.pods.values())
-    for name in VOTERS:
-        shutil.rmtree(cluster.claim(name))
-    add_gpu_host(cluster, 2)
-    cluster.hosts.pop("gpu-3", None)
-    cluster.is_ipv6, cluster.secrets["key"] = True, {"key": os.urandom(32).hex()}
-    values = {"storage": copy.deepcopy(VALUES["storage"]), "tls": {"source": "none"}, "encryptionSecret": "key"}
-    cluster.apply(values)
-    in_parallel(cluster.create, cluster.wanted_pods())
-
-    refused = cluster.pods["gpu-1"]
-    cluster.wait(lambda: refused.exits and all(cluster.pods[name].is_ready for name in [*VOTERS, "gpu-2"]))
-    assert f"/mnt/nvme/hearth-{NAMESPACE} on gpu-1 belongs to cluster {old_id}" in refused.log
-    assert f"storage.eraseCluster={old_id}" in refused.log
-    assert (cluster.hosts["gpu-1"].folder / f"mnt/nvme/hearth-{NAMESPACE}/node/identity.json").exists()
-
-    values["storage"]["eraseCluster"] = old_id
-    cluster.apply(values)
-    refused.kill()
-    pod = cluster.create("gpu-1")
-    cluster.wait(lambda: pod.is_ready and is_complete(cluster))
-    assert members(cluster)["gpu-1"]["zone"] == "zone-1"
+def test_pods_form_a_cluster_with_ipv6_and_encryption_and_without_tls(tmp_path: Path, binaries: Path) -> None:
+    with running_cluster(tmp_path, binaries) as cluster:
+        cluster.is_ipv6, cluster.secrets["key"] = True, {"key": os.urandom(32).hex()}
+        for index in range(3):
+            cluster.add_host(f"cpu-{index}", {})
+        add_gpu_host(cluster, 1)
+        cluster.apply(VALUES | {"tls": {"source": "none"}, "encryptionSecret": "key"})
+        start_all(cluster)
+        cluster.wait(lambda: is_complete(cluster))

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Starts hearthd in a pod. On a storage host it first compares the data folder with the cluster of the voters.
+# Starts hearthd in a pod. For a storage node it first compares the data folder with the cluster of the voters.
 set -eu
 # The first process of a container ignores signals without a handler.
 trap 'exit 0' TERM
@@ -8,22 +8,26 @@ log() { echo "start: $*" >&2; }
 
 # Waits for an answer of a voter. Sets `cluster` to its id, and `states` to those of the records with this node's name.
 read_cluster() {
-  until nodes=$(hearth --addr "$HEARTH_JOIN" nodes); do
-    log "waiting for a voter; check the pods hearth-voter-0 to hearth-voter-2"
+  attempts=0
+  until nodes=$(hearth --addr "$HEARTH_JOIN" nodes 2>&1); do
+    attempts=$((attempts + 1))
+    [ "$attempts" != 1 ] || log "waiting for the pods hearth-voter-0 to hearth-voter-2"
+    # Calls fail during every installation, until the voters have their volumes and DNS names. Only a long wait is an error.
+    [ $((attempts % 120)) != 0 ] || log "no voter has answered $attempts calls: $nodes"
     sleep 1
   done
   cluster=$(echo "$nodes" | awk '$1 == "cluster" { print $2 }')
   states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name { print $3 }' | sort -u)
 }
 
-# A hostPath outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.
+# A volume outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.
 check_owner() {
   owner=$(cat "$VOLUME/cluster" 2>/dev/null || true)
   [ "$owner" != "$cluster" ] || return 0
   if [ -n "$owner" ]; then
     if [ "$owner" != "$ERASE_CLUSTER" ]; then
-      log "$HOST_FOLDER on $HEARTH_NAME belongs to cluster $owner, but the voters form cluster $cluster. Nothing was changed." \
-        "To delete that data, upgrade with --set-string storage.eraseCluster=$owner; to keep it, change storage.hostPath"
+      log "${HOST_FOLDER:-the volume} of $HEARTH_NAME belongs to cluster $owner, but the voters form cluster $cluster. Nothing was changed." \
+        "To delete that data, upgrade with --set-string storage.eraseCluster=$owner; to keep it, use another hostPath or volume"
       exit 1
     fi
     log "deleting the data of cluster $owner"
@@ -51,6 +55,9 @@ if [ "$ROLE" = storage ]; then
     log "this node was removed from the cluster, and joins as a new one"
     rm -rf "$HEARTH_DATA_DIR/meta"
   fi
+fi
+
+if [ "$HEARTH_SOCKET_DIR" != off ]; then
   # Only root, this user and this group may open the socket.
   chmod 750 "$HEARTH_SOCKET_DIR"
   umask 007

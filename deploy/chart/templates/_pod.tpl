@@ -1,11 +1,11 @@
 {{/*
 The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of the role's values), `pod` (those values),
-`hostCapacity` and `nvmeCapacity`.
+`hasHostPaths`, `hostCapacity` and `nvmeCapacity`.
 */}}
 {{- define "hearth.pod" -}}
 {{- $root := .root }}
 {{- $values := $root.Values }}
-{{- $isStorage := eq .role "storage" }}
+{{- $needsChown := and .hasHostPaths .pod.chownHostPaths }}
 {{- $hasTls := ne $values.tls.source "none" }}
 {{- $folder := print "hearth-" $root.Release.Namespace -}}
 {{- /* Settings that a running node reloads do not restart it. */ -}}
@@ -16,9 +16,9 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
   {{- end }}
   {{- /* 15 s cover the first call of the hook and the exit of the process. Voters have the default of 20 s for the shutdown. */}}
   terminationGracePeriodSeconds: {{ add (.pod.drainSeconds | default 0) (.pod.shutdownSeconds | default 20) 15 }}
-  {{- if or .pod.chownHostPaths $values.zone.label }}
+  {{- if or $needsChown $values.zone.label }}
   initContainers:
-    {{- if .pod.chownHostPaths }}
+    {{- if $needsChown }}
     # fsGroup does not apply to hostPaths.
     - name: chown
       image: {{ include "hearth.image" $root | quote }}
@@ -89,7 +89,7 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
       resources:
         {{- include "hearth.resources" . | nindent 8 }}
       volumeMounts:
-        {{- if $isStorage }}
+        {{- if .hasHostPaths }}
         - {name: data, mountPath: /var/lib/hearth, subPath: {{ $folder }}}
         - {name: socket, mountPath: /run/hearth}
         {{- else }}
@@ -104,7 +104,7 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
         - {name: encryption, mountPath: /etc/hearth/encryption, readOnly: true}
         {{- end }}
   volumes:
-    {{- if $isStorage }}
+    {{- if .hasHostPaths }}
     - {name: data, hostPath: {path: {{ quote .pod.hostPath }}, type: Directory}}
     - {name: socket, hostPath: {path: {{ include "hearth.socketHostPath" $root | quote }}, type: DirectoryOrCreate}}
     {{- end }}
@@ -179,23 +179,26 @@ spec:
 {{- $values := .root.Values -}}
 - {name: ROLE, value: {{ .role }}}
 - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-{{- if eq .role "storage" }}
+{{- if .hasHostPaths }}
 # The name and the address of the pod change with every restart. The name of its host identifies the node.
 - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-- {name: HEARTH_STORAGE_ONLY, value: "true"}
 - {name: HEARTH_SOCKET_DIR, value: /run/hearth}
+- {name: HOST_FOLDER, value: {{ printf "%s/hearth-%s" .pod.hostPath .root.Release.Namespace | quote }}}
+{{- else }}
+- {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+- {name: HEARTH_SOCKET_DIR, value: "off"}
+{{- end }}
+{{- if eq .role "storage" }}
+- {name: HEARTH_STORAGE_ONLY, value: "true"}
 - {name: HEARTH_SHUTDOWN_TIMEOUT_S, value: "{{ int .pod.shutdownSeconds }}"}
 - {name: VOLUME, value: /var/lib/hearth}
-- {name: HOST_FOLDER, value: {{ printf "%s/hearth-%s" .pod.hostPath .root.Release.Namespace | quote }}}
 - {name: ERASE_CLUSTER, value: {{ quote .pod.eraseCluster }}}
 - {name: DRAIN_SECONDS, value: "{{ int .pod.drainSeconds }}"}
 {{- else }}
-- {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
 # With the same name and address, a voter that has lost its volume replaces its old record at once.
 - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.{{ include "hearth.domain" .root }}"}
 - {name: HEARTH_EXPECT, value: "3"}
 - {name: HEARTH_DIRECTORY_MEMORY, value: {{ quote $values.directoryMemory }}}
-- {name: HEARTH_SOCKET_DIR, value: "off"}
 {{- end }}
 - {name: HEARTH_JOIN, value: {{ include "hearth.seeds" .root | quote }}}
 - {name: HEARTH_CONFIG, value: /etc/hearth/config/hearthd.toml}
@@ -214,6 +217,19 @@ spec:
 {{- with $values.extraEnv }}
 {{ toYaml . }}
 {{- end }}
+{{- end }}
+
+{{/* Takes a size and a storage class. */}}
+{{- define "hearth.volumeClaim" -}}
+volumeClaimTemplates:
+  - metadata:
+      name: data
+    spec:
+      accessModes: [ReadWriteOnce]
+      {{- with last . }}
+      storageClassName: {{ quote . }}
+      {{- end }}
+      resources: {requests: {storage: {{ first . }}}}
 {{- end }}
 
 {{- define "hearth.restricted" -}}

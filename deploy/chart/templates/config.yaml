@@ -26,7 +26,7 @@ metadata:
   {{- include "hearth.metadata" (list . "hearth-engine") | nindent 2 }}
 data:
   HEARTH_ADDR: hearth-local.{{ include "hearth.domain" . }}:7400,{{ include "hearth.seeds" . }}
-  HEARTH_SOCKET_DIR: /run/hearth
+  HEARTH_SOCKET_DIR: {{ ternary "off" "/run/hearth" .Values.storage.volumeClaim.enabled | quote }}
   {{- if ne .Values.tls.source "none" }}
   HEARTH_TLS_DIR: /etc/hearth/tls
   {{- end }}

@@ -31,9 +31,11 @@ spec:
           replacement: hearth-{{ .Release.Namespace }}
         - sourceLabels: [__meta_kubernetes_pod_name]
           targetLabel: instance
+        {{- if not .Values.storage.volumeClaim.enabled }}
         - sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component, __meta_kubernetes_pod_node_name]
           regex: storage;(.+)
           targetLabel: instance
+        {{- end }}
         - action: labeldrop
           regex: pod
     {{- if .Values.gateway.enabled }}

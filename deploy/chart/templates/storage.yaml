@@ -1,11 +1,20 @@
 {{- $storage := .Values.storage }}
+{{- $claim := $storage.volumeClaim }}
+{{- if and $claim.enabled (lt (include "hearth.mebibytes" $claim.size | int64) (add (include "hearth.mebibytes" $storage.nvmeCapacity) 1024)) }}
+  {{- fail (printf "storage.volumeClaim.size is %s, but must exceed storage.nvmeCapacity (%v) by at least 1Gi; change one of them" $claim.size $storage.nvmeCapacity) }}
+{{- end }}
 # Leads each caller to the node of its own host.
 apiVersion: v1
 kind: Service
 metadata:
   {{- include "hearth.metadata" (list . "hearth-local") | nindent 2 }}
 spec:
+  {{- /* With volume claims, a host may have no node. Its engines then use the node of another host. */}}
+  {{- if not $claim.enabled }}
   internalTrafficPolicy: Local
+  {{- else if semverCompare ">=1.34.0-0" .Capabilities.KubeVersion.Version }}
+  trafficDistribution: PreferSameNode
+  {{- end }}
   # Without a majority of the voters a node is not ready, but it serves its blocks.
   publishNotReadyAddresses: true
   selector:
@@ -14,17 +23,44 @@ spec:
     {{- include "hearth.ports" . | nindent 4 }}
 ---
 apiVersion: apps/v1
-kind: DaemonSet
+kind: {{ ternary "StatefulSet" "DaemonSet" $claim.enabled }}
 metadata:
   {{- include "hearth.metadata" (list . "hearth-storage") | nindent 2 }}
 spec:
   minReadySeconds: {{ int $storage.minReadySeconds }}
+  {{- if $claim.enabled }}
+  serviceName: hearth-local
+  replicas: {{ int $claim.replicas }}
+  podManagementPolicy: Parallel
+  {{- include "hearth.volumeClaim" (list $claim.size $claim.storageClassName) | nindent 2 }}
+  {{- else }}
   updateStrategy:
     type: RollingUpdate
     # Two pods cannot share the folder of a host.
     rollingUpdate: {maxSurge: 0, maxUnavailable: {{ toJson $storage.maxUnavailable }}}
+  {{- end }}
   selector:
     matchLabels:
       {{- include "hearth.selector" "storage" | nindent 6 }}
   template:
-    {{- include "hearth.pod" (dict "root" . "role" "storage" "key" "storage" "pod" $storage "hostCapacity" $storage.hostCapacity "nvmeCapacity" $storage.nvmeCapacity) | nindent 4 }}
+    {{- include "hearth.pod" (dict "root" . "role" "storage" "key" "storage" "pod" $storage "hasHostPaths" (not $claim.enabled) "hostCapacity" $storage.hostCapacity "nvmeCapacity" $storage.nvmeCapacity) | nindent 4 }}
+{{- if $claim.enabled }}
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              {{- include "hearth.selector" "storage" | nindent 14 }}
+---
+# A DaemonSet needs no budget, because `kubectl drain` does not evict its pods.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  {{- include "hearth.metadata" (list . "hearth-storage") | nindent 2 }}
+spec:
+  maxUnavailable: {{ toJson $storage.maxUnavailable }}
+  selector:
+    matchLabels:
+      {{- include "hearth.selector" "storage" | nindent 6 }}
+{{- end }}

@@ -42,17 +42,8 @@ spec:
                 matchLabels:
                   {{- include "hearth.selector" "voter" | nindent 18 }}
       {{- end }}
-  volumeClaimTemplates:
-    - metadata:
-        name: data
-      spec:
-        accessModes: [ReadWriteOnce]
-        {{- with .Values.voters.storageClassName }}
-        storageClassName: {{ quote . }}
-        {{- end }}
-        resources: {requests: {storage: {{ .Values.voters.volumeSize }}}}
+  {{- include "hearth.volumeClaim" (list .Values.voters.volumeSize .Values.voters.storageClassName) | nindent 2 }}
 ---
-# Storage nodes have no budget, because `kubectl drain` does not evict the pods of a DaemonSet.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

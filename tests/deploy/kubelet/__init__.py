@@ -1,1 +1,1 @@
-"""The parts of Kubernetes that the chart relies on, imitated with namespaces of Linux. Resource limits and seccomp are not."""
+"""An imitation of what the real Kubernetes in tests/kubernetes lacks: several hosts, power failures, IPv6 and cert-manager."""

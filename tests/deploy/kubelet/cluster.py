@@ -1,9 +1,8 @@
-"""A cluster of Kubernetes: hosts, the network of the pods, DNS, volumes, cert-manager and the controllers of workloads."""
+"""A cluster of Kubernetes: hosts, the network of the pods, DNS, volumes and cert-manager."""
 
 import ctypes
 import os
 import shutil
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -12,11 +11,9 @@ from contextlib import contextmanager
 from itertools import count
 from pathlib import Path
 
-from .api import TOKEN, api_server
 from .helm import NAMESPACE, Manifests, render
 from .pod import BRIDGE, Host, Pod, run
 
-API_IP, API_NAME = "10.0.0.1", "kubernetes.default.svc"
 DOMAIN = f"{NAMESPACE}.svc.cluster.local"
 CLONE_NEWNET = 0x40000000
 WAIT_SECONDS_MAX = 180
@@ -33,19 +30,14 @@ def running_cluster(folder: Path, binaries: Path) -> Iterator["Cluster"]:
         try:
             # Without a fixed address, a bridge takes that of a port, which changes when the port is removed.
             links = [f"link add {BRIDGE} address 02:00:00:00:00:01 type bridge", f"link set {BRIDGE} up", "link set lo up"]
-            addresses = [f"address add {address} dev {BRIDGE}" for address in (f"{API_IP}/24", "fd00::1/64 nodad")]
+            addresses = [f"address add {address} dev {BRIDGE}" for address in ("10.0.0.1/24", "fd00::1/64 nodad")]
             run("ip", "-batch", "-", input="\n".join(links + addresses))
             cluster = Cluster(folder, binaries)
-            files = ("-keyout", folder / "api.key", "-out", folder / "api.crt")
-            run("openssl", "req", "-x509", *NEW_KEY, *files, "-subj", f"/CN={API_NAME}")
-            tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-            tls.load_cert_chain(folder / "api.crt", folder / "api.key")
-            with api_server(cluster.api_objects, (API_IP, 443), tls):
-                try:
-                    yield cluster
-                finally:
-                    for pod in cluster.pods.values():
-                        pod.kill()
+            try:
+                yield cluster
+            finally:
+                for pod in cluster.pods.values():
+                    pod.kill()
         finally:
             libc.setns(original.fileno(), CLONE_NEWNET)
 
@@ -64,7 +56,6 @@ class Cluster:
         self.is_ipv6 = False
         self.manifests: Manifests = {}
         self.secrets: dict[str, dict[str, str]] = {}
-        self.api_objects: dict[str, dict] = {}
         self.hosts: dict[str, Host] = {}
         self.pods: dict[str, Pod] = {}
         self._numbers = count(2)
@@ -81,10 +72,9 @@ class Cluster:
         host = self.hosts[name] = Host(name, labels, self.folder / f"{name}-{next(self._numbers)}")
         (host.folder / "mnt/nvme").mkdir(parents=True)
         (host.folder / "hosts").touch()
-        self.api_objects[f"/api/v1/nodes/{name}"] = {"metadata": {"name": name, "labels": labels}}
 
     def apply(self, values: dict) -> None:
-        """Installs or upgrades the release, without touching pods."""
+        """Renders the release and issues its certificates, without starting pods."""
         self.manifests = render(values)
         certificates = [item["spec"] for (kind, _), item in self.manifests.items() if kind == "Certificate"]
         for spec in sorted(certificates, key=lambda spec: not spec.get("isCA")):
@@ -120,24 +110,6 @@ class Cluster:
         pod.start()
         return pod
 
-    def replace(self, name: str) -> Pod:
-        """Deletes a pod, which must stop without an error, and creates its successor."""
-        self.pods[name].delete()
-        assert self.pods[name].exits == [0], self.pods[name].log
-        return self.create(name)
-
-    def roll(self) -> None:
-        """Replaces outdated pods. Both workloads do so at the same time, one pod each."""
-        outdated = {name: wanted for name, (wanted, _) in self.wanted_pods().items() if self.pods[name].template != wanted}
-
-        def roll(workload: dict) -> None:
-            for name in reversed([name for name, wanted in outdated.items() if wanted == workload["spec"]["template"]]):
-                pod = self.replace(name)
-                self.wait(lambda pod=pod: pod.is_ready)
-                time.sleep(workload["spec"].get("minReadySeconds", 0))
-
-        in_parallel(roll, [self.voters, self.storage])
-
     def wait_ready(self) -> None:
         """Waits until all pods of the release are ready."""
         self.wait(lambda: all(self.pods[name].is_ready for name in self.wanted_pods()), pause=0.02)
@@ -153,7 +125,7 @@ class Cluster:
     def _write_dns(self) -> None:
         """Resolves services by their selectors. Names of ended pods keep their addresses, as in a cache of DNS."""
         for host in self.hosts.values():
-            lines = [f"{API_IP} {API_NAME}"]
+            lines = []
             for (kind, service), item in self.manifests.items():
                 for pod in self.pods.values() if kind == "Service" else ():
                     spec, labels = item["spec"], pod.template["metadata"].get("labels", {})
@@ -167,10 +139,6 @@ class Cluster:
             with (host.folder / "hosts").open("r+") as file:
                 file.write("\n".join(lines).ljust(HOSTS_FILE_BYTES, "\n"))
 
-    def claim(self, pod_name: str) -> Path:
-        """The persistent volume of a voter."""
-        return self.folder / f"data-{pod_name}"
-
     def volume(self, pod: Pod, name: str) -> Path:
         """Returns the folder of a volume with its current content. `fsGroup` applies to all but hostPaths."""
         claims = [claim["metadata"]["name"] for claim in self.voters["spec"]["volumeClaimTemplates"]]
@@ -181,7 +149,7 @@ class Cluster:
             assert folder.is_dir() or volume["hostPath"]["type"] == "DirectoryOrCreate"
             folder.mkdir(parents=True, exist_ok=True)
             return folder
-        folder = pod.folder / f"volume-{name}" if volume else self.claim(pod.name)
+        folder = pod.folder / f"volume-{name}" if volume else self.folder / f"data-{pod.name}"
         group = pod.spec.get("securityContext", {}).get("fsGroup", 0)
         folder.mkdir(exist_ok=True)
         os.chown(folder, 0, group)
@@ -202,18 +170,11 @@ class Cluster:
         match volume:
             case {"secret": {"secretName": name}}:
                 return self.secrets[name]
-            case {"configMap": {"name": "kube-root-ca.crt"}}:
-                return {"ca.crt": (self.folder / "api.crt").read_text()}
             case {"configMap": {"name": name}}:
                 return self.manifests["ConfigMap", name]["data"]
-            case {"serviceAccountToken": {"path": path}}:
-                return {path: TOKEN}
             case {"downwardAPI": {"items": items}}:
                 return {item["path"]: pod.field(item["fieldRef"]["fieldPath"]) for item in items}
-            case {"projected": {"sources": sources}}:
-                return {file: text for source in sources for file, text in self._files(pod, source).items()}
-        assert "emptyDir" in volume
-        return {}
+        raise NotImplementedError(volume)
 
     def issue(self, spec: dict) -> None:
         """Writes the secret of a Certificate with a new key, like cert-manager, and updates the volumes of pods."""

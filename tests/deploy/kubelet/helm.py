@@ -18,9 +18,9 @@ class Refused(Exception):
     """Helm has refused the values, with this message."""
 
 
-def render(values: dict, *flags: str, release: str = "hearth") -> Manifests:
+def render(values: dict, *flags: str) -> Manifests:
     """Returns the objects of a release."""
-    command = ["helm", "template", release, CHART, "--namespace", NAMESPACE, "--values", "-", *flags]
+    command = ["helm", "template", "hearth", CHART, "--namespace", NAMESPACE, "--values", "-", *flags]
     helm = subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
     if helm.returncode != 0:
         raise Refused(helm.stderr)

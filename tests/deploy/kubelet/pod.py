@@ -1,11 +1,10 @@
-"""A pod: its network namespace, its containers with their users and mounts, its probes and its termination."""
+"""A pod: its network namespace, its containers with their users and mounts, and its readiness."""
 
 import http.client
 import os
 import re
 import shlex
 import signal
-import ssl
 import subprocess
 import sys
 import threading
@@ -21,7 +20,6 @@ if TYPE_CHECKING:
     from .cluster import Cluster
 
 BRIDGE = "pods"
-RESTART_SECONDS = 1
 
 
 def run(*command: object, **options: object) -> str:
@@ -41,7 +39,7 @@ class Host:
 
 
 class Pod:
-    """Runs the init containers and the one container of a template, and restarts them like the kubelet."""
+    """Runs the init containers and the one container of a template, without restarts."""
 
     def __init__(self, cluster: "Cluster", name: str, template: dict, host: Host, number: int) -> None:
         self.cluster, self.name, self.template, self.host = cluster, name, template, host
@@ -49,8 +47,7 @@ class Pod:
         [self.container] = self.spec["containers"]
         self.ip = f"fd00::{number}" if cluster.is_ipv6 else f"10.0.0.{number}"
         self.is_ready = False
-        self.exits: list[int] = []
-        """The exit status of each container that has ended, except successful init containers."""
+        self.has_exited = False
         self.folder = cluster.folder / f"{number}-{name}"
         self.folder.mkdir()
         (self.folder / "log").touch()
@@ -73,28 +70,17 @@ class Pod:
         """The IP address as it is written before a port."""
         return f"[{self.ip}]" if ":" in self.ip else self.ip
 
-    def exec(self, *command: str, timeout: float = 60) -> subprocess.CompletedProcess[str]:
+    def exec(self, *command: str) -> subprocess.CompletedProcess[str]:
         """Runs a command in the container, like `kubectl exec`."""
         enter = ["nsenter", f"--target={self._pid()}", "--net", "--mount", "--pid", "--root", "--wd"]
         arguments = [*enter, *self._as_user(self.container), *command]
-        return subprocess.run(arguments, capture_output=True, text=True, timeout=timeout)
-
-    def delete(self) -> None:
-        """Runs the preStop hook and sends SIGTERM. Fails if the pod needs more than its grace period."""
-        self._end_supervision()
-        grace = self.spec.get("terminationGracePeriodSeconds", 30)
-        deadline = time.monotonic() + grace
-        if self._pid() and (hook := self.container.get("lifecycle", {}).get("preStop")):
-            done = self.exec(*hook["exec"]["command"], timeout=grace)
-            assert done.returncode == 0, done.stderr
-        if self._pid():
-            self._signal(signal.SIGTERM)
-            self.exits.append(self._process.wait(deadline - time.monotonic()))
-        self.kill()
+        return subprocess.run(arguments, capture_output=True, text=True, timeout=60)
 
     def kill(self) -> None:
         """Disconnects the pod and ends its processes, like a power failure. Peers receive no reset."""
-        self._end_supervision()
+        self._is_ending.set()
+        self._supervisor.join()
+        self.is_ready = False
         subprocess.run(["ip", "link", "delete", self._link], capture_output=True)
         self._kill_container()
         self._sandbox.kill()
@@ -103,19 +89,10 @@ class Pod:
     def _kill_container(self) -> None:
         """Kills the first process of the container. Its parent ends when all processes of the container have."""
         while self._process and self._process.poll() is None:
-            self._signal(signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                if pid := self._pid():
+                    os.kill(pid, signal.SIGKILL)
             time.sleep(0.01)
-
-    def _signal(self, number: int) -> None:
-        with suppress(ProcessLookupError):
-            if pid := self._pid():
-                os.kill(pid, number)
-
-    def _end_supervision(self) -> None:
-        self._is_ending.set()
-        if self._supervisor.is_alive():
-            self._supervisor.join()
-        self.is_ready = False
 
     def _connect(self, link: str) -> None:
         self._link = link
@@ -135,43 +112,20 @@ class Pod:
         return None
 
     def _supervise(self) -> None:
-        waiting = [*self.spec.get("initContainers", []), self.container]
-        while not self._is_ending.is_set():
-            self._launch(waiting[0])
-            self._probe(waiting[0])
-            self.is_ready = False
-            if (status := self._process.poll()) == 0 and len(waiting) > 1:
-                waiting.pop(0)
-            elif status is not None:
-                self.exits.append(status)
-                self._is_ending.wait(RESTART_SECONDS)
-
-    def _probe(self, container: dict) -> None:
-        """Probes the container until it or the pod ends."""
-        due, failures = dict.fromkeys(["startupProbe"], 0.0), {}
-        while self._process.poll() is None and not self._is_ending.wait(0.02):
-            for kind in [kind for kind, at in due.items() if kind in container and at <= time.monotonic()]:
-                probe = container[kind]
-                due[kind] = time.monotonic() + probe["periodSeconds"]
-                failures[kind] = 0 if self._passes(probe) else failures.get(kind, 0) + 1
-                has_failed = failures[kind] >= probe["failureThreshold"]
-                if kind == "readinessProbe":
-                    self.is_ready = failures[kind] == 0 or (self.is_ready and not has_failed)
-                elif has_failed:
-                    self._kill_container()
-                elif kind == "startupProbe" and failures[kind] == 0:
-                    due = dict.fromkeys(["readinessProbe", "livenessProbe"], 0.0)
+        for container in [*self.spec.get("initContainers", []), self.container]:
+            self._launch(container)
+            while self._process.poll() is None:
+                if self._is_ending.wait(0.2):
+                    return
+                self.is_ready = "readinessProbe" in container and self._passes(container["readinessProbe"])
+            if self._process.returncode != 0:
+                break
+        self.is_ready, self.has_exited = False, True
 
     def _passes(self, probe: dict) -> bool:
         get = probe["httpGet"]
         [port] = [port["containerPort"] for port in self.container["ports"] if port["name"] == get["port"]]
-        # The kubelet verifies no certificate and has none.
-        tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-        tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
-        if get["scheme"] == "HTTPS":
-            connection = http.client.HTTPSConnection(self.ip, port, timeout=probe["timeoutSeconds"], context=tls)
-        else:
-            connection = http.client.HTTPConnection(self.ip, port, timeout=probe["timeoutSeconds"])
+        connection = http.client.HTTPConnection(self.ip, port, timeout=probe["timeoutSeconds"])
         try:
             connection.request("GET", get["path"])
             return 200 <= connection.getresponse().status < 400
@@ -194,8 +148,6 @@ class Pod:
             (root / "proc").mkdir()
             (root / "etc/nsswitch.conf").write_text("hosts: files\n")
         script.append(["mount", "-t", "proc", "proc", root / "proc"])
-        if container.get("securityContext", {}).get("readOnlyRootFilesystem"):
-            script.insert(0, ["mount", "--bind", "-o", "ro", root, root])
         script.append(["exec", "chroot", root, *self._as_user(container), *container["command"]])
         isolate = ["nsenter", f"--net={self._network}", "unshare", "--mount", "--pid", "--fork", "sh", "-ec"]
         text = "\n".join(shlex.join(map(str, line)) for line in script)
@@ -221,20 +173,16 @@ class Pod:
         return mounts
 
     def _as_user(self, container: dict) -> list[str]:
-        """The prefix of a command that gives it the user, the capabilities and the environment of the container."""
+        """The prefix of a command that gives it the user and the environment of the container."""
         context = self.spec.get("securityContext", {}) | container.get("securityContext", {})
         user, group = context.get("runAsUser", 0), context.get("runAsGroup", 0)
-        assert user != 0 or not context.get("runAsNonRoot")
         groups = [group, context.get("fsGroup", group), *context.get("supplementalGroups", [])]
         prefix = ["/usr/bin/setpriv", f"--reuid={user}", f"--regid={group}", f"--groups={','.join(map(str, groups))}"]
-        if capabilities := context.get("capabilities"):
-            changes = [f"-{name}" for name in capabilities["drop"]] + [f"+{name}" for name in capabilities.get("add", [])]
-            prefix += ["--inh-caps=-all", f"--bounding-set={','.join(changes).lower()}"]
         variables = [f"{name}={value}" for name, value in self._environment(container).items()]
         return [*prefix, "--no-new-privs", "/usr/bin/env", "-i", *variables]
 
     def _environment(self, container: dict) -> dict[str, str]:
-        variables = {"PATH": "/bin:/usr/bin" if "curl" in container["image"] else "/bin"}
+        variables = {"PATH": "/bin"}
         for source in container.get("envFrom", []):
             variables |= self.cluster.manifests["ConfigMap", source["configMapRef"]["name"]]["data"]
         for variable in container.get("env", []):
