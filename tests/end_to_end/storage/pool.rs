@@ -97,8 +97,9 @@ async fn new_blocks_replace_the_oldest_of_the_cluster_but_no_pinned_ones() {
     let cluster = start(&[(128, 128); 3]).await;
     let clients =
         [cluster.client(0).await, cluster.client(1).await].map(|client| client.expect("the node answers"));
-    put_chains(&clients[1], 0..88, AckLevel::Durable).await;
+    put_chains(&clients[1], 0..1, AckLevel::Durable).await;
     clients[1].pin([1; 16], &chain(0, BLOCKS), Duration::from_secs(600), None).await.expect("pinned");
+    put_chains(&clients[1], 1..88, AckLevel::Durable).await;
     // The old blocks have to be clearly older than the new ones will be at their move.
     tokio::time::sleep(Duration::from_secs(3)).await;
     put_chains(&clients[0], 100..164, AckLevel::Durable).await;
