@@ -9,8 +9,11 @@ use hearth_planted_bugs::assert_all_found;
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
-const KNOWN_SEEDS: [(PlantedBug, u64); 2] =
-    [(PlantedBug::VoteNotSynced, 1), (PlantedBug::OldFolderAccepted, 107)];
+const KNOWN_SEEDS: [(PlantedBug, u64); 3] = [
+    (PlantedBug::NonSeedForms, 38),
+    (PlantedBug::CallingMembersIgnored, 22),
+    (PlantedBug::OlderClusterIgnored, 30),
+];
 
 fn find_violation(bug: PlantedBug) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"));

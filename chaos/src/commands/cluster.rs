@@ -31,7 +31,7 @@ const FIGURES: [&str; 17] = [
     "/faults/addresses_changed",
 ];
 
-/// Runs three to five metadata nodes on a simulated network, disk and clock. Each seed determines a history of writes,
+/// Runs three to twelve nodes on a simulated network, disk and clock. Each seed determines a history of writes,
 /// crashes, partitions and delays.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ClusterArguments {

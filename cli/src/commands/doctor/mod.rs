@@ -186,6 +186,7 @@ impl Examination {
             let reason = "no node runs with these settings and no seed answers; --addr names another cluster";
             return self.findings.push(Finding::skipped("cluster", reason));
         }
+        let addresses = config.seeds.join(", ");
         let facts = match Client::new(config) {
             Ok(client) => ClusterFacts::gather(&client).await,
             Err(error) => Err(error),
@@ -195,7 +196,11 @@ impl Examination {
             Err(error) => {
                 let fix = "set --addr to the --listen address of a running node and, for a cluster with TLS, \
                            --tls-dir to a certificate of its authority";
-                self.findings.push(Finding::error("cluster", error.to_string(), fix));
+                self.findings.push(Finding::error(
+                    "cluster",
+                    format!("no node is usable at {addresses}: {error}"),
+                    fix,
+                ));
             }
         }
     }

@@ -51,7 +51,7 @@ struct DriveTransfers {
     last_number: u64,
     /// The requests in flight, with the callbacks of writes and discards.
     in_flight: FxHashMap<u64, Option<CompletionCallback>>,
-    /// The discards that the driver has not completed. Their duration tells nothing about the speed of the drive.
+    /// The discards that the driver has not completed. Their duration is no measure of the drive's speed.
     discards: usize,
     /// The time up to which `activity` is counted.
     counted_at: Option<Instant>,
