@@ -1,6 +1,10 @@
 //! Compiles the protobuf sources with `protox`, so that no system `protoc` is needed.
 
+use std::collections::BTreeMap;
+use std::fmt::Write;
 use std::path::Path;
+
+use protox::prost_reflect::DescriptorPool;
 
 /// The folders of the packages.
 const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/peers/v1"];
@@ -39,6 +43,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     sources.sort();
     let descriptors = protox::compile(&sources, [root])?;
+    let schema = write_schema(&DescriptorPool::from_file_descriptor_set(descriptors.clone())?)?;
+    std::fs::write(Path::new(&std::env::var("OUT_DIR")?).join("schema.rs"), schema)?;
     let mut builder = tonic_prost_build::configure()
         .bytes(".")
         .message_attribute(JSON, JSON_MESSAGE)
@@ -52,4 +58,30 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     }
     builder.compile_fds(descriptors)?;
     Ok(())
+}
+
+/// Returns the source of the tables in `crate::schema`.
+fn write_schema(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
+    let numbers: BTreeMap<_, _> =
+        pool.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect();
+    let mut source = String::from("const NESTED_TYPES: &[&[(u64, usize)]] = &[");
+    for message in pool.all_messages() {
+        let nested = message
+            .fields()
+            .filter_map(|field| Some((field.number(), numbers[field.kind().as_message()?.full_name()])));
+        writeln!(source, "&{:?},", nested.collect::<Vec<(u32, usize)>>())?;
+    }
+    source += "]; const REQUEST_TYPES: &[(&str, usize)] = &[";
+    for service in pool.services() {
+        for call in service.methods() {
+            writeln!(
+                source,
+                "(\"/{}/{}\", {}),",
+                service.full_name(),
+                call.name(),
+                numbers[call.input().full_name()]
+            )?;
+        }
+    }
+    Ok(source + "];")
 }

@@ -33,6 +33,7 @@ pub mod layout;
 pub mod limits;
 mod prefetch;
 mod retention;
+pub mod schema;
 mod text;
 mod urgency;
 

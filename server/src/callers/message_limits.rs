@@ -1,11 +1,14 @@
-//! Limits for the gRPC messages of clients, checked before they are decoded (INV-BOUND).
+//! Limits for gRPC requests, checked before they are decoded (INV-BOUND).
 //!
 //! An empty element of a list has two bytes, but needs up to 60 times that when it is decoded. The length of a message
 //! therefore does not bound its memory and CPU time, and its fields are counted too.
 //!
 //! *Source*: <https://protobuf.dev/programming-guides/encoding/>.
 
-use hearth_proto::limits::{CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
+use hearth_proto::limits::{
+    CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX,
+};
+use hearth_proto::schema::MessageType;
 use tonic::Status;
 
 use super::access::is_node_call;
@@ -18,12 +21,17 @@ const NAMES_BYTES_MAX: usize = 2 << 20;
 const OUTER_FIELDS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
 /// Fields of a message, with nested ones. Valid names have up to 82,000.
 const FIELDS_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
+/// Nodes may send this many times the fields of a client. Routers exchange up to 16,384 reservations in a call.
+const NODE_FIELDS_FACTOR: usize = 4;
+/// Longest request of a node, except those that carry log entries or KV events as bytes. Routers send up to 4 MiB.
+const NODE_BYTES_MAX: usize = 8 << 20;
 
 /// Checks the messages of one call while they arrive.
 pub(super) struct MessageLimits {
     bytes_max: usize,
-    /// Field numbers that lead to the nested messages with lists. Short requests need none.
-    nested_path: &'static [u64],
+    /// Factor for the limits of fields.
+    fields_factor: usize,
+    request_type: Option<MessageType>,
     scan: FieldScan,
 }
 
@@ -33,8 +41,8 @@ struct FieldScan {
     position: usize,
     /// Position at which the current value ends, if it is skipped.
     value_end: usize,
-    /// Positions at which the open nested messages end.
-    nested_ends: Vec<usize>,
+    /// The open nested messages: where they end, and their types.
+    nested: Vec<(usize, MessageType)>,
     /// The key of the field whose value or length is read. `None` while a key is read.
     key: Option<u64>,
     varint: u64,
@@ -44,19 +52,26 @@ struct FieldScan {
 }
 
 impl MessageLimits {
-    /// Returns the limits of a call. `None` if only nodes may use it.
-    pub(super) fn of_call(path: &str) -> Option<Self> {
-        let (bytes_max, nested_path): (_, &[u64]) = match path.strip_prefix("/hearth.router.v1.Router/") {
-            // `chain`, and `stored` in it.
-            Some("LookupPrefix" | "PlacePrompt" | "ExplainMiss") => (ROUTER_REQUEST_BYTES_MAX, &[1, 10]),
-            // `worker`.
-            Some("PublishEvents") => (EVENT_BATCH_BYTES_MAX, &[1]),
-            // `blocks`.
-            _ if path == "/hearth.v1.Events/NameBlocks" => (NAMES_BYTES_MAX, &[3]),
-            _ if is_node_call(path) => return None,
-            _ => (KEYS_BYTES_MAX, &[]),
+    /// Returns the limits of a call.
+    pub(super) fn of_call(path: &str) -> Self {
+        let is_of_node = is_node_call(path);
+        let bytes_max = match path.rsplit_once('/').unwrap_or_default() {
+            ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
+                ROUTER_REQUEST_BYTES_MAX
+            }
+            (_, "PublishEvents") => EVENT_BATCH_BYTES_MAX,
+            (_, "NameBlocks") => NAMES_BYTES_MAX,
+            ("/hearth.v1.Raft", _) | (_, "RelayEvents") => GRPC_MESSAGE_BYTES_MAX,
+            _ if is_of_node => NODE_BYTES_MAX,
+            _ => KEYS_BYTES_MAX,
         };
-        Some(Self { bytes_max, nested_path, scan: FieldScan::default() })
+        let fields_factor = if is_of_node { NODE_FIELDS_FACTOR } else { 1 };
+        Self {
+            bytes_max,
+            fields_factor,
+            request_type: MessageType::of_request(path),
+            scan: FieldScan::default(),
+        }
     }
 
     /// Begins a message of `bytes`.
@@ -76,13 +91,13 @@ impl MessageLimits {
             let scan = &mut self.scan;
             scan.position = scan.position.max(scan.value_end);
             if scan.key.is_none() && scan.varint_bits == 0 {
-                scan.begin_field()?;
+                scan.begin_field(self.fields_factor)?;
             }
             scan.position += 1;
             scan.varint |= u64::from(byte & 0x7f).checked_shl(scan.varint_bits).ok_or_else(invalid)?;
             scan.varint_bits += 7;
             if byte & 0x80 == 0 {
-                scan.end_varint(self.nested_path)?;
+                scan.end_varint(self.request_type)?;
             }
         }
         self.scan.position = start + data.len();
@@ -91,11 +106,11 @@ impl MessageLimits {
 }
 
 impl FieldScan {
-    fn begin_field(&mut self) -> Result<(), Status> {
-        while self.nested_ends.pop_if(|end| *end <= self.position).is_some() {}
+    fn begin_field(&mut self, factor: usize) -> Result<(), Status> {
+        while self.nested.pop_if(|(end, _)| *end <= self.position).is_some() {}
         self.fields += 1;
-        self.outer_fields += usize::from(self.nested_ends.is_empty());
-        if self.outer_fields > OUTER_FIELDS_MAX || self.fields > FIELDS_MAX {
+        self.outer_fields += usize::from(self.nested.is_empty());
+        if self.outer_fields > factor * OUTER_FIELDS_MAX || self.fields > factor * FIELDS_MAX {
             return Err(Status::invalid_argument(format!(
                 "the message has too many fields; send at most {CHAIN_BLOCKS_MAX} elements in a list, and pack lists \
                  of numbers"
@@ -105,7 +120,7 @@ impl FieldScan {
     }
 
     /// Processes a complete key, number or length.
-    fn end_varint(&mut self, nested_path: &[u64]) -> Result<(), Status> {
+    fn end_varint(&mut self, request_type: Option<MessageType>) -> Result<(), Status> {
         let varint = std::mem::take(&mut self.varint);
         self.varint_bits = 0;
         // The three lowest bits of a key are the wire type.
@@ -118,9 +133,10 @@ impl FieldScan {
             },
             Some(key) if key & 7 == 2 => {
                 let end = self.position.saturating_add(usize::try_from(varint).unwrap_or(usize::MAX));
-                match nested_path.get(self.nested_ends.len()) == Some(&(key >> 3)) {
-                    true => self.nested_ends.push(end),
-                    false => self.value_end = end,
+                let outer = self.nested.last().map(|(_, outer)| *outer).or(request_type);
+                match outer.and_then(|outer| outer.of_field(key >> 3)) {
+                    Some(inner) => self.nested.push((end, inner)),
+                    None => self.value_end = end,
                 }
             }
             Some(_) => {}
@@ -145,7 +161,7 @@ mod tests {
 
     /// Returns the number of fields of a message that is within the limits.
     fn check(path: &str, message: &impl Message, part_bytes: usize) -> Option<usize> {
-        let (mut limits, bytes) = (MessageLimits::of_call(path).expect("limits"), message.encode_to_vec());
+        let (mut limits, bytes) = (MessageLimits::of_call(path), message.encode_to_vec());
         limits.begin(bytes.len()).ok()?;
         bytes.chunks(part_bytes).map(|part| limits.read(part).ok()).sum()
     }
@@ -178,7 +194,8 @@ mod tests {
         let keys = vec![Bytes::from_static(&[7; 32]); CHAIN_BLOCKS_MAX];
         let pin = v1::PinBlocksRequest { keys, ..Default::default() };
         assert!(check("/hearth.v1.Retention/PinBlocks", &pin, 1 << 14).is_some());
-        assert!(MessageLimits::of_call("/hearth.v1.Raft/AppendEntries").is_none());
+        let entries = v1::RaftRequest { payload: vec![0; 16 << 20].into(), ..Default::default() };
+        assert_eq!(check("/hearth.v1.Raft/AppendEntries", &entries, 1 << 14), Some(1));
     }
 
     #[test]
@@ -188,5 +205,12 @@ mod tests {
         assert_eq!(check("/hearth.router.v1.Router/ReportMeasurements", &report, 1 << 14), None);
         assert_eq!(check(NAME_BLOCKS, &names(1, FIELDS_MAX, &[]), 1 << 14), None);
         assert_eq!(check("/hearth.router.v1.Router/LookupPrefix", &lookup(0, FIELDS_MAX), 1 << 14), None);
+    }
+
+    #[test]
+    fn calls_of_nodes_have_limits_too() {
+        let mut limits = MessageLimits::of_call("/hearth.router.peers.v1.RouterPeers/PushChanges");
+        assert!(limits.begin(GRPC_MESSAGE_BYTES_MAX).is_err());
+        assert!(limits.read(&b"\x1a\x00".repeat(1 << 16)).is_err());
     }
 }

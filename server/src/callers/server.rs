@@ -305,7 +305,7 @@ impl HttpServer {
             (false, false) => BodyKind::Plain,
         };
         let memory = RequestMemory::new(Arc::clone(&slot));
-        let limits = self.is_grpc.then(|| MessageLimits::of_call(request.uri().path())).flatten();
+        let limits = self.is_grpc.then(|| MessageLimits::of_call(request.uri().path()));
         let request =
             request.map(|body| Body::new(MeteredBody::new(body, kind, limits, Arc::clone(&memory))));
         async move {
