@@ -59,6 +59,10 @@ pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) ->
         eprintln!(
             "hearth: no node has a disk, so blocks cannot become durable; use --ack host to store them in memory"
         );
+    } else if has_failed || results.contains(&PutResult::NotStored(NotStoredReason::Full)) {
+        eprintln!(
+            "hearth: nodes have refused blocks; `hearth doctor` names failed drives and nodes that do not serve"
+        );
     }
     if results.contains(&PutResult::NotStored(NotStoredReason::Unknown)) {
         eprintln!(
@@ -282,16 +286,20 @@ pub(crate) async fn locate(
             [(_, index)] => vec![index.to_string()],
             several => several.iter().map(|(group, index)| format!("{group}:{index}")).collect(),
         };
+        let origin = match source.staleness {
+            _ if applied.is_empty() => "from its own blocks, because it reaches no directory node".to_owned(),
+            Some(staleness) => {
+                format!("at directory index {}, {} ms stale", applied.join(", "), staleness.as_millis())
+            }
+            None => format!(
+                "at directory index {}, without contact with a leader since its start",
+                applied.join(", ")
+            ),
+        };
+        let (held, all) = (lookup.held_prefix(), lookup.chain().len());
         output::print_line(format_args!(
-            "the first {} of {} blocks are stored; node {} answered at directory index {}, {}",
-            lookup.held_prefix(),
-            lookup.chain().len(),
-            source.node,
-            applied.join(", "),
-            source.staleness.map_or_else(
-                || "without contact with a leader since its start".into(),
-                |staleness| format!("{} ms stale", staleness.as_millis()),
-            )
+            "the first {held} of {all} blocks are stored; node {} answered {origin}",
+            source.node
         ));
     }
     let all_held = lookup.replicas().iter().all(|replicas| !replicas.is_empty());

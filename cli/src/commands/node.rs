@@ -133,7 +133,10 @@ fn describe_remaining(drain: &v1::DrainProgress) -> String {
     }
     let left = match (drain.remaining_blocks, drain.eta_seconds) {
         (0, _) => return "drained; other nodes have all of its blocks".into(),
-        (_, 0) => "remaining time unknown".into(),
+        (_, 0) => {
+            "remaining time unknown (if that lasts, `hearth doctor` reports full nodes or a full directory)"
+                .into()
+        }
         (_, eta) => format!("about {eta} s"),
     };
     format!(

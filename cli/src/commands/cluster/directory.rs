@@ -54,12 +54,21 @@ pub(crate) async fn directory(
 }
 
 async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Result<v1::ReadDirectoryResponse> {
-    let started = Instant::now();
+    let (started, mut has_begun) = (Instant::now(), false);
     loop {
         // A node that does not answer is no reason to stop waiting, because the leader continues the change.
         let problem = match client.directory().await {
             Ok(directory) if is_resized(&directory, args) => return Ok(directory),
-            Ok(_) => String::new(),
+            Ok(directory) => {
+                let is_wanted = args
+                    .groups
+                    .is_none_or(|count| [directory.groups, directory.next_groups].contains(&count))
+                    && args.nodes.is_none_or(|count| directory.wanted_nodes == count);
+                if std::mem::replace(&mut has_begun, is_wanted) && !is_wanted {
+                    bail!("another command has replaced this change; see `hearth directory show`");
+                }
+                String::new()
+            }
             Err(error) => format!(" ({error})"),
         };
         if started.elapsed().as_secs() >= args.timeout_seconds {

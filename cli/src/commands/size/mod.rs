@@ -66,7 +66,9 @@ struct Sizing {
     directory_node_disk_bytes: u64,
     /// The limit that the cluster reaches first when nodes are added.
     next_limit: String,
+    /// The flags of nodes that may hold the directory, and those of all others.
     hearthd_flags: String,
+    storage_node_flags: String,
 }
 
 /// Prints what a workload needs.
@@ -147,9 +149,9 @@ impl Sizing {
             stored_blocks * if replicas > 1.0 { REPLICATED_BLOCK_BYTES } else { DIRECTORY_BLOCK_BYTES };
         let metadata = node_blocks * INDEX_BLOCK_BYTES + nodes * CONTROL_NODE_BYTES;
         let block_kib = (block_bytes as u64).div_ceil(1 << 10);
-        let needed = MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
+        let needed = |router| MemoryPlan::new(arena, 0, 0, router).total_bytes() as f64 + metadata;
         // A node estimates its metadata from its own disk, and does not start with less memory than that estimate.
-        let required = MemoryPlan::new(arena, nvme, block_kib << 10, router).total_bytes() as f64;
+        let required = |router| MemoryPlan::new(arena, nvme, block_kib << 10, router).total_bytes() as f64;
         // The store leaves 1/128 of the file system free, and the metadata is on disk too.
         let disk = |metadata: f64| whole_gib((nvme as f64 + 2.0 * metadata) * 128.0 / 127.0) + (1 << 30);
 
@@ -159,6 +161,9 @@ impl Sizing {
         let (arena_gib, nvme_gib, router_mib) = (arena >> 30, nvme >> 30, router >> 20);
         // A change of the number of groups needs a second copy.
         let directory_gib = whole_gib(2.0 * directory) >> 30;
+        let flags = format!(
+            "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB"
+        );
         Ok(Self {
             bytes_per_token: token_bytes as u64,
             block_bytes: block_bytes as u64,
@@ -167,7 +172,7 @@ impl Sizing {
             stored_blocks: stored_blocks as u64,
             stored_bytes: (stored_blocks * block_bytes) as u64,
             host_capacity_bytes: arena,
-            memory_bytes: whole_gib(needed.max(required)),
+            memory_bytes: whole_gib(needed(ROUTER_BYTES_MIN).max(required(ROUTER_BYTES_MIN))),
             nvme_capacity_bytes: nvme,
             disk_bytes: disk(metadata),
             disk_write_bytes_per_second: (new_rate * replicas) as u64,
@@ -175,12 +180,15 @@ impl Sizing {
             network_bytes_per_second: (load_rate * (1.0 - 1.0 / nodes) + new_rate * (replicas - 1.0)) as u64,
             directory_nodes: args.nodes.min(DIRECTORY_NODES_DEFAULT),
             directory_bytes: directory as u64,
-            directory_node_memory_bytes: whole_gib((needed + 2.0 * directory).max(required)),
+            directory_node_memory_bytes: whole_gib((needed(router) + 2.0 * directory).max(required(router))),
             directory_node_disk_bytes: disk(metadata + directory),
             next_limit: next_limit(args.nodes),
             hearthd_flags: format!(
-                "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB \
-                 --router-memory {router_mib}MiB --directory-memory {directory_gib}GiB"
+                "{flags} --router-memory {router_mib}MiB --directory-memory {directory_gib}GiB"
+            ),
+            storage_node_flags: format!(
+                "{flags} --router-memory {}MiB --storage-only",
+                ROUTER_BYTES_MIN >> 20
             ),
         })
     }
@@ -211,6 +219,9 @@ impl Sizing {
             output::print_line(format!("{name:<21}{value}").trim_end());
         }
         output::print_line(format_args!("\nhearthd {}", self.hearthd_flags));
+        if args.nodes > self.directory_nodes {
+            output::print_line(format_args!("hearthd {}", self.storage_node_flags));
+        }
         output::print_line(format_args!("hearth policy set --replicas {}", args.replicas));
     }
 }
@@ -287,12 +298,20 @@ mod tests {
             let router_bytes = node.router_memory_bytes as u64;
             let plan = MemoryPlan::of(&node);
             let host = SystemMemory {
-                limit_bytes: sizing.memory_bytes,
+                limit_bytes: sizing.directory_node_memory_bytes,
                 free_bytes: 0,
                 reserved_bytes: 0,
                 shared_bytes: 0,
             };
             assert!(plan.needed_bytes(&host).is_ok(), "{workload}: {sizing:?}");
+            let words = ["hearthd", "--data-dir=d", "--join=seed:7400"]
+                .into_iter()
+                .chain(sizing.storage_node_flags.split(' '));
+            let plan = MemoryPlan::of(&Config::resolve(Flags::parse_from(words)).unwrap());
+            assert!(
+                plan.needed_bytes(&SystemMemory { limit_bytes: sizing.memory_bytes, ..host }).is_ok(),
+                "{workload}"
+            );
             let least = node.host_capacity_bytes + router_bytes + sizing.directory_bytes;
             assert!(sizing.directory_node_memory_bytes > least, "{workload}: {sizing:?}");
         }
@@ -306,7 +325,7 @@ mod tests {
         });
         assert_eq!(large.directory_bytes, 1_000 * small.directory_bytes);
         assert!(large.directory_node_memory_bytes - large.memory_bytes > large.directory_bytes / 2);
-        assert_eq!(large.disk_bytes, small.disk_bytes);
+        assert_eq!((large.disk_bytes, large.memory_bytes), (small.disk_bytes, small.memory_bytes));
         assert!(small.next_limit.starts_with("about") && large.next_limit.ends_with("5 clusters"));
     }
 

@@ -55,9 +55,9 @@ pub(super) struct GroupReporter<'a> {
     pub(super) set: &'a GroupSet,
     pub(super) position: usize,
     pub(super) queue: &'a ReportQueue,
-    /// When to compare the inventory, because a full directory has not listed some blocks.
+    /// When to report the inventory again, because a full directory has not listed some blocks.
     pub(super) relist_at: Option<Instant>,
-    /// Pause before the next such comparison.
+    /// Pause before the next such report.
     pub(super) relist_pause: Duration,
     /// Sequence numbers that were skipped because other nodes had used them.
     pub(super) skipped_count: u64,
@@ -74,6 +74,7 @@ impl GroupReporter<'_> {
         digests: InventoryDigests,
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
+        self.relist_at = None;
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
@@ -116,7 +117,22 @@ impl GroupReporter<'_> {
         self.report_inventory(source, differs).await
     }
 
-    /// Reports the selected blocks of the inventory that belong to this group.
+    pub(super) fn is_relist_due(&self) -> bool {
+        self.relist_at.is_some_and(|at| at <= Instant::now())
+    }
+
+    /// Reports all blocks, after a full directory has skipped some. A resync would drop the listed blocks that share a
+    /// digest with skipped ones, and a directory that is still full would not list them again.
+    pub(super) async fn relist(
+        &mut self,
+        source: &Arc<dyn BlockSource>,
+    ) -> Result<ReportOutcome, MemberError> {
+        let _permit = self.node.await_resync_permit(&self.set.groups[self.position]).await;
+        self.relist_at = None;
+        self.report_inventory(source, |_| true).await
+    }
+
+    /// Reports the selected blocks of the inventory that belong to this group, until the directory is full.
     async fn report_inventory(
         &mut self,
         source: &Arc<dyn BlockSource>,
@@ -134,6 +150,7 @@ impl GroupReporter<'_> {
             // New changes are not included, because a later batch of the inventory may be older than a change and would
             // then undo it.
             match self.report(batch, false).await? {
+                ReportOutcome::Applied if self.relist_at.is_some() => return Ok(ReportOutcome::Applied),
                 ReportOutcome::Applied => {}
                 other => return Ok(other),
             }
@@ -163,6 +180,8 @@ impl GroupReporter<'_> {
         let mut unanswered: VecDeque<Bytes> = VecDeque::new();
         let mut last_response = Instant::now();
         loop {
+            // Otherwise a steady stream of changes would postpone the unlisted blocks forever.
+            let include_new = include_new && !self.is_relist_due();
             let due = self.last_sent.map_or_else(Instant::now, |last_sent| last_sent + linger);
             if include_new
                 && unanswered.is_empty()
@@ -275,9 +294,6 @@ impl GroupReporter<'_> {
 
     /// Skips the sequence numbers below the one that the directory expects, which would ignore reports with them.
     fn continue_from(&mut self, next: u64) -> ReportOutcome {
-        if self.relist_at.take_if(|at| *at <= Instant::now()).is_some() {
-            return ReportOutcome::Gap;
-        }
         let last = self.set.report_sequences[self.position].load(Ordering::Relaxed) + self.skipped_count;
         // No leader accepts numbers near the end of the range, so only a wrong answer contains them.
         if next <= last + 1 || next > u64::MAX / 2 {

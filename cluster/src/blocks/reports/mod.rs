@@ -220,26 +220,30 @@ impl LocalNode {
             stream: None,
         };
         loop {
-            let outcome = match tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await {
-                Ok(NextReport::Inventory(digests)) => {
-                    let outcome = reporter.resync(digests, source).await;
-                    // An inventory of which a full directory has skipped blocks does not count.
-                    if matches!(outcome, Ok(ReportOutcome::Applied))
-                        && reporter.relist_at.is_none()
-                        && !std::mem::replace(&mut has_reported, true)
-                        && target.unreported_groups.fetch_sub(1, Ordering::Relaxed) == 1
-                    {
-                        self.reported_group.fetch_max(target.set.range.first.0, Ordering::Relaxed);
-                    }
-                    outcome
-                }
+            let next = tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await;
+            let mut is_inventory = matches!(next, Ok(NextReport::Inventory(_)));
+            let mut outcome = match next {
+                Ok(NextReport::Inventory(digests)) => reporter.resync(digests, source).await,
                 Ok(NextReport::Changes(deltas)) => reporter.report(deltas, true).await,
                 Err(_) => Ok(reporter.check_directory()),
             };
+            if matches!(outcome, Ok(ReportOutcome::Applied)) && reporter.is_relist_due() {
+                (outcome, is_inventory) = (reporter.relist(source).await, true);
+            }
+            // An inventory of which a full directory has skipped blocks does not count.
+            if is_inventory
+                && matches!(outcome, Ok(ReportOutcome::Applied))
+                && reporter.relist_at.is_none()
+                && !std::mem::replace(&mut has_reported, true)
+                && target.unreported_groups.fetch_sub(1, Ordering::Relaxed) == 1
+            {
+                self.reported_group.fetch_max(target.set.range.first.0, Ordering::Relaxed);
+            }
             match outcome {
                 Ok(ReportOutcome::Applied) => {}
                 Ok(ReportOutcome::Gap) => {
                     tracing::info!(%incarnation, position, "the directory needs the inventory");
+                    reporter.relist_at = None;
                     target.require_inventory(queue);
                 }
                 // The heartbeats detect the newer incarnation too, and then this future is dropped.

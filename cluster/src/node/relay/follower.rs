@@ -66,6 +66,8 @@ impl LocalNode {
                     tracing::debug!(%node, %error, "this node no longer follows a directory node");
                 }
             }
+            // The last changes before an outage are followed by no message.
+            self.save_control(&mut state).await;
             let has_tried_all = state.failures >= candidates;
             let pause =
                 if has_tried_all { self.relay_interval() } else { Duration::from_millis(PROPOSE_RETRY_MS) };

@@ -83,10 +83,10 @@ impl Control {
             return Some(refused(RefusalReason::Malformed, detail));
         }
         let suitable =
-            self.nodes().filter(|node| node.state() != NodeState::Removed && !node.storage_only).count();
+            self.nodes().filter(|node| node.state() == NodeState::Up && !node.storage_only).count();
         (wanted as usize > suitable).then(|| {
             let detail = format!(
-                "only {suitable} nodes can hold the directory, not {wanted}; add nodes without --storage-only first"
+                "only {suitable} nodes can hold the directory, not {wanted}; start or add nodes without --storage-only first"
             );
             refused(RefusalReason::LastVoter, detail)
         })
