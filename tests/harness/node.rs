@@ -96,7 +96,8 @@ pub struct NodeProcess {
     /// Value of `--name`, if any. With it, a node whose disk is lost replaces its old record also at another address.
     pub name: Option<String>,
     folder: PathBuf,
-    options: NodeOptions,
+    /// The options of the next start.
+    pub options: NodeOptions,
     child: Option<Child>,
 }
 

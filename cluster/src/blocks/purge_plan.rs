@@ -50,10 +50,12 @@ impl LocalNode {
 
     pub(crate) fn may_copy(&self, id: &BlockId) -> bool {
         // With a leader, the control state is some seconds old at most. Receivers refuse the blocks of a newer purge.
-        self.control.has_leader()
-            && self
-                .purge_plan(self.removed_purge_id.load(Ordering::Relaxed))
-                .is_none_or(|plan| plan.position_of(id).is_none())
+        self.control.has_leader() && !self.awaits_removal(id)
+    }
+
+    pub(crate) fn awaits_removal(&self, id: &BlockId) -> bool {
+        self.purge_plan(self.removed_purge_id.load(Ordering::Relaxed))
+            .is_some_and(|plan| plan.position_of(id).is_some())
     }
 
     pub(crate) fn purges(&self) -> v1::ListPurgesResponse {

@@ -240,6 +240,11 @@ impl Cluster {
         self.0.record_removal(purge_id);
     }
 
+    /// Whether a purge after [`Self::record_removal`] selects the block.
+    pub fn awaits_removal(&self, id: &hearth_proto::BlockId) -> bool {
+        self.0.awaits_removal(id)
+    }
+
     /// Whether this node may send a block to another one. It may not if a purge after [`Self::record_removal`] selects the
     /// block, or if the node may have missed a purge.
     pub fn may_copy(&self, id: &hearth_proto::BlockId) -> bool {

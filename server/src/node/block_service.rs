@@ -161,9 +161,7 @@ impl BlockService for StoreService {
             slot.set_crc32(crc32);
         }
         let id = BlockId { namespace, key: request.key };
-        if self.purger.refuses(&id, request.is_copy) {
-            return Err(BlockStatus::BadRequest);
-        }
+        self.purger.check_put(&id, request.is_copy)?;
         // A replica has the retention of its source. Other blocks without an explicit one get the default of
         // their namespace.
         let retention = match request.retention {

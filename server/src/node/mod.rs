@@ -47,7 +47,7 @@ use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
-use crate::replication::purge::Purger;
+use crate::replication::purge::{DISK_TIER_FOLDER, Purger};
 use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
@@ -586,7 +586,7 @@ async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeEr
     MemoryPlan::of(config).check().await?;
     let nvme = (config.nvme_capacity_bytes > 0).then(|| NvmeConfig {
         data_key: data_dir.data_key().cloned(),
-        ..config.disk.to_nvme_config(data_dir.path("blocks"), config.nvme_capacity_bytes)
+        ..config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes)
     });
     let store_config = StoreConfig {
         nvme,

@@ -8,11 +8,14 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Member, PurgePlan};
+use hearth_fabric::BlockStatus;
 use hearth_proto::{BlockId, NamespaceId, v1};
 use hearth_store::{EraseError, Store};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
+/// The folder of the disk tier within the data folder.
+pub(crate) const DISK_TIER_FOLDER: &str = "blocks";
 /// Interval at which the node looks for new purges, and repeats a step that has failed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Time in which all running nodes learn of a purge, and puts from before it end. The node then removes the blocks again.
@@ -72,14 +75,20 @@ impl Purger {
             // No purge has the id 1. It makes the node erase the space of the other cluster's blocks.
             purger.save(move |mark| mark.removed_id = stored.is_some().into()).await;
         }
+        purger.cluster.record_removal(purger.mark.borrow().removed_id);
         Ok(purger)
     }
 
-    /// Whether a block must not be stored now. Open connections of a tenant outlive its namespace.
-    pub(crate) fn refuses(&self, id: &BlockId, is_copy: bool) -> bool {
+    /// Refuses a block that must not be stored now. Open connections of a tenant outlive its namespace, and an
+    /// unfinished purge would remove a block after its put was acknowledged (INV-ACK).
+    pub(crate) fn check_put(&self, id: &BlockId, is_copy: bool) -> Result<(), BlockStatus> {
         let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
-        known.is_namespace_deleted(id)
+        if known.is_namespace_deleted(id)
             || is_copy && known.position_of(id).is_some_and(|at| self.is_recent(&known.purges[at]))
+        {
+            return Err(BlockStatus::BadRequest);
+        }
+        if self.cluster.awaits_removal(id) { Err(BlockStatus::Full) } else { Ok(()) }
     }
 
     /// What the node does for its unfinished purges, or what it waits for.
@@ -96,7 +105,6 @@ impl Purger {
         let mut known_id = 0;
         loop {
             let removed_id = self.mark.borrow().removed_id;
-            self.cluster.record_removal(removed_id);
             if let Some(all) = self.cluster.purge_plan(known_id).and_then(|_| self.cluster.purge_plan(0)) {
                 known_id = all.purges.last().map_or(0, |last| last.id);
                 let mut plan = all.clone();
@@ -140,7 +148,8 @@ impl Purger {
                         if std::mem::replace(id, removed_id) != removed_id {
                             *scrub = this.store.begin_scrub();
                         }
-                        scrub.run(|bytes| this.set_progress(format!("{} MiB left to erase", bytes >> 20)))
+                        scrub.run(|bytes| this.set_progress(format!("{} MiB left to erase", bytes >> 20)))?;
+                        this.unopened_tier().map_or(Ok(()), |folder| Err(EraseError::TierOff(folder)))
                     })
                     .await;
                 self.save(move |mark| mark.erased_id = scrub.1).await;
@@ -187,7 +196,8 @@ impl Purger {
         }
     }
 
-    /// Changes the mark. If the file cannot be written, the node repeats the purges after its next start.
+    /// Changes the mark. If the file cannot be written, or the disk tier is not open, the node repeats the purges after
+    /// its next start.
     async fn save(self: &Arc<Self>, change: impl FnOnce(&mut PurgeMark) + Send + 'static) {
         let write = |this: &Self, mark: &PurgeMark| {
             let temporary = this.path.with_extension("new");
@@ -198,8 +208,12 @@ impl Purger {
         self.blocking(move |this| {
             this.mark.send_modify(|mark| {
                 change(mark);
-                write(this, mark)
-                    .unwrap_or_else(|error| tracing::warn!(%error, "cannot record the finished purges"));
+                if this.unopened_tier().is_none()
+                    && let Err(error) = write(this, mark)
+                {
+                    tracing::warn!(%error, "cannot record the finished purges");
+                }
+                this.cluster.record_removal(mark.removed_id);
             });
         })
         .await;
@@ -211,6 +225,12 @@ impl Purger {
     ) -> T {
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || work(&this)).await.expect("the steps of a purge do not panic")
+    }
+
+    /// The folder of a disk tier that the node had before it was started without one.
+    fn unopened_tier(&self) -> Option<PathBuf> {
+        Some(self.path.with_file_name(DISK_TIER_FOLDER))
+            .filter(|folder| !self.store.has_nvme() && folder.exists())
     }
 
     fn is_recent(&self, purge: &v1::Purge) -> bool {

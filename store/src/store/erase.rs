@@ -36,6 +36,9 @@ pub enum EraseError {
     /// A drive has refused to erase.
     #[error("{0} cannot be erased: {1}; replace it, and destroy it")]
     Io(PathBuf, #[source] io::Error),
+    /// The store was opened without its disk tier, whose folder this is.
+    #[error("the disk tier in {0} is switched off; restart with it, or delete that folder and its slabs")]
+    TierOff(PathBuf),
     /// Some of the space is in use by transfers.
     #[error("{0} bytes are being transferred or read by clients")]
     InUse(u64),

@@ -85,3 +85,23 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
     let client = cluster.client(0).await.expect("the node answers");
     assert_eq!(get_until_found(&client, &chains[3], BLOCK).await.expect("INV-BYTES").hits.len(), 20);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_purge_waits_for_a_disk_tier_that_is_switched_off() {
+    let (mut cluster, blocks) = (start_nodes(1).await, chain_in(layout_of("a", 1), 0, 4));
+    let address = cluster.nodes[0].control_address();
+    cluster.put_on(0, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    cluster.nodes[0].kill().expect("the node runs");
+    let capacity = std::mem::replace(&mut cluster.nodes[0].options.nvme_capacity, "0".into());
+    cluster.launch_all().await.expect("the node returns");
+    let mut purge =
+        hearth_tests::hearth_command(&address).args(["purge", "--model=a"]).spawn().expect("it starts");
+    let status = || hearth(&address, &["purge", "--status"]);
+    wait_until("the purge waits", async || status().out.contains("is switched off")).await;
+    purge.kill().and_then(|()| purge.wait()).expect("the command ends");
+    cluster.nodes[0].kill().expect("the node runs");
+    cluster.nodes[0].options.nvme_capacity = capacity;
+    cluster.launch_all().await.expect("the node returns");
+    wait_until("no node is pending", async || status().code == Some(0)).await;
+    assert!(!has_traces(&cluster.nodes[0], &blocks));
+}

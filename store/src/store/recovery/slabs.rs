@@ -68,17 +68,23 @@ impl ProbedSlabs {
 
     /// Opens the slabs, and creates those that are new. Damaged files are renamed.
     pub(crate) fn open(
-        self,
+        mut self,
         config: &StoreConfig,
         nvme: &NvmeConfig,
         metadata: &DiskIndexMetadata,
         unix_ms: u64,
     ) -> Result<OpenedSlabs, OpenError> {
-        for (slab, found) in nvme.slabs.iter().zip(&self.contents) {
+        let has_own_slab = self.superblocks().any(|superblock| superblock.store_id == metadata.store);
+        for (slab, found) in nvme.slabs.iter().zip(&mut self.contents) {
             // The slabs are locked before `check`, whose errors advise deleting a slab. That advice must not be given
             // for the slab of a running node.
             if matches!(found, SlabContent::Slab(_)) {
                 open_locked(&slab.path).map(drop).or_else(|error| error.into_drive_fault().map(drop))?;
+            }
+            if has_own_slab
+                && matches!(found, SlabContent::Slab(superblock) if superblock.store_id != metadata.store)
+            {
+                *found = SlabContent::Failed(OpenError::ForeignSlab { path: slab.path.clone() }.to_string());
             }
         }
         self.check(config, nvme, metadata)?;

@@ -86,6 +86,10 @@ async fn a_drive_that_shrinks_leaves_service_and_that_of_another_store_is_refuse
     wait_until(async || has_fault(&store, "shrunk")).await;
     std::fs::rename(other.path().join("b/slab"), &path).unwrap();
     wait_until(async || has_fault(&store, "another store")).await;
+    store.close().await;
+    drop(store);
+    let (store, _) = Store::open(config.clone()).unwrap();
+    assert!(has_fault(&store, "another store"), "the node starts with its other drive");
     assert!(std::fs::read(&path).unwrap() == foreign);
     check_replacement(store, config, || std::fs::remove_file(&path).unwrap()).await;
 }
