@@ -11,6 +11,7 @@
 //!
 //! | module | contents |
 //! |---|---|
+//! | [`admission`] | decides which requests wait in the gateway while the engines are full |
 //! | [`events`] | decodes the KV cache events of engines, and puts them in order |
 //! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |
@@ -32,6 +33,7 @@
 //! # Ok::<(), hearth_router::IndexError>(())
 //! ```
 
+pub mod admission;
 pub mod catalog;
 mod cost;
 mod epoch;

@@ -26,6 +26,10 @@ pub struct EngineTraits {
     pub token_bytes: Option<u64>,
     /// Tokens in a block of the engine.
     pub block_tokens: Option<u32>,
+    /// Number of data-parallel ranks.
+    pub ranks: usize,
+    /// Tokens in the KV caches of all ranks.
+    pub cache_tokens: Option<u64>,
 }
 
 /// What an engine reports about itself.
@@ -105,8 +109,15 @@ impl Engine {
         }
         let mut state = self.state();
         state.ranks.clone_from(&description.ranks);
-        state.traits =
-            EngineTraits { is_sglang, block_tokens: description.block_tokens, ..description.traits };
+        let ranks = description.ranks.len().max(1);
+        let cache_tokens = description.cache_tokens.map(|tokens| u64::from(tokens) * ranks as u64);
+        state.traits = EngineTraits {
+            is_sglang,
+            ranks,
+            cache_tokens,
+            block_tokens: description.block_tokens,
+            ..description.traits
+        };
         Ok(description)
     }
 

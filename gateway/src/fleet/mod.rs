@@ -227,6 +227,7 @@ impl Fleet {
             placement.set_engines(
                 engines.iter().map(|serving| Arc::clone(&serving.engine)).collect(),
                 requests_max,
+                old.as_ref().and_then(|old| old.capacity_tokens(&self.capacity)).unwrap_or(0),
             );
             if !engines.is_empty() {
                 if old.is_none() {

@@ -188,12 +188,9 @@ impl Gateway {
     ) -> Result<(Vec<u8>, EngineRank), ApiError> {
         let (began, tenant, served) =
             (Instant::now(), Arc::clone(&prepared.tenant), Arc::clone(&prepared.served));
-        let precedence = prepared.request.hints.precedence;
         let started = async {
-            let turn = served
-                .placement
-                .enter(&tenant.name, &tenant.settings.engines, tenant.share(), precedence)
-                .await?;
+            let turn =
+                served.placement.enter(&tenant.name, tenant.share(), &prepared.to_placement(&[])).await?;
             // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
             tenant.check_tokens()?;
             Ok((turn, Self::start(prepared).await?))

@@ -13,17 +13,18 @@ use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
 use hearth_proto::router::{self, Stage};
+use hearth_router::admission::{EngineCapacity, TenantShare};
 use hearth_router::catalog::hashes::local_hashes;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 
 use crate::engines::{Engine, EngineRank, is_called};
-use crate::protocols::hints::{EngineChoice, Precedence, RequestHints};
+use crate::protocols::hints::{EngineChoice, RequestHints};
 use crate::protocols::{ApiError, ErrorKind};
 pub use prefills::Prefill;
 use prefills::{PrefillPlan, Prefills};
 use queue::FairQueue;
-pub use queue::{TenantShare, Turn};
+pub use queue::Turn;
 
 /// Timeout of the router's answer. After it, the request is placed without the router.
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
@@ -100,7 +101,7 @@ impl Placement {
     /// Returns the placement for a model, or one of its LoRA adapters. It has no engines yet.
     pub fn new(model: String, adapter: Option<String>, hearth: Option<Client>) -> Self {
         let adapter = adapter.unwrap_or_default();
-        let (prefills, queue) = (Prefills::default(), FairQueue::default());
+        let (prefills, queue) = (Prefills::default(), FairQueue::new());
         Self {
             model,
             adapter,
@@ -118,10 +119,18 @@ impl Placement {
         }
     }
 
-    /// Changes the engines. Each serves `requests_max` requests at a time; others wait.
-    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize) {
+    /// Changes the engines. Each serves `requests_max` requests at a time; others wait. They also wait if their
+    /// prompts exceed the engines' memory, or their sessions the `store_tokens` that fit into Hearth.
+    pub fn set_engines(&self, engines: Vec<Arc<Engine>>, requests_max: usize, store_tokens: u64) {
         self.engine_requests.store(requests_max, Ordering::Relaxed);
-        self.queue.set_running_max(engines.len().saturating_mul(requests_max).max(1));
+        let available =
+            || engines.iter().filter(|engine| engine.is_available()).map(|engine| engine.traits());
+        self.queue.set_capacity(EngineCapacity {
+            engines: available().map(|traits| traits.ranks).sum::<usize>().max(1),
+            requests: engines.len().saturating_mul(requests_max).max(1),
+            engine_tokens: available().map(|traits| traits.cache_tokens).sum(),
+            store_tokens,
+        });
         *self.engines.write().unwrap_or_else(PoisonError::into_inner) = engines;
     }
 
@@ -155,19 +164,18 @@ impl Placement {
         self.hearth.is_some()
     }
 
-    /// Waits until a request may start. Tenants take turns, and a tenant runs at most as many requests as its `allowed`
+    /// Waits until a request may start. Tenants take turns, and a tenant runs at most as many requests as its own
     /// engines serve at a time.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`]: no engine is available, or too many requests wait.
+    /// [`ErrorKind::Overloaded`]: no engine is available, too many requests wait, or the wait is too long.
     pub async fn enter(
         &self,
         tenant: &str,
-        allowed: &[String],
         mut share: TenantShare,
-        precedence: Precedence,
+        request: &PlacementRequest<'_>,
     ) -> Result<Turn, ApiError> {
-        let engines = self.engines();
+        let (engines, allowed) = (self.engines(), request.allowed);
         if engines.is_empty() {
             return Err(self.unavailable());
         }
@@ -176,7 +184,7 @@ impl Placement {
             let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
-        self.queue.enter(tenant, share, precedence).await
+        self.queue.enter(tenant, share, request).await
     }
 
     fn unavailable(&self) -> ApiError {
@@ -425,7 +433,7 @@ mod tests {
 
     use super::*;
 
-    fn request<'a>(tokens: &'a Arc<[u32]>, hints: &'a RequestHints) -> PlacementRequest<'a> {
+    pub(super) fn request<'a>(tokens: &'a Arc<[u32]>, hints: &'a RequestHints) -> PlacementRequest<'a> {
         PlacementRequest {
             tokens,
             is_estimate: false,

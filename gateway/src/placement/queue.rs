@@ -1,244 +1,171 @@
-//! The order in which requests reach engines that are busy.
+//! Lets requests wait until [`hearth_router::admission`] starts them.
 //!
 //! Engines serve their own queues in the order of arrival, so a tenant with many requests would make all others wait.
 
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::HashMap;
+use std::hash::{BuildHasher, Hash, Hasher, RandomState};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
+use hearth_router::admission::{
+    AdmissionQueue, AdmissionRequest, CHUNK_TOKENS, EngineCapacity, Footprint, TenantShare,
+};
 use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout};
 
+use super::PlacementRequest;
 use crate::protocols::hints::Precedence;
 use crate::protocols::{ApiError, ErrorKind};
 
 /// Largest number of waiting requests of all tenants together.
 const WAITING_MAX: usize = 8_192;
 const TENANT_WAITING_MAX: usize = 1_024;
+/// Longest wait, as in ThunderAgent. The request is then refused: starting all such requests would evict all sessions.
+const WAIT_MAX: Duration = Duration::from_secs(1_800);
 
 /// The running and the waiting requests for one model.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(super) struct FairQueue {
     state: Arc<Mutex<QueueState>>,
+    created_at: Instant,
+    /// Keyed, so that no tenant can construct the hashes of another one (INV-TENANT).
+    hasher: RandomState,
 }
 
 #[derive(Default)]
 struct QueueState {
-    running_max: usize,
-    running: usize,
-    waiting: usize,
-    arrivals: u64,
-    tenants: HashMap<String, TenantQueue>,
+    admission: AdmissionQueue<Precedence>,
+    last_id: u64,
+    wakers: HashMap<u64, oneshot::Sender<()>>,
 }
 
-struct TenantQueue {
-    share: TenantShare,
-    running: usize,
-    /// The tenant's waiting requests, ordered by precedence and then by arrival.
-    waiting: BTreeMap<(Reverse<Precedence>, u64), oneshot::Sender<()>>,
-}
-
-/// What a tenant may use of the engines.
-#[derive(Debug, Clone, Copy)]
-pub struct TenantShare {
-    /// The tenant's share of the engines while requests wait, relative to the weights of the other tenants.
-    pub weight: f64,
-    /// Limit of requests at a time.
-    pub running_max: usize,
-}
-
-/// The permission of a request to run. The next waiting request starts when this value is dropped.
+/// The place of a request in the queue, and then its permission to run. Dropping it lets the next request start.
 pub struct Turn {
     queue: FairQueue,
-    tenant: String,
-}
-
-/// A waiting request. It leaves the queue when its client disconnects.
-struct Waiting {
-    queue: FairQueue,
-    tenant: String,
-    position: (Reverse<Precedence>, u64),
-    turn: oneshot::Receiver<()>,
+    id: u64,
 }
 
 impl FairQueue {
-    /// Changes the limit of running requests.
-    pub(super) fn set_running_max(&self, running_max: usize) {
-        let mut state = self.lock();
-        state.running_max = running_max;
-        state.start_next();
+    pub(super) fn new() -> Self {
+        Self { state: Arc::default(), created_at: Instant::now(), hasher: RandomState::new() }
     }
 
-    /// Waits until a request may run. The next request is taken from the tenant that has the fewest running requests in
-    /// relation to its weight.
+    pub(super) fn set_capacity(&self, capacity: EngineCapacity) {
+        self.change(|state, _| state.admission.set_capacity(capacity));
+    }
+
+    /// Waits until a request may run.
     ///
     /// # Errors
-    /// [`ErrorKind::Overloaded`]: too many requests wait.
+    /// [`ErrorKind::Overloaded`]: too many requests wait, or this one has waited for [`WAIT_MAX`].
     pub(super) async fn enter(
         &self,
         tenant: &str,
         share: TenantShare,
-        precedence: Precedence,
+        request: &PlacementRequest<'_>,
     ) -> Result<Turn, ApiError> {
-        let mut waiting = {
-            let mut state = self.lock();
-            let waiting = state.tenants.get(tenant).map_or(0, |queue| queue.waiting.len());
-            if state.waiting >= WAITING_MAX || waiting >= TENANT_WAITING_MAX {
-                let message = format!("{waiting} requests are waiting for engines; retry later");
-                return Err(ApiError { message, kind: ErrorKind::Overloaded });
-            }
-            state.arrivals += 1;
-            let position = (Reverse(precedence), state.arrivals);
-            let (sender, turn) = oneshot::channel();
-            let queue = state.tenants.entry(tenant.to_owned()).or_insert_with(|| TenantQueue {
-                share,
-                running: 0,
-                waiting: BTreeMap::new(),
-            });
-            queue.share = share;
-            queue.waiting.insert(position, sender);
-            state.waiting += 1;
-            state.start_next();
-            Waiting { queue: self.clone(), tenant: tenant.to_owned(), position, turn }
+        let overloaded = |message| ApiError { message, kind: ErrorKind::Overloaded };
+        let request = AdmissionRequest {
+            tenant: self.hasher.hash_one(tenant),
+            share,
+            precedence: request.hints.precedence,
+            session: self.hasher.hash_one(request.session),
+            prompt: self.footprint(request),
         };
-        // The wait cannot fail, because the queue keeps the sender until the request may run.
-        let _turn = (&mut waiting.turn).await;
-        Ok(Turn { queue: self.clone(), tenant: tenant.to_owned() })
+        let (waker, started) = oneshot::channel();
+        let id = self.change(|state, now_ms| {
+            let waiting = state.admission.waiting_count(request.tenant);
+            if state.wakers.len() >= WAITING_MAX || waiting >= TENANT_WAITING_MAX {
+                return Err(overloaded(format!("{waiting} requests are waiting for engines; retry later")));
+            }
+            state.last_id += 1;
+            state.admission.add(state.last_id, request, now_ms);
+            state.wakers.insert(state.last_id, waker);
+            Ok(state.last_id)
+        })?;
+        let turn = Turn { queue: self.clone(), id };
+        let late = |_| {
+            overloaded(
+                "the engines are overloaded; retry, and the session keeps its place in the queue".into(),
+            )
+        };
+        timeout(WAIT_MAX, started).await.map(|_| turn).map_err(late)
     }
 
     /// Returns the numbers of running and of waiting requests.
     pub(super) fn counts(&self) -> (usize, usize) {
-        let state = self.lock();
-        (state.running, state.waiting)
+        self.lock().admission.counts()
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, QueueState> {
+    fn footprint(&self, request: &PlacementRequest<'_>) -> Footprint {
+        // The capacity is that of all engines. Requests that pile up before a few of them must not use it up, and neither
+        // must estimates, which count the bytes of images too.
+        let choice = &request.hints.engines;
+        if request.is_estimate
+            || !request.allowed.is_empty()
+            || choice.named.is_some()
+            || !choice.required.is_empty()
+        {
+            return Footprint::default();
+        }
+        let mut hasher = self.hasher.build_hasher();
+        request.hints.cache_salt.hash(&mut hasher);
+        let chunks = request.tokens.chunks_exact(CHUNK_TOKENS).map(|chunk| {
+            chunk.hash(&mut hasher);
+            hasher.finish()
+        });
+        Footprint::new(chunks.collect(), request.tokens.len() as u64)
+    }
+
+    /// Calls `change` with the time in milliseconds, and wakes the requests that may start afterwards.
+    fn change<T>(&self, change: impl FnOnce(&mut QueueState, u64) -> T) -> T {
+        let (mut state, now_ms) = (self.lock(), self.created_at.elapsed().as_millis() as u64);
+        let result = change(&mut state, now_ms);
+        while let Some(id) = state.admission.start_next(now_ms) {
+            // If the client has just disconnected, its `Turn` is about to end the request.
+            state.wakers.remove(&id).map(|waker| waker.send(()));
+        }
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl QueueState {
-    fn start_next(&mut self) {
-        while self.running < self.running_max {
-            let load = |queue: &TenantQueue| queue.running as f64 / queue.share.weight;
-            let next = self
-                .tenants
-                .values_mut()
-                .filter(|queue| !queue.waiting.is_empty() && queue.running < queue.share.running_max)
-                .min_by(|a, b| load(a).total_cmp(&load(b)).then(a.waiting.keys().cmp(b.waiting.keys())));
-            let Some(queue) = next else { return };
-            let (_, turn) = queue.waiting.pop_first().expect("a request waits");
-            self.waiting -= 1;
-            if turn.send(()).is_ok() {
-                queue.running += 1;
-                self.running += 1;
-            }
-        }
-    }
-
-    fn end(&mut self, tenant: &str) {
-        self.running -= 1;
-        if let Some(queue) = self.tenants.get_mut(tenant) {
-            queue.running -= 1;
-            if queue.running == 0 && queue.waiting.is_empty() {
-                self.tenants.remove(tenant);
-            }
-        }
-        self.start_next();
-    }
-}
-
-impl Drop for Waiting {
-    fn drop(&mut self) {
-        let mut state = self.queue.lock();
-        let queue = state.tenants.get_mut(&self.tenant);
-        if queue.is_some_and(|queue| queue.waiting.remove(&self.position).is_some()) {
-            state.waiting -= 1;
-        } else if self.turn.try_recv().is_ok() {
-            // The request was admitted just as its client disconnected, so its slot is released here.
-            state.end(&self.tenant);
-        }
     }
 }
 
 impl Drop for Turn {
     fn drop(&mut self) {
-        self.queue.lock().end(&self.tenant);
+        self.queue.change(|state, now_ms| {
+            state.wakers.remove(&self.id);
+            state.admission.remove(self.id, now_ms);
+        });
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
-    use tokio::time::timeout;
-
     use super::*;
+    use crate::placement::tests::request;
+    use crate::protocols::hints::RequestHints;
 
     const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
 
-    /// Starts a request that runs until the task is aborted.
-    fn start(
-        queue: &FairQueue,
-        tenant: &'static str,
-        share: TenantShare,
-        priority: i64,
-    ) -> tokio::task::JoinHandle<()> {
-        let queue = queue.clone();
-        tokio::spawn(async move {
-            let _turn = queue
-                .enter(tenant, share, Precedence { priority, ..Precedence::default() })
-                .await
-                .expect("the queue is not full");
-            std::future::pending::<()>().await;
-        })
-    }
-
-    fn running(queue: &FairQueue, tenant: &str) -> usize {
-        queue.lock().tenants.get(tenant).map_or(0, |queue| queue.running)
-    }
-
     #[tokio::test(start_paused = true)]
-    async fn tenants_share_engines_by_their_weight() {
-        let queue = FairQueue::default();
-        queue.set_running_max(12);
-        let many: Vec<_> = (0..50).map(|_| start(&queue, "many", SHARE, 0)).collect();
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        let _few: Vec<_> =
-            (0..50).map(|_| start(&queue, "few", TenantShare { weight: 2.0, ..SHARE }, 0)).collect();
-        let _limited: Vec<_> =
-            (0..9).map(|_| start(&queue, "one", TenantShare { running_max: 1, ..SHARE }, 0)).collect();
-        assert_eq!(running(&queue, "many"), 12);
-        for task in many.iter().take(11) {
-            task.abort();
-            tokio::time::sleep(Duration::from_millis(1)).await;
-        }
-        assert_eq!(["many", "few", "one"].map(|tenant| running(&queue, tenant)), [4, 7, 1]);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn requests_whose_clients_go_free_their_places() {
-        let queue = FairQueue::default();
-        queue.set_running_max(1);
-        let first = start(&queue, "a", SHARE, 0);
-        let waiting: Vec<_> = (0..3).map(|_| start(&queue, "a", SHARE, 0)).collect();
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        waiting.iter().for_each(tokio::task::JoinHandle::abort);
-        first.abort();
-        let turn = timeout(Duration::from_secs(1), queue.enter("a", SHARE, Precedence::default())).await;
-        drop(turn.expect("no one else waits"));
-        assert!(queue.lock().tenants.is_empty() && queue.lock().waiting == 0);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn important_requests_of_a_tenant_start_first() {
-        let queue = FairQueue::default();
-        let (normal, urgent) = (start(&queue, "a", SHARE, 0), start(&queue, "a", SHARE, 5));
-        tokio::time::sleep(Duration::from_millis(1)).await;
-        queue.set_running_max(1);
-        assert_eq!(
-            queue.lock().tenants["a"].waiting.first_key_value().map(|(position, _)| position.0),
-            Some(Reverse(Precedence::default()))
-        );
-        drop((normal, urgent));
+    async fn requests_that_end_or_wait_too_long_or_lose_their_clients_free_their_places() {
+        let (queue, hints) = (FairQueue::new(), RequestHints::default());
+        queue.set_capacity(EngineCapacity {
+            engines: 1,
+            requests: 8,
+            engine_tokens: Some(4_000),
+            store_tokens: 0,
+        });
+        let enter = async |token| queue.enter("a", SHARE, &request(&[token; 2_100].into(), &hints)).await;
+        let running = [enter(1).await, enter(1).await].map(|turn| turn.expect("equal prompts fit together"));
+        assert!(timeout(Duration::from_secs(1), enter(2)).await.is_err());
+        assert_eq!(enter(2).await.err().map(|error| error.kind), Some(ErrorKind::Overloaded));
+        let (admitted, ()) = tokio::join!(enter(2), async { drop(running) });
+        assert_eq!(queue.counts(), (1, 0));
+        drop(admitted);
+        assert!(queue.counts() == (0, 0) && queue.lock().wakers.is_empty());
     }
 }

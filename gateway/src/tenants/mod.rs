@@ -9,9 +9,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context, ensure};
+use hearth_router::admission::TenantShare;
 use serde::Deserialize;
 
-use crate::placement::TenantShare;
 use crate::protocols::{ApiError, ErrorKind};
 use allowance::Allowance;
 pub use budget::{RetainedPrefix, Retention, RetentionBudgets};

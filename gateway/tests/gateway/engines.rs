@@ -442,6 +442,30 @@ async fn check_placement_of_subagents(node: &Node, settings: &str) {
     assert_eq!(used.len(), 1, "the prefix is computed once");
 }
 
+#[tokio::test]
+async fn prompts_beyond_the_memory_of_the_engines_wait_in_the_gateway() {
+    let cache = "vllm:cache_config_info{block_size=\"16\",kv_cache_size_tokens=\"10000\"} 1\n";
+    let (release, released) = watch::channel(false);
+    let answer = move |_| {
+        let mut released = released.clone();
+        async move {
+            released.wait_for(|released| *released).await.expect("the test runs");
+            yes()
+        }
+    };
+    let engines =
+        RawEngines::start(1, "", |folder: &Path| plain(folder).route("/metrics", get(cache)), answer).await;
+    let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
+    let ask = |letter: &str| {
+        engines.ask(question(json!({ "messages": [{ "role": "user", "content": letter.repeat(4_000) }] })))
+    };
+    tokio::join!(futures::future::join_all(["a", "b", "c"].map(ask)), async {
+        until(async || placement.request_counts() == (2, 1)).await;
+        release.send_replace(true);
+    });
+    assert_eq!(engines.received().len(), 3);
+}
+
 /// Starts a session and its subagent, and returns whether the same engine serves both.
 async fn is_subagent_near(engines: &RawEngines, session: u32) -> bool {
     let name = format!("session-{session}");

@@ -44,6 +44,8 @@ pub(super) struct Arrivals {
     pub(super) sessions: Vec<Range<u32>>,
     /// Number of requests that exceed the memory of a worker. They are omitted.
     pub(super) skipped_requests: usize,
+    /// Number of answers after which sessions send no further request.
+    pub(super) answers_max: usize,
     parents: Vec<BlockNumber>,
     hashes: Vec<u64>,
 }
@@ -79,6 +81,7 @@ impl Arrivals {
             jobs: Vec::with_capacity(workload.request_count()),
             sessions: Vec::with_capacity(workload.sessions.len()),
             skipped_requests: 0,
+            answers_max: usize::MAX,
             parents: vec![0; blocks],
             hashes: vec![0; blocks],
         };
@@ -143,6 +146,25 @@ impl Arrivals {
             self.hashes[tip.index()] = u64::from_le_bytes(first).max(1);
             tip = parent;
         }
+    }
+
+    /// Returns a workload whose load stays constant for `answers` answers. The sessions are repeated with new blocks, so
+    /// that one can always replace another that has ended.
+    pub(super) fn sustained(mut self, answers: usize) -> Self {
+        let ArrivalModel::Closed { sessions: concurrent } = self.arrival_model else { return self };
+        let original = self.clone();
+        // Long sessions stay unfinished, so the short ones alone may have to supply the answers.
+        for copy in 1..=(answers / self.jobs.len() + (2 * concurrent).div_ceil(self.sessions.len())) as u64 {
+            let [blocks, jobs, sessions] =
+                [self.parents.len(), self.jobs.len(), self.sessions.len()].map(|len| len as u32);
+            let renumber = |block: BlockNumber| if block == 0 { 0 } else { block + blocks };
+            self.parents.extend(original.parents.iter().copied().map(renumber));
+            self.hashes.extend(original.hashes.iter().map(|hash| hash.wrapping_mul(2 * copy + 1)));
+            self.sessions.extend(original.sessions.iter().map(|range| range.start + jobs..range.end + jobs));
+            let repeat = |job: &Job| Job { session: job.session + sessions, tip: renumber(job.tip), ..*job };
+            self.jobs.extend(original.jobs.iter().map(repeat));
+        }
+        Self { answers_max: answers, ..self }
     }
 
     /// Returns the number of blocks plus one, above all block numbers.

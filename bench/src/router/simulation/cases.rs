@@ -71,18 +71,7 @@ impl CaseOptions {
             }
         };
         let hardware = self.hardware_with(storage);
-        let block_tokens = u64::from(workload.block_tokens);
-        let arrivals = Arrivals::new(
-            workload,
-            ArrivalOptions {
-                speed: self.speed,
-                sessions: sessions * self.workers,
-                think_time_max_s: self.think_time_max_s,
-                tagged_share: self.tagged_share,
-                tokens_max: hardware.gpu_tokens / block_tokens * block_tokens,
-                seed: self.seed,
-            },
-        )?;
+        let arrivals = self.arrivals(workload, sessions * self.workers)?;
         let load = match arrivals.arrival_model {
             ArrivalModel::Open { speed } => format!("{speed} times the recorded rate"),
             ArrivalModel::Closed { sessions } => format!("{sessions} concurrent sessions"),
@@ -106,6 +95,16 @@ impl CaseOptions {
             case.results.push(result);
         }
         Ok(case)
+    }
+
+    /// Returns the requests of a workload, with `sessions` concurrent sessions in the whole fleet.
+    pub(super) fn arrivals(&self, workload: &Workload, sessions: usize) -> anyhow::Result<Arrivals> {
+        let Self { speed, think_time_max_s, tagged_share, seed, hardware, .. } = *self;
+        let tokens_max = hardware.gpu_tokens - hardware.gpu_tokens % u64::from(workload.block_tokens);
+        Arrivals::new(
+            workload,
+            ArrivalOptions { speed, sessions, think_time_max_s, tagged_share, tokens_max, seed },
+        )
     }
 
     /// Returns the storage with which all memories together hold [`LIMITED_CACHE_PERCENT`] of the blocks of

@@ -10,14 +10,14 @@ use crate::measure::workloads::HIT_LOSS_POINTS_MAX;
 /// Goal for the median time to first token: round robin takes this many times longer.
 const TTFT_GOAL: f64 = 4.0;
 /// Goal for the median of tagged requests, as a share of the value without priorities.
-const TAGGED_GOAL: f64 = 0.37;
+pub(super) const TAGGED_GOAL: f64 = 0.37;
 /// Goal for the 99th percentile of the other requests, relative to the value without priorities.
 const UNTAGGED_GOAL: f64 = 1.2;
 /// Number of workers for which the goals are defined.
 const GOAL_WORKERS: usize = 8;
 
 /// The assumptions of the simulation, for the report.
-pub(super) const MODEL: [&str; 12] = [
+pub(super) const MODEL: [&str; 13] = [
     "a prefill of n new tokens after c cached ones takes a + b*n + d*n*(c + n/2) seconds, in chunks with random noise",
     "a step with a prefill chunk also decodes one token for each sequence after its prefill; both times add up",
     "the time of a decoding step has a fixed part, a part for each sequence, and a part for each cached token that is read",
@@ -27,6 +27,7 @@ pub(super) const MODEL: [&str; 12] = [
     "a connection serves one transfer after another; workers share the bandwidth of the store",
     "routers receive events about blocks, transfers and prefills immediately; Hearth derives queue lengths from its own reservations, overlap only and Dynamo's rule know the exact lengths",
     "Hearth starts with wrong priors for prefill, connections and decoding, and learns the first two from reports; it does not know the length of answers",
+    "Hearth's requests wait in the real admission queue, which knows the capacities of GPUs and store, but not of host memory; a client retries at once if the gateway refuses a request after 30 minutes",
     "answers leave no blocks in the cache, because traces do not record them",
     "a session sends its next request after the answer and the recorded think time, up to the maximum; when a session ends, the next one starts",
     "urgent requests overtake others that arrived up to 30 s earlier, and their blocks are evicted last for 10 minutes",

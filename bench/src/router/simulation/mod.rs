@@ -2,7 +2,7 @@
 //! sticky sessions, prefix overlap, and the rules of SMG and Dynamo.
 //!
 //! The simulation has virtual time, no bytes and no threads. Hearth's router consists of the real index,
-//! placement, models and reservations. Engines, connections and the store are models with documented
+//! placement, models, reservations and admission. Engines, connections and the store are models with documented
 //! parameters ([`hardware`]). All routers get the same requests on the same fleet. Independent of the router,
 //! engines load stored blocks if this is faster than computing them.
 //!
@@ -17,8 +17,11 @@ mod hardware;
 mod notification;
 mod routers;
 mod summary;
+mod sweep;
 
-use anyhow::ensure;
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
 use clap::Args;
 use hearth_workload::sessions::Workload;
 
@@ -26,6 +29,7 @@ use crate::ReportArgs;
 use crate::measure::workloads::WorkloadArgs;
 use cases::{CaseOptions, SimulationCase, StorageSetup};
 use hardware::Hardware;
+use sweep::LoadSweep;
 
 /// Number of generated sessions if there is no trace: normally, and with `--quick`.
 const SESSIONS: (usize, usize) = (400, 40);
@@ -49,6 +53,9 @@ pub(crate) struct SimulationArgs {
     /// repeated. A GPU has space for 832,000.
     #[arg(long, value_name = "TOKENS", value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     pressed_tokens: Vec<u64>,
+    /// Measures throughput against the time to the first token at eight loads, and writes the chart as SVG.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["sessions", "pressed_tokens", "quick"])]
+    sweep: Option<PathBuf>,
     /// Factor for the speed of traces that record when sessions start.
     #[arg(long, default_value_t = 1.0, value_name = "X")]
     speed: f64,
@@ -84,6 +91,14 @@ fn simulate(args: &SimulationArgs) -> anyhow::Result<bool> {
         tagged_share: args.tagged_share,
         seed: args.seed,
     };
+    if let Some(chart) = &args.sweep {
+        let mut sweep = LoadSweep::default();
+        workloads(args)?.iter().try_for_each(|workload| sweep.add(&options, workload))?;
+        let written =
+            std::fs::write(chart, sweep.chart()).with_context(|| format!("cannot write {}", chart.display()));
+        let detail = serde_json::json!({ "model": figures::MODEL, "runs": sweep.runs });
+        return written.and(args.report.conclude(sweep.figures, sweep.wrong, Some(detail)));
+    }
     let (mut figures, mut cases) = (Vec::new(), Vec::new());
     for workload in workloads(args)? {
         let results = compare(args, &options, &workload)?;
@@ -108,11 +123,8 @@ fn compare(
     options: &CaseOptions,
     workload: &Workload,
 ) -> anyhow::Result<Vec<SimulationCase>> {
-    let requests = workload.sessions.iter().flat_map(|session| &session.requests);
-    let prompt_tokens: u64 = requests.map(|request| request.input_tokens).sum();
     let under_pressure = |tokens: &u64| {
-        let sessions = (tokens * workload.request_count() as u64).div_ceil(prompt_tokens.max(1));
-        options.compare(workload, sessions as usize, StorageSetup::MemoryPressure)
+        options.compare(workload, count_sessions(workload, *tokens), StorageSetup::MemoryPressure)
     };
     if !args.pressed_tokens.is_empty() {
         return args.pressed_tokens.iter().map(under_pressure).collect();
@@ -133,6 +145,13 @@ fn compare(
         cases.push(options.compare(workload, usize::from(args.sessions[0]), storage)?);
     }
     Ok(cases)
+}
+
+/// Returns the number of sessions whose average prompts have `tokens` together.
+fn count_sessions(workload: &Workload, tokens: u64) -> usize {
+    let requests = workload.sessions.iter().flat_map(|session| &session.requests);
+    let prompt_tokens: u64 = requests.map(|request| request.input_tokens).sum();
+    (tokens * workload.request_count() as u64).div_ceil(prompt_tokens.max(1)) as usize
 }
 
 fn workloads(args: &SimulationArgs) -> anyhow::Result<Vec<Workload>> {

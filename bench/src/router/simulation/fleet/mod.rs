@@ -12,6 +12,9 @@ use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
 use hearth_proto::Urgency;
+use hearth_router::admission::{
+    AdmissionQueue, AdmissionRequest, CHUNK_TOKENS, EngineCapacity, Footprint, TenantShare,
+};
 use hearth_router::placement::PrefillWork;
 
 use self::state::{FleetState, ScheduledEvent};
@@ -24,6 +27,7 @@ use super::routers::{IncomingRequest, RequestRouter, RouterKind};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
+const NS_PER_MS: u64 = 1_000_000;
 
 /// A fleet and its router.
 #[derive(Clone, Copy, Debug)]
@@ -40,6 +44,8 @@ pub(super) struct Fleet {
 pub(super) struct ServedRequest {
     pub(super) is_tagged: bool,
     pub(super) worker: usize,
+    /// Time in the gateway's queue. The other times include it.
+    pub(super) wait_ns: u64,
     pub(super) ttft_ns: u64,
     /// Time until the last token.
     pub(super) answer_ns: u64,
@@ -56,6 +62,8 @@ pub(super) struct FleetOutcome {
     pub(super) served: Vec<ServedRequest>,
     pub(super) busy_ns: Vec<u64>,
     pub(super) elapsed_ns: u64,
+    /// Tokens of prompts and answers per second, while sessions sent requests.
+    pub(super) tokens_per_second: f64,
     /// Number of violated invariants: requests that did not end exactly once, that ended earlier than
     /// possible or used more cached tokens than there were, and memories above their capacity.
     pub(super) wrong: u64,
@@ -68,6 +76,12 @@ struct FleetRun<'a> {
     state: FleetState<'a>,
     workers: Vec<SimulatedWorker>,
     router: Box<dyn RequestRouter>,
+    /// The queue of Hearth's gateway. Requests of other routers go directly to the workers.
+    admission: Option<AdmissionQueue<bool>>,
+    /// The answers up to [`Arrivals::answers_max`]: their number, their tokens, and the time of the last one.
+    answers: usize,
+    answered_tokens: u64,
+    answered_ns: u64,
     served: Vec<ServedRequest>,
     arrived_ns: Vec<u64>,
     /// Future events by time. Events at the same time are processed in the order in which they were
@@ -90,6 +104,17 @@ impl Fleet {
             fleet: self,
             workers: workers?,
             router: self.router.start(self.workers, hardware, arrivals.block_tokens)?,
+            admission: (self.router == RouterKind::Hearth).then(|| {
+                AdmissionQueue::new(EngineCapacity {
+                    engines: self.workers,
+                    requests: self.workers * hardware.sequences_max,
+                    engine_tokens: Some(self.workers as u64 * hardware.gpu_tokens),
+                    store_tokens: self.workers as u64 * hardware.store_tokens,
+                })
+            }),
+            answers: 0,
+            answered_tokens: 0,
+            answered_ns: 0,
             served: vec![ServedRequest::default(); arrivals.jobs.len()],
             arrived_ns: vec![0; arrivals.jobs.len()],
             next: BinaryHeap::new(),
@@ -147,6 +172,15 @@ impl FleetRun<'_> {
                 self.workers[worker].finish_step(step, now_ns, &mut self.state);
             }
         }
+        self.handle_effects(now_ns);
+        while let Some(job) = self.admission.as_mut().and_then(|queue| queue.start_next(now_ns / NS_PER_MS)) {
+            self.place(job as u32, now_ns);
+            self.handle_effects(now_ns);
+        }
+    }
+
+    /// Processes the events and notifications that workers have created.
+    fn handle_effects(&mut self, now_ns: u64) {
         self.wrong += self.workers.iter().filter(|worker| worker.exceeds_capacity()).count() as u64;
         for (at_ns, event) in std::mem::take(&mut self.state.scheduled) {
             self.schedule(at_ns, event);
@@ -159,6 +193,32 @@ impl FleetRun<'_> {
 
     fn handle_arrival(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
+        if self.answers >= arrivals.answers_max {
+            return;
+        }
+        let job = &arrivals.jobs[number as usize];
+        self.arrived_ns[number as usize] = now_ns;
+        self.served[number as usize] = ServedRequest {
+            is_tagged: job.is_tagged,
+            prompt_tokens: job.input_tokens,
+            ..ServedRequest::default()
+        };
+        let Some(admission) = &mut self.admission else { return self.place(number, now_ns) };
+        let (chain, chunk_blocks) =
+            (arrivals.chain(job), CHUNK_TOKENS.div_ceil(arrivals.block_tokens as usize));
+        let chunks = chain.chunks_exact(chunk_blocks).map(|chunk| u64::from(chunk[chunk_blocks - 1]));
+        let request = AdmissionRequest {
+            tenant: 0,
+            share: TenantShare { weight: 1.0, running_max: usize::MAX },
+            precedence: job.is_tagged && self.fleet.priorities,
+            session: job.session.into(),
+            prompt: Footprint::new(chunks.collect(), job.input_tokens.into()),
+        };
+        admission.add(number.into(), request, now_ns / NS_PER_MS);
+    }
+
+    fn place(&mut self, number: u32, now_ns: u64) {
+        let arrivals = self.state.arrivals;
         let job = &arrivals.jobs[number as usize];
         let is_urgent = job.is_tagged && self.fleet.priorities;
         let urgency = if is_urgent { Urgency::Urgent } else { Urgency::Normal };
@@ -167,13 +227,8 @@ impl FleetRun<'_> {
         let incoming =
             IncomingRequest { number, job, chain: &chain, urgency, queued_tokens: &queued_tokens, now_ns };
         let worker = self.router.choose_worker(&incoming, arrivals);
-        self.arrived_ns[number as usize] = now_ns;
-        self.served[number as usize] = ServedRequest {
-            is_tagged: job.is_tagged,
-            worker,
-            prompt_tokens: job.input_tokens,
-            ..ServedRequest::default()
-        };
+        let served = &mut self.served[number as usize];
+        (served.worker, served.wait_ns) = (worker, now_ns - self.arrived_ns[number as usize]);
         self.workers[worker].add_request(number, urgency, now_ns, &mut self.state);
     }
 
@@ -197,6 +252,14 @@ impl FleetRun<'_> {
                 let served = &mut self.served[*job as usize];
                 served.end_count += 1;
                 served.answer_ns = now_ns - self.arrived_ns[*job as usize];
+                if let Some(admission) = &mut self.admission {
+                    admission.remove((*job).into(), now_ns / NS_PER_MS);
+                }
+                if self.answers < self.state.arrivals.answers_max {
+                    let job = &self.state.arrivals.jobs[*job as usize];
+                    self.answered_tokens += u64::from(job.input_tokens + job.output_tokens);
+                    (self.answers, self.answered_ns) = (self.answers + 1, now_ns);
+                }
                 self.schedule_next_request(*job, now_ns);
             }
             _ => {}
@@ -219,12 +282,16 @@ impl FleetRun<'_> {
         }
     }
 
-    fn outcome(self, elapsed_ns: u64) -> FleetOutcome {
+    fn outcome(mut self, elapsed_ns: u64) -> FleetOutcome {
+        if self.answers == self.state.arrivals.answers_max {
+            self.served.retain(|served| served.prompt_tokens > 0);
+        }
         let invalid = self.served.iter().filter(|served| served.end_count != 1).count() as u64;
         let left: usize = self.workers.iter().map(SimulatedWorker::len).sum();
         FleetOutcome {
             busy_ns: self.workers.iter().map(SimulatedWorker::busy_ns).collect(),
             elapsed_ns,
+            tokens_per_second: self.answered_tokens as f64 / seconds(self.answered_ns),
             wrong: self.wrong + invalid + left as u64,
             details: self.router.to_json(),
             served: self.served,

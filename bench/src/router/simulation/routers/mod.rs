@@ -48,18 +48,21 @@ pub(super) enum RouterKind {
     /// SMG's rule with `--balance-abs-threshold 1`, which suits low numbers of running requests.
     SmgTuned,
     Dynamo,
+    /// Hearth's router without the gateway's queue.
+    HearthWithoutAdmission,
     Hearth,
 }
 
 impl RouterKind {
     /// All routers, Hearth last.
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::RoundRobin,
         Self::Sticky,
         Self::Overlap,
         Self::Smg,
         Self::SmgTuned,
         Self::Dynamo,
+        Self::HearthWithoutAdmission,
         Self::Hearth,
     ];
 
@@ -71,6 +74,7 @@ impl RouterKind {
             Self::Smg => "SMG's rule",
             Self::SmgTuned => "SMG's rule, tuned",
             Self::Dynamo => "Dynamo's rule",
+            Self::HearthWithoutAdmission => "Hearth without admission",
             Self::Hearth => "Hearth",
         }
     }
@@ -89,7 +93,9 @@ impl RouterKind {
             Self::Smg => Box::new(cache_aware::SmgCacheAware::new(workers, 64.0)),
             Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, 1.0)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
-            Self::Hearth => Box::new(HearthRouter::new(workers, hardware, block_tokens)?),
+            Self::Hearth | Self::HearthWithoutAdmission => {
+                Box::new(HearthRouter::new(workers, hardware, block_tokens)?)
+            }
         })
     }
 }

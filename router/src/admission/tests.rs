@@ -1,0 +1,141 @@
+//! The order of requests with and without memory pressure, and the bounds of the queue.
+
+use proptest::prelude::*;
+
+use super::*;
+
+const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
+/// One engine, on which four prompts of [`request`] run at a time. A fifth one fits if it is urgent.
+const CAPACITY: EngineCapacity = EngineCapacity {
+    engines: 1,
+    requests: 256,
+    engine_tokens: Some(10 * CHUNK_TOKENS as u64),
+    store_tokens: 0,
+};
+const MINUTE_MS: u64 = 60_000;
+
+type Queue = AdmissionQueue<i8>;
+
+fn request(session: u64) -> AdmissionRequest<i8> {
+    let prompt = Footprint::new([2 * session, 2 * session + 1].into(), 0);
+    AdmissionRequest { tenant: 0, share: SHARE, precedence: 0, session, prompt }
+}
+
+/// Adds requests, whose ids are their sessions, and returns those that start.
+fn add(queue: &mut Queue, requests: impl IntoIterator<Item = AdmissionRequest<i8>>, now_ms: u64) -> Vec<u64> {
+    requests.into_iter().for_each(|request| queue.add(request.session, request, now_ms));
+    std::iter::from_fn(|| queue.start_next(now_ms)).collect()
+}
+
+/// Serves one request of each session, one after the other.
+fn serve(queue: &mut Queue, sessions: impl IntoIterator<Item = u64>, now_ms: u64) {
+    for session in sessions {
+        assert_eq!(add(queue, [request(session)], now_ms), [session]);
+        queue.remove(session, now_ms);
+    }
+}
+
+/// Returns a queue in which the sessions 10 to 14 were used after 0 to 4. The sessions 13 and 14 run.
+fn crowded(store_tokens: u64) -> Queue {
+    let mut queue = Queue::new(EngineCapacity { store_tokens, ..CAPACITY });
+    serve(&mut queue, 0..5, 0);
+    serve(&mut queue, (10..15).chain(10..15), MINUTE_MS);
+    assert_eq!(add(&mut queue, [13, 14].map(request), MINUTE_MS), [13, 14]);
+    queue
+}
+
+#[test]
+fn an_evicted_session_is_held_back_unless_it_is_urgent_or_the_store_has_it() {
+    let queue = &mut crowded(0);
+    assert_eq!(add(queue, [0, 10].map(request), MINUTE_MS), [10]);
+    assert_eq!(add(queue, [AdmissionRequest { precedence: 1, ..request(1) }], MINUTE_MS), [1]);
+    assert_eq!(add(&mut crowded(1 << 20), [0, 10].map(request), MINUTE_MS), [0, 10]);
+}
+
+#[test]
+fn a_held_session_blocks_no_other_tenant_and_starts_after_a_bounded_number_of_requests() {
+    let queue = &mut crowded(0);
+    let held = || [AdmissionRequest { tenant: 1, ..request(0) }];
+    for _ in 1..OVERTAKES_MAX {
+        // Its client gives up and retries.
+        assert!(add(queue, held(), MINUTE_MS).is_empty());
+        serve(queue, [10], MINUTE_MS);
+    }
+    assert_eq!(add(queue, [request(10)], MINUTE_MS), [10, 0]);
+}
+
+#[test]
+fn sessions_that_never_return_delay_no_other_and_need_bounded_memory() {
+    let queue = &mut Queue::new(CAPACITY);
+    serve(queue, (100..200 + SESSIONS_MAX as u64).flat_map(|session| [session; 2]), 0);
+    assert_eq!(add(queue, (0..9).map(request), MINUTE_MS), [0, 1, 2, 3]);
+    assert_eq!(queue.sessions.len(), SESSIONS_MAX);
+}
+
+#[test]
+fn a_shared_prefix_counts_once() {
+    let sharing = |session| AdmissionRequest {
+        prompt: Footprint::new([100, 101, session].into(), 0),
+        ..request(session)
+    };
+    assert_eq!(add(&mut Queue::new(CAPACITY), (0..9).map(sharing), 0).len(), 6);
+}
+
+#[test]
+fn a_prompt_beyond_all_caches_is_left_to_the_engine() {
+    let huge = AdmissionRequest { prompt: Footprint::new([].into(), 1 << 40), ..request(1) };
+    assert_eq!(add(&mut crowded(0), [huge, request(10)], MINUTE_MS), [1, 10]);
+}
+
+#[test]
+fn tenants_share_engines_by_their_weight() {
+    let of = |tenant: u64, share| {
+        (100 * tenant..).take(50).map(move |session| AdmissionRequest { tenant, share, ..request(session) })
+    };
+    let by_count = EngineCapacity { requests: 12, engine_tokens: None, ..CAPACITY };
+    for capacity in [by_count, EngineCapacity { engine_tokens: Some(28_000), ..CAPACITY }] {
+        let queue = &mut Queue::new(capacity);
+        assert_eq!(add(queue, of(0, SHARE), 0).len(), 12);
+        add(
+            queue,
+            of(1, TenantShare { weight: 2.0, ..SHARE }).chain(of(2, TenantShare { running_max: 1, ..SHARE })),
+            0,
+        );
+        for id in 0..11 {
+            queue.remove(id, 0);
+            add(queue, [], 0);
+        }
+        assert_eq!([0, 1, 2].map(|tenant| queue.tenants[&tenant].running), [4, 7, 1]);
+    }
+}
+
+#[test]
+fn important_requests_of_a_tenant_start_first() {
+    let requests = [(0, -1), (1, 0), (2, 5)]
+        .map(|(session, precedence)| AdmissionRequest { precedence, ..request(session) });
+    assert_eq!(add(&mut Queue::new(CAPACITY), requests, 0), [2, 1, 0]);
+}
+
+proptest! {
+    /// Ids repeat, and sessions have several requests at a time.
+    #[test]
+    fn every_request_starts_and_leaves_nothing_behind(
+        steps in prop::collection::vec((any::<bool>(), 0..20_u64, 0..12_u64, -1..2_i8), 0..300),
+    ) {
+        let (queue, mut now_ms) = (&mut Queue::new(CAPACITY), 0);
+        for (is_added, id, session, precedence) in steps {
+            now_ms += 5_000;
+            match is_added {
+                true => queue.add(id, AdmissionRequest { tenant: session % 3, precedence, ..request(session) }, now_ms),
+                false => queue.remove(id, now_ms),
+            }
+            add(queue, [], now_ms);
+            prop_assert!(Some(queue.running_prompts.tokens()) <= CAPACITY.engine_tokens);
+        }
+        while let Some(id) = queue.running.keys().next().copied() {
+            queue.remove(id, now_ms);
+            add(queue, [], now_ms);
+        }
+        prop_assert_eq!((queue.counts(), queue.tenants.len(), queue.running_prompts.tokens()), ((0, 0), 0, 0));
+    }
+}
