@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     Ok(())
 }
 
-/// Returns the source of the tables in `crate::schema`.
+/// Returns the source of the tables in `crate::limits::schema`.
 fn write_schema(pool: &DescriptorPool) -> Result<String, std::fmt::Error> {
     let numbers: BTreeMap<_, _> =
         pool.all_messages().map(|message| message.full_name().to_owned()).zip(0..).collect();

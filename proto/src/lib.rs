@@ -33,7 +33,6 @@ pub mod layout;
 pub mod limits;
 mod prefetch;
 mod retention;
-pub mod schema;
 mod text;
 mod urgency;
 

@@ -206,7 +206,7 @@ fn a_full_directory_keeps_its_blocks_and_lists_new_ones_later() {
         member.cluster().groups()[1].is_full && sees(&member, 2, &[(1, Tier::Nvme)])
     });
     member.source.add(block(3), Tier::Nvme);
-    // So many that some of them share the digest of a listed block.
+    // Some of these share the digest of a listed block.
     for number in 1..10_000_u32 {
         let key = BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
         member.source.add(hearth_proto::BlockId { key, ..block(0) }, Tier::Nvme);

@@ -5,10 +5,10 @@
 //!
 //! *Source*: <https://protobuf.dev/programming-guides/encoding/>.
 
+use hearth_proto::limits::schema::MessageType;
 use hearth_proto::limits::{
     CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX,
 };
-use hearth_proto::schema::MessageType;
 use tonic::Status;
 
 use super::access::is_node_call;

@@ -4,6 +4,8 @@
 //! with a typed error; it never grows. Assertions at the end of the file check the relations between limits at
 //! compile time.
 
+pub mod schema;
+
 /// Shortest prefix hash that an engine may use.
 pub const PREFIX_HASH_BYTES_MIN: usize = 8;
 /// Longest prefix hash that an engine may use.
