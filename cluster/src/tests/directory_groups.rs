@@ -206,13 +206,13 @@ fn a_full_directory_keeps_its_blocks_and_lists_new_ones_later() {
         member.cluster().groups()[1].is_full && sees(&member, 2, &[(1, Tier::Nvme)])
     });
     member.source.add(block(3), Tier::Nvme);
+    member.source.remove(block(1), Tier::Nvme);
+    eventually("the removal", || sees(&member, 1, &[]));
     // Some of these share the digest of a listed block.
     for number in 1..10_000_u32 {
         let key = BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
         member.source.add(hearth_proto::BlockId { key, ..block(0) }, Tier::Nvme);
     }
-    member.source.remove(block(1), Tier::Nvme);
-    eventually("the removal", || sees(&member, 1, &[]));
     // The node offers its unlisted blocks again after 5 s.
     std::thread::sleep(Duration::from_secs(8));
     assert!(sees(&member, 3, &[]) && sees(&member, 2, &[(1, Tier::Nvme)]));

@@ -119,7 +119,7 @@ mod tests {
 
     use super::*;
     use crate::state::State;
-    use crate::state::tests::{admit, apply, as_control, control, refusal};
+    use crate::state::tests::{admit, apply, as_control, control, refusal, register};
 
     fn resize(state: &mut State, groups: u32, nodes: u32, force: bool) -> Kind {
         apply(
@@ -154,6 +154,8 @@ mod tests {
     fn impossible_sizes_are_refused_and_change_nothing() {
         let mut state = control();
         (2..=3).for_each(|uuid| drop(admit(&mut state, uuid)));
+        assert_eq!(refusal(&resize(&mut state, 0, 3, false)), RefusalReason::LastVoter, "they do not run");
+        (1..=3).for_each(|node| drop(register(&mut state, node, node as u8)));
         assert_eq!(refusal(&resize(&mut state, 65, 3, false)), RefusalReason::Malformed);
         assert_eq!(refusal(&resize(&mut state, 2, 2, false)), RefusalReason::Malformed);
         assert_eq!(refusal(&resize(&mut state, 2, 4, false)), RefusalReason::LastVoter);
