@@ -230,7 +230,10 @@ def fill(node: Node) -> None:
 
         block = os.urandom(BLOCK_BYTES)
         first = put()
-        until(lambda: put() and not all(client.exists(first)), 120)
+        # Twice the capacity of the cluster. Lookups in between would keep the first blocks stored.
+        for _ in range(48):
+            put()
+        until(lambda: not all(client.exists(first)))
 
 
 def test_an_engine_of_another_revision_loads_no_blocks(plain, later, engine):
