@@ -367,9 +367,13 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             client.install_snapshot(chunks).await
         };
         let send = self.call(RPCTypes::InstallSnapshot, limit, &vote, install);
+        // openraft retries without a log line.
+        let log = |error: &RPCError<TypeConfig>| {
+            tracing::info!(group = %self.network.group, node = %self.target, %error, "a snapshot is sent again");
+        };
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
-            sent = send => sent.map_err(|error| match error {
+            sent = send => sent.inspect_err(log).map_err(|error| match error {
                 RPCError::Timeout(error) => StreamingError::Timeout(error),
                 RPCError::Unreachable(error) => StreamingError::Unreachable(error),
                 RPCError::Network(error) => StreamingError::Network(error),

@@ -4,6 +4,7 @@
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
 use hearth_encryption::DataKey;
@@ -12,6 +13,10 @@ use tonic::Status;
 
 use super::{FileCursor, SNAPSHOT_CHUNK_BYTES, SnapshotFile, StoredFile};
 use crate::environment::spawn_blocking;
+
+/// Longest wait for a chunk. The connection of a sender behind a partition stays open, and the next leader cannot send
+/// its snapshot until this transfer has ended (INV-RECOVER).
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The file for the chunks, and the snapshot that it belongs to. Each group receives one snapshot at a time
 /// (INV-BOUND).
@@ -66,7 +71,10 @@ impl SnapshotReceiver {
         let (path, data_key, offset) = (self.path.clone(), self.data_key.clone(), header.offset);
         let mut file = run_blocking(move || open(&path, data_key.as_ref(), offset)).await?;
         self.partial = Some(partial);
-        while let Some(chunk) = chunks.try_next().await? {
+        let stalled = |_| Status::deadline_exceeded("the sender of the snapshot has stalled");
+        while let Some(chunk) =
+            tokio::time::timeout(CHUNK_TIMEOUT, chunks.try_next()).await.map_err(stalled)??
+        {
             partial.received += chunk.data.len() as u64;
             if partial.received > size_bytes || chunk.data.len() > SNAPSHOT_CHUNK_BYTES {
                 self.partial = None;
@@ -201,5 +209,19 @@ mod tests {
             std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         left.sort_unstable();
         assert_eq!(left, ["installed", "written"]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_sender_releases_the_receiver() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut receiver = SnapshotReceiver::new(dir.path().join("arrival"), None);
+        let header = v1::SnapshotHeader { size_bytes: 10, ..Default::default() };
+        let chunks =
+            futures::StreamExt::chain(futures::stream::iter([chunk(&[0; 4])]), futures::stream::pending());
+        assert_eq!(
+            receiver.receive(&header, chunks).await.unwrap_err().code(),
+            tonic::Code::DeadlineExceeded
+        );
+        assert_eq!(receiver.offset(&header), 4);
     }
 }
