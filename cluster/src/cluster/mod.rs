@@ -6,7 +6,6 @@
 pub mod sim;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -149,10 +148,10 @@ impl Cluster {
         self.0.shutdown().await;
     }
 
-    /// Records a new value of the data folder's start counter. A copy of the folder from before this call is then
-    /// recognised as outdated.
-    pub fn set_start_count(&self, start_count: u64) {
-        self.0.start_count.store(start_count, Ordering::Relaxed);
+    /// Advances the start counter of a directory node, soon after a restart and then regularly. Each time, earlier copies
+    /// of its data folder become outdated. `save` writes the count to the folder durably, and returns whether it has.
+    pub async fn advance_start_count(&self, save: impl FnMut(u64) -> bool) -> std::convert::Infallible {
+        self.0.advance_start_count(save).await
     }
 
     /// Whether only a restart of the process can make the metadata plane work again.

@@ -37,7 +37,7 @@ pub struct NodeIdentity {
     /// Whether the metadata plane has ever run, so that the node may have voted. Such a node must not start
     /// with empty metadata, because it could vote a second time in the same term.
     pub has_voted: bool,
-    /// How often the metadata plane was started with this folder. The cluster compares it with the count at the last
+    /// Grows with each start, and in large steps while the node is registered. The cluster compares it with the count at the last
     /// registration, and so recognises a folder that was replaced by an older copy.
     pub start_count: u64,
     /// Addresses of the members of the cluster that this node was in before it lost its metadata. It joins through them.
@@ -330,9 +330,17 @@ impl DataDir {
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written.
     pub fn count_start(&mut self) -> Result<u64, IdentityError> {
-        self.identity.start_count += 1;
-        self.save()?;
+        self.set_start_count(self.identity.start_count + 1)?;
         Ok(self.identity.start_count)
+    }
+
+    /// Sets the start counter durably.
+    ///
+    /// # Errors
+    /// [`IdentityError::Io`] if the file cannot be written.
+    pub fn set_start_count(&mut self, start_count: u64) -> Result<(), IdentityError> {
+        self.identity.start_count = start_count;
+        self.save()
     }
 
     /// Sets the metadata aside and gives the node a new identity. At its next start it joins its cluster as a new node,

@@ -57,6 +57,10 @@ impl LocalNode {
         let Some(own) = control.node(self.node_id()) else {
             return Some("the metadata of the cluster has not arrived yet".into());
         };
+        let start_count = self.start_count.load(Ordering::Relaxed);
+        if start_count > own.start_count.max(self.config.start_count) {
+            return Some("the start counter of the data folder is not registered yet".into());
+        }
         let nodes: Vec<&v1::NodeRecord> = control.nodes().collect();
         let missing = memberships.iter().find_map(|(group, members)| {
             let problem = find_missing_voters(&nodes, own, members, self.config.expected_nodes as usize)?;

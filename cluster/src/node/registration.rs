@@ -15,6 +15,12 @@ use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, PROPOSE_RETRY_MS};
 use crate::error::{MemberError, ProposeError};
 use crate::state::{State, command};
 
+/// Interval at which a directory node advances the start counter in its folder.
+const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
+/// A registered node adds this to its start counter, and a start adds one. An older copy of the folder therefore does
+/// not catch up, even if it restarts every second for months (INV-MEMBER).
+const START_COUNT_STEP: u64 = 1 << 24;
+
 impl LocalNode {
     /// Registers this node and sends heartbeats until the node must stop. Registers again after the node was declared
     /// down.
@@ -32,7 +38,8 @@ impl LocalNode {
             };
             tracing::info!(node = %self.node_id(), %incarnation, "registered");
             self.peers.set_registered();
-            self.registered.send_replace(Some(incarnation));
+            // A notification would restart the reports of all blocks.
+            self.registered.send_if_modified(|known| known.replace(incarnation) != Some(incarnation));
             match self.send_heartbeats(incarnation).await {
                 HeartbeatEnd::Superseded(newer) => {
                     return MemberError::Superseded { node: self.node_id(), newer };
@@ -46,6 +53,25 @@ impl LocalNode {
             }
             tracing::warn!(node = %self.node_id(), %incarnation, "was declared down, registers again");
             self.registered.send_replace(None);
+        }
+    }
+
+    /// Implements [`Cluster::advance_start_count`](crate::Cluster::advance_start_count).
+    pub(crate) async fn advance_start_count(&self, mut save: impl FnMut(u64) -> bool) -> Infallible {
+        let mut registered = self.registered.subscribe();
+        if self.config.start_count <= 1 {
+            tokio::time::sleep(START_COUNT_INTERVAL).await;
+        }
+        loop {
+            // An older copy is never registered, so it never takes this step.
+            let is_registered = registered.wait_for(Option::is_some).await.is_ok();
+            // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
+            let has_votes = !self.is_storage_node() && !self.config.storage_only;
+            let count = self.start_count.load(Ordering::Relaxed).saturating_add(START_COUNT_STEP);
+            if is_registered && has_votes && save(count) {
+                self.start_count.store(count, Ordering::Relaxed);
+            }
+            tokio::time::sleep(START_COUNT_INTERVAL).await;
         }
     }
 

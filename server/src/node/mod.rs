@@ -52,9 +52,6 @@ use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
 const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Interval at which a directory node advances the start counter in its folder. A copy of the folder is recognised as old
-/// once the counter has advanced after it.
-const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
 /// Time between two checks of the files with settings and certificates.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Remaining validity of a certificate below which the log mentions it, and how often.
@@ -380,14 +377,14 @@ impl Node {
     /// # Errors
     /// [`NodeError`] of the part that failed first.
     pub async fn run_until_stopped(mut self) -> Result<(), NodeError> {
-        let mut counts = tokio::time::interval(START_COUNT_INTERVAL);
-        counts.tick().await;
-        let result = loop {
-            tokio::select! {
-                () = self.stop.cancelled() => break Ok(()),
-                ended = self.tasks.join_next() => break self.result_of_ended_task(ended),
-                _ = counts.tick() => self.advance_start_count(),
-            }
+        let save = |count| {
+            let saved = self.data_dir.set_start_count(count);
+            saved.inspect_err(|error| tracing::debug!(%error, "the start counter was not advanced")).is_ok()
+        };
+        let result = tokio::select! {
+            () = self.stop.cancelled() => Ok(()),
+            ended = self.tasks.join_next() => self.result_of_ended_task(ended),
+            never = self.cluster.advance_start_count(save) => match never {},
         };
         self.close().await;
         tracing::info!("stopped");
@@ -406,17 +403,6 @@ impl Node {
                 Err(leave_cluster(&mut self.data_dir, &members, error))
             }
             result => result,
-        }
-    }
-
-    fn advance_start_count(&mut self) {
-        // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
-        if !self.cluster.node(self.cluster.node_id()).is_some_and(|own| own.directory) {
-            return;
-        }
-        match self.data_dir.count_start() {
-            Ok(count) => self.cluster.set_start_count(count),
-            Err(error) => tracing::debug!(%error, "the start counter was not advanced"),
         }
     }
 

@@ -75,6 +75,17 @@ async fn a_restored_folder_is_not_trusted() {
     for name in ["a", "b", "c"] {
         hearth_ok(&address, &["namespace", "put", name]);
     }
+    // The copy restarts many times before it reaches another node.
+    let path = copy.join("identity.json");
+    let mut identity: serde_json::Value =
+        serde_json::from_slice(&std::fs::read(&path).expect("the file exists"))
+            .expect("the identity is JSON");
+    identity["start_count"] = 1_000.into();
+    std::fs::write(&path, identity.to_string()).expect("the copy is writable");
+    wait_until("the node has registered two starts, and its advanced counter", async || {
+        cluster.nodes[2].read_log().matches("registered node=").count() >= 3
+    })
+    .await;
     cluster.nodes[2].kill().expect("the node runs");
     std::fs::remove_dir_all(&folder).expect("the folder can be replaced");
     copy_folder(&copy, &folder);

@@ -288,7 +288,15 @@ impl Machine {
             self.lock().identity.is_forming = false;
         }
         tokio::spawn(change_blocks(self.store.clone()));
-        cluster.run_member(self.store.clone(), CancellationToken::new()).await?;
+        let save = |count| {
+            self.lock().identity.start_count = count;
+            true
+        };
+        tokio::select! {
+            biased;
+            ended = cluster.run_member(self.store.clone(), CancellationToken::new()) => ended?,
+            never = cluster.advance_start_count(save) => match never {},
+        }
         bail!("the member task ended")
     }
 
