@@ -11,7 +11,6 @@ use super::request::PlacementRequest;
 use super::settings::{PlacementSettings, WhenFull};
 use super::tie_break::rendezvous_weight;
 use super::worker::{Worker, WorkerId};
-use crate::cost::PLACEMENT_SECONDS_MAX;
 
 /// Maximum number of candidate workers for one request.
 const PLACEMENT_CANDIDATES_MAX: usize = 4_096;
@@ -62,7 +61,7 @@ pub struct Placement {
     pub plan: LoadPlan,
     /// Blocks that the prompt and the expected output occupy.
     pub blocks: u32,
-    /// True if all workers are full or have too long a queue, and this is the best of them.
+    /// True if the worker is full or has too long a queue.
     pub is_overloaded: bool,
 }
 
@@ -83,8 +82,7 @@ pub enum ExclusionReason {
         /// Capacity of the worker's memory in blocks.
         blocks_max: u64,
     },
-    /// The request does not fit beside the expected load. The worker is chosen only if all are full or have too long
-    /// a queue.
+    /// The request does not fit beside the expected load. Applies only with [`WhenFull::Refuse`].
     #[error("the request needs {blocks} blocks, and {blocks_free} are free")]
     Memory {
         /// Blocks that the prompt and the expected output occupy.
@@ -92,7 +90,7 @@ pub enum ExclusionReason {
         /// Blocks that are free under the expected load and the allowed overcommitment.
         blocks_free: u64,
     },
-    /// The request would wait too long. The worker is chosen only if all are full or have too long a queue.
+    /// The request would wait too long. Applies only with [`WhenFull::Refuse`].
     #[error("the request would wait {queue_s} s, and the limit is {queue_max_s} s")]
     Queue {
         /// The expected wait.
@@ -184,8 +182,7 @@ pub struct CandidateCost {
 ///
 /// The result does not depend on the order of the candidates. The candidate with the lowest cost is chosen. Among
 /// equal ones the least loaded is preferred (tokens to prefill, then blocks, then sequences), then the one that the
-/// request's [`tie_break`](PlacementRequest::tie_break) selects, then the one with the lowest number. Workers that
-/// are full or have too long a queue are chosen only if there is no other, and if the settings allow it. The function
+/// request's [`tie_break`](PlacementRequest::tie_break) selects, then the one with the lowest number. The function
 /// allocates no memory.
 ///
 /// # Errors
@@ -196,17 +193,17 @@ pub fn place(
     settings: &PlacementSettings,
 ) -> Result<Placement, PlaceError> {
     check_candidate_count(candidates)?;
-    let affinity_s = affinity_s(request, candidates, settings);
     let mut excluded = ExclusionCounts::default();
-    let mut best = BestCandidates::default();
+    let mut best = None;
     for (index, candidate) in candidates.iter().enumerate() {
-        let ranked = ScoredCandidate::score(request, candidate, index, affinity_s, settings);
-        best.add(ranked, settings);
-        if let Some(reason) = ranked.excluded {
+        let scored = ScoredCandidate::score(request, candidate, index, settings);
+        if let Some(reason) = scored.excluded {
             excluded.add(reason);
+        } else if best.as_ref().is_none_or(|best| scored.order(best).is_lt()) {
+            best = Some(scored);
         }
     }
-    match best.chosen() {
+    match best {
         Some(best) => Ok(best.placement(request, candidates, settings)),
         None => Err(excluded.error()),
     }
@@ -221,12 +218,9 @@ pub fn explain(
     if let Err(error) = check_candidate_count(candidates) {
         return Explanation { placement: Err(error), candidates: Vec::new() };
     }
-    let affinity_s = affinity_s(request, candidates, settings);
     let (mut ranked, mut others, mut excluded) = (Vec::new(), Vec::new(), ExclusionCounts::default());
-    let mut best = BestCandidates::default();
     for (index, candidate) in candidates.iter().enumerate() {
-        let scored = ScoredCandidate::score(request, candidate, index, affinity_s, settings);
-        best.add(scored, settings);
+        let scored = ScoredCandidate::score(request, candidate, index, settings);
         match scored.excluded {
             None => ranked.push(scored),
             Some(reason) => {
@@ -240,7 +234,7 @@ pub fn explain(
         }
     }
     ranked.sort_by(ScoredCandidate::order);
-    let placement = match best.chosen() {
+    let placement = match ranked.first() {
         Some(best) => Ok(best.placement(request, candidates, settings)),
         None => Err(excluded.error()),
     };
@@ -253,22 +247,6 @@ pub fn explain(
         }),
     });
     Explanation { placement, candidates: considered.chain(others).collect() }
-}
-
-/// Returns the bonus for the session's worker. It grows with the time that loading and computing take longer
-/// elsewhere.
-fn affinity_s(request: &PlacementRequest, candidates: &[Candidate<'_>], settings: &PlacementSettings) -> f64 {
-    let least = settings.affinity_s;
-    let Some(preferred) = request.preferred.filter(|_| settings.move_percent > 0) else { return least };
-    let (mut here_s, mut elsewhere_s) = (f64::INFINITY, f64::INFINITY);
-    for Candidate { worker, prefix } in candidates {
-        let cut = LoadCut::fastest(request.prompt, prefix, &worker.prefill);
-        let least_s = if worker.id == preferred { &mut here_s } else { &mut elsewhere_s };
-        *least_s = least_s.min(cut.load_s + cut.compute_s);
-    }
-    let more_s = if elsewhere_s.is_finite() { (elsewhere_s - here_s).max(0.0) } else { 0.0 };
-    let worth_s = least + f64::from(settings.move_percent) / 100.0 * more_s;
-    worth_s.min(PLACEMENT_SECONDS_MAX)
 }
 
 fn check_candidate_count(candidates: &[Candidate<'_>]) -> Result<(), PlaceError> {
@@ -290,35 +268,7 @@ struct ScoredCandidate {
     load: [u64; 3],
     tie_weight: u64,
     excluded: Option<ExclusionReason>,
-}
-
-/// The best eligible candidate, and the best of those that are full or have too long a queue.
-#[derive(Default)]
-struct BestCandidates {
-    free: Option<ScoredCandidate>,
-    overloaded: Option<ScoredCandidate>,
-}
-
-impl BestCandidates {
-    #[inline]
-    fn add(&mut self, scored: ScoredCandidate, settings: &PlacementSettings) {
-        let best = match scored.excluded {
-            None => &mut self.free,
-            Some(ExclusionReason::Memory { .. } | ExclusionReason::Queue { .. })
-                if settings.when_full == WhenFull::TakeBest =>
-            {
-                &mut self.overloaded
-            }
-            Some(_) => return,
-        };
-        if best.as_ref().is_none_or(|best| scored.order(best).is_lt()) {
-            *best = Some(scored);
-        }
-    }
-
-    fn chosen(self) -> Option<ScoredCandidate> {
-        self.free.or(self.overloaded)
-    }
+    is_overloaded: bool,
 }
 
 impl ScoredCandidate {
@@ -327,7 +277,6 @@ impl ScoredCandidate {
         request: &PlacementRequest,
         candidate: &Candidate<'_>,
         index: usize,
-        affinity_s: f64,
         settings: &PlacementSettings,
     ) -> Self {
         let worker = candidate.worker;
@@ -338,8 +287,10 @@ impl ScoredCandidate {
         let (sequences, total_blocks) =
             (worker.load.sequences.saturating_add(1), worker.load.blocks.saturating_add(blocks));
         let decode_s = f64::from(output_tokens) * worker.decode.token_s(sequences, total_blocks);
-        let affinity_s = if request.preferred == Some(worker.id) { affinity_s } else { 0.0 };
         let restore_s = cut.load_s + cut.compute_s;
+        // The bonus stands for blocks that the worker has not reported yet. They save at most `restore_s`.
+        let affinity_s =
+            if request.preferred == Some(worker.id) { settings.affinity_s.min(restore_s) } else { 0.0 };
         let eviction_s =
             f64::from(settings.eviction_percent) / 100.0 * pressure(request, candidate, blocks) * restore_s;
         let total_s = restore_s + queue_s + decode_s + eviction_s - affinity_s;
@@ -353,6 +304,9 @@ impl ScoredCandidate {
             total_s,
         };
         debug_assert!(total_s.is_finite());
+        let reason = check_capacity(worker, blocks, queue_s, settings).err();
+        let is_overloaded =
+            matches!(reason, Some(ExclusionReason::Memory { .. } | ExclusionReason::Queue { .. }));
         Self {
             worker: worker.id,
             index,
@@ -360,7 +314,8 @@ impl ScoredCandidate {
             cut,
             load: [worker.load.queue.total().tokens(), worker.load.blocks, worker.load.sequences],
             tie_weight: rendezvous_weight(request.tie_break, worker.id),
-            excluded: check_capacity(worker, blocks, queue_s, settings).err(),
+            excluded: reason.filter(|_| !is_overloaded || settings.when_full == WhenFull::Refuse),
+            is_overloaded,
         }
     }
 
@@ -386,7 +341,7 @@ impl ScoredCandidate {
             terms: self.terms,
             plan: LoadPlan::at(request.prompt, &candidates[self.index].prefix, self.cut),
             blocks: request.prompt.blocks_with(expected_output(request, settings)),
-            is_overloaded: self.excluded.is_some(),
+            is_overloaded: self.is_overloaded,
         }
     }
 }

@@ -10,8 +10,8 @@
 //! The cost of a request on a worker is the time until its last token and its effect on others, in seconds. It is the
 //! sum of:
 //!
-//! - *waiting* for earlier prefills, one after the other, with the durations of the worker's own model. Prefills of
-//!   lower urgency do not count, as if the engine let the request overtake them. Later requests do not count either.
+//! - *waiting* for earlier prefills, one after the other, with the durations of the worker's own model. Prefills in
+//!   the background count only for other background requests ([`PrefillQueue::ahead_of`]).
 //! - *loading* blocks after the wait, and *computing* the others after that. The boundary between them is chosen for
 //!   the shortest time.
 //! - *decoding* the expected output, at the speed of the worker's current batch.
@@ -19,9 +19,8 @@
 //!   worker's working set ([`PlacementSettings::eviction_percent`]), so long sessions spread over the workers.
 //! - a bonus for the worker that served the session before, which is subtracted.
 //!
-//! The bonus includes the delay of later requests: staying is worth more than the time that moving costs the request
-//! itself ([`PlacementSettings::move_percent`]). Blocks that the request shares with other sequences of a worker are
-//! counted again, both as memory and as data that decoding reads.
+//! Blocks that the request shares with other sequences of a worker are counted again, both as memory and as data that
+//! decoding reads.
 
 mod choice;
 mod held_prefix;

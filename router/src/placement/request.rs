@@ -21,7 +21,7 @@ pub struct Prompt {
 pub struct PlacementRequest {
     /// Size of the request's prompt, from which the cost of the prefill is estimated.
     pub prompt: Prompt,
-    /// The urgency. Less urgent prefills do not delay the request.
+    /// The urgency. Background prefills delay only background requests.
     pub urgency: Urgency,
     /// Expected output tokens; `None` if the caller does not state them.
     pub output_tokens: Option<u32>,

@@ -20,7 +20,7 @@ pub struct Reservation {
     pub request: RequestId,
     /// The worker on which it was placed.
     pub worker: WorkerId,
-    /// Urgency of the request. Its prefill does not count as a delay for more urgent requests.
+    /// Urgency of the request. A background prefill does not count as a delay for more urgent requests.
     pub urgency: Urgency,
     /// Tokens to compute; at least one.
     pub new_tokens: u32,

@@ -3,36 +3,31 @@
 /// The parameters with which the router weighs the costs of workers for a request.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PlacementSettings {
-    /// Minimum bonus for the worker that served the session before.
+    /// Largest bonus for the worker that served the session before.
     pub affinity_s: f64,
-    /// Percentage of the additional time for loading and computing elsewhere that is added to the bonus. The request
-    /// itself pays this time once. Requests behind it in the queue wait for it too, and blocks that it displaces must
-    /// be loaded or computed again.
-    pub move_percent: u32,
     /// Percentage of the time for loading and computing that is added as the cost of eviction, on a worker whose working
     /// set just fills its memory. The cost is proportional to the working set. It exceeds 100, because sessions that do
     /// not fit into the memory together evict each other in every turn.
     pub eviction_percent: u32,
-    /// Longest acceptable wait in a worker's queue, in seconds. A worker with a longer queue is chosen only if all
-    /// workers exceed the limit.
+    /// Expected wait in a worker's queue, in seconds, above which the worker is overloaded.
     pub queue_max_s: f64,
-    /// Expected memory use, in percent of the worker's memory, above which a worker is chosen only if all are like
-    /// that. It can exceed 100, because waiting for free memory is often faster than computing elsewhere, and because
+    /// Expected memory use, in percent of the worker's memory, above which a worker is overloaded.
+    /// It can exceed 100, because waiting for free memory is often faster than computing elsewhere, and because
     /// blocks that sequences share are counted for each of them.
     pub memory_percent: u32,
-    /// Behavior if all workers are full or have too long a queue.
+    /// The treatment of overloaded workers.
     pub when_full: WhenFull,
     /// Expected output tokens of a request that does not state them.
     pub output_tokens: u32,
 }
 
-/// Behavior if all workers are full or have too long a queue.
+/// The treatment of overloaded workers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WhenFull {
-    /// Choose the best of them. The request waits there.
+    /// Compare them by their cost, like all others.
     #[default]
     TakeBest,
-    /// Refuse the request, so that the caller can hold it back.
+    /// Exclude them. If all are overloaded, the request is refused, so that the caller can hold it back.
     Refuse,
 }
 
@@ -41,7 +36,6 @@ impl Default for PlacementSettings {
     fn default() -> Self {
         Self {
             affinity_s: 0.5,
-            move_percent: 200,
             eviction_percent: 400,
             queue_max_s: 60.0,
             memory_percent: 200,

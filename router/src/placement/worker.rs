@@ -86,10 +86,12 @@ impl PrefillQueue {
         self.by_urgency[urgency.to_wire() as usize]
     }
 
-    /// Returns the prefills for which a new request waits: those with a higher urgency, and earlier ones with the
-    /// same urgency.
+    /// Returns the prefills for which a new request waits: all except less urgent ones in the background.
+    ///
+    /// Normal prefills delay an urgent request too. Engines reorder only their waiting requests, and a long prompt that
+    /// has begun can take minutes.
     pub fn ahead_of(&self, urgency: Urgency) -> PrefillWork {
-        let ahead = Urgency::ALL.into_iter().filter(|other| *other >= urgency);
+        let ahead = Urgency::ALL.into_iter().filter(|other| *other >= urgency.min(Urgency::Normal));
         ahead.fold(PrefillWork::NONE, |sum, other| sum.plus(self.get(other)))
     }
 

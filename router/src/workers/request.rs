@@ -22,7 +22,7 @@ pub struct RoutingRequest {
     pub block_bytes: Option<u64>,
     /// Expected output tokens.
     pub output_tokens: Option<u32>,
-    /// Urgency of the request. Less urgent prefills on a worker do not count as a delay for it.
+    /// Urgency of the request. Background prefills delay only background requests.
     pub urgency: Urgency,
     /// The id of the session.
     pub session: Option<u64>,

@@ -95,14 +95,17 @@ async fn requests_follow_their_prefix_unless_its_worker_is_busy() {
     let (code, answer) = post(port, "/v1/report", &report).await;
     assert_eq!((code, &answer["accepted"], &answer["rejected"]), (200, &json!(2), &json!([])), "{answer}");
     assert_eq!(explain(&mut router, 50).await.instance, "second");
-    // Urgent requests skip the queue.
+    // Urgent requests avoid it too, because engines do not interrupt a prefill.
     let urgent = PlacePromptRequest {
         urgency: Urgency::Urgent.into(),
         output_tokens: Some(1),
         dry_run: true,
         ..place(50)
     };
-    assert_eq!(router.place_prompt(urgent).await.expect("a worker is chosen").into_inner().instance, "first");
+    assert_eq!(
+        router.place_prompt(urgent).await.expect("a worker is chosen").into_inner().instance,
+        "second"
+    );
     // A draining worker is excluded with the reason.
     let report = ReportMeasurementsRequest {
         model: "m".into(),

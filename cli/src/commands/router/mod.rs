@@ -52,7 +52,7 @@ pub(crate) async fn place(
     ));
     output::print_line(format_args!("it {}", describe_plan(&placed.plan.unwrap_or_default())));
     if placed.is_overloaded {
-        output::print_line("all workers are full or have long queues; this is the best of them");
+        output::print_line("this worker is full or has a long queue, but no other one costs less");
     }
     if let Some(miss) = &placed.miss {
         output::print_line(describe_miss(miss, now_ms()));

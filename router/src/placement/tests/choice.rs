@@ -62,12 +62,11 @@ fn request() -> impl Strategy<Value = PlacementRequest> {
 }
 
 fn settings() -> impl Strategy<Value = PlacementSettings> {
-    let percents = (prop_oneof![Just(0), 1..400_u32], prop_oneof![Just(100), 0..300_u32]);
+    let percents = prop_oneof![Just(100), 0..300_u32];
     let when_full = prop::sample::select(vec![WhenFull::TakeBest, WhenFull::Refuse]);
     (0.0..10.0_f64, 0.0..100.0_f64, percents, when_full).prop_map(
-        |(affinity_s, queue_max_s, (move_percent, memory_percent), when_full)| PlacementSettings {
+        |(affinity_s, queue_max_s, memory_percent, when_full)| PlacementSettings {
             affinity_s,
-            move_percent,
             queue_max_s,
             memory_percent,
             when_full,
@@ -80,7 +79,6 @@ fn settings() -> impl Strategy<Value = PlacementSettings> {
 fn strict() -> PlacementSettings {
     PlacementSettings {
         affinity_s: 0.05,
-        move_percent: 0,
         eviction_percent: 0,
         memory_percent: 100,
         when_full: WhenFull::Refuse,
@@ -129,20 +127,12 @@ proptest! {
             let sum = load_s + compute_s + queue_s + decode_s + eviction_s - affinity_s;
             prop_assert!((total_s - sum).abs() <= 1e-9 * (1.0 + sum.abs()));
             prop_assert!(affinity_s == 0.0 || request.preferred == Some(one.worker));
-            prop_assert!(settings.move_percent > 0 || affinity_s <= settings.affinity_s);
+            prop_assert!(affinity_s <= settings.affinity_s);
             prop_assert_eq!((considered.plan.load_s, considered.plan.compute_s), (load_s, compute_s));
         }
         match (&explained.placement, &explained.candidates[0].outcome) {
-            (Ok(placement), Err(_)) => {
-                prop_assert!(placement.is_overloaded && settings.when_full == WhenFull::TakeBest);
-                let outcome = explained.candidates.iter().find(|one| one.worker == placement.worker);
-                let outcome = outcome.map(|one| one.outcome.clone());
-                let is_overloaded =
-                    matches!(outcome, Some(Err(ExclusionReason::Memory { .. } | ExclusionReason::Queue { .. })));
-                prop_assert!(is_overloaded);
-            }
             (Ok(placement), Ok(first)) => {
-                prop_assert!(!placement.is_overloaded);
+                prop_assert!(!placement.is_overloaded || settings.when_full == WhenFull::TakeBest);
                 prop_assert_eq!(placement.worker, explained.candidates[0].worker);
                 prop_assert_eq!((&placement.terms, &placement.plan), (&first.terms, &first.plan));
             }
@@ -154,7 +144,7 @@ proptest! {
     }
 
     #[test]
-    fn less_urgent_work_only_breaks_ties(
+    fn background_work_only_breaks_ties(
         request in request(), workers in workers(), settings in settings(), new in 1..2_000_000_u32,
     ) {
         let terms = |workers: &[(Worker, WorkerPrefix)]| {
@@ -163,8 +153,8 @@ proptest! {
             all.into_iter().map(|one| one.outcome.map(|one| one.terms)).collect::<Vec<_>>()
         };
         let mut busier = workers.clone();
-        for urgency in Urgency::ALL.into_iter().filter(|urgency| *urgency < request.urgency) {
-            busier[0].0.load.queue.add(urgency, PrefillWork::new(new, 0).unwrap());
+        if request.urgency > Urgency::Background {
+            busier[0].0.load.queue.add(Urgency::Background, PrefillWork::new(new, 0).unwrap());
         }
         prop_assert_eq!(terms(&workers), terms(&busier));
     }
@@ -211,9 +201,9 @@ fn a_cached_prefix_is_preferred_until_the_queue_costs_more() {
     };
     assert_eq!(chosen(&simple(), &workers(1_000), &strict()), WorkerId(1));
     assert_eq!(chosen(&simple(), &workers(10_000), &strict()), WorkerId(2));
-    // A request with a higher urgency overtakes the queue.
+    // An engine does not interrupt that prefill for an urgent request.
     let urgent = PlacementRequest { urgency: Urgency::Urgent, ..simple() };
-    assert_eq!(chosen(&urgent, &workers(10_000), &strict()), WorkerId(1));
+    assert_eq!(chosen(&urgent, &workers(10_000), &strict()), WorkerId(2));
 }
 
 #[test]
@@ -242,6 +232,9 @@ fn a_session_stays_within_its_affinity() {
     assert_eq!(chosen(&simple(), &workers, &strict()), WorkerId(2));
     let little = PlacementSettings { affinity_s: 0.04, ..strict() };
     assert_eq!(chosen(&stay, &workers, &little), WorkerId(2));
+    // Computing a short prompt again takes less time than that queue.
+    let short = PlacementRequest { prompt: Prompt::new(100, 16, 2 << 20).unwrap(), ..stay };
+    assert_eq!(chosen(&short, &workers, &strict()), WorkerId(2));
 }
 
 #[test]
@@ -320,37 +313,15 @@ fn the_best_of_full_workers_is_chosen_unless_refused() {
     assert!(place(&simple(), &candidates(&workers), &strict()).is_err());
     // Draining and too small workers are never chosen.
     assert!(place(&simple(), &candidates(&[workers[0].clone(), workers[2].clone()]), &lenient).is_err());
-    // A worker with free memory is chosen, however high its cost.
+    // A free worker with a higher cost is chosen only if full ones are excluded.
     let free =
         [&workers[..], &[(with_queue(5, Urgency::Normal, 100_000), WorkerPrefix::resident(0))]].concat();
-    let taken = place(&simple(), &candidates(&free), &lenient).unwrap();
+    assert_eq!(chosen(&simple(), &free, &lenient), WorkerId(2));
+    let taken = place(&simple(), &candidates(&free), &strict()).unwrap();
     assert_eq!((taken.worker, taken.is_overloaded), (WorkerId(5), false));
     // A higher limit for the expected memory use.
     let roomy = PlacementSettings { memory_percent: 105, ..strict() };
     assert_eq!(place(&simple(), &candidates(&workers), &roomy).unwrap().worker, WorkerId(2));
-}
-
-#[test]
-fn affinity_grows_with_the_cost_of_moving() {
-    let stay = PlacementRequest { preferred: Some(WorkerId(1)), ..simple() };
-    let settings = PlacementSettings { move_percent: 200, ..strict() };
-    let workers = |resident| {
-        [
-            (with_queue(1, Urgency::Normal, 12_000), WorkerPrefix::resident(resident)),
-            (idle(2), WorkerPrefix::resident(0)),
-        ]
-    };
-    // The wait is longer than the computation elsewhere.
-    assert_eq!(chosen(&stay, &workers(480), &strict()), WorkerId(2));
-    assert_eq!(chosen(&stay, &workers(480), &settings), WorkerId(1));
-    assert_eq!(chosen(&stay, &workers(50), &settings), WorkerId(2));
-    let terms = place(&stay, &candidates(&workers(480)), &settings).unwrap().terms;
-    let elsewhere =
-        LoadPlan::fastest(stay.prompt, &WorkerPrefix::resident(0), &PrefillCurve::PRIOR).compute_s;
-    assert!((terms.affinity_s - (0.05 + 2.0 * (elsewhere - terms.compute_s))).abs() < 1e-9);
-    // A single worker has no alternative.
-    let alone = place(&stay, &candidates(&workers(480)[..1]), &settings).unwrap().terms;
-    assert!((alone.affinity_s - 0.05).abs() < 1e-12);
 }
 
 #[test]

@@ -32,7 +32,7 @@ pub(crate) struct HearthRouter {
     working_sets: WorkingSets,
     block_bytes: u64,
     blocks_max: u64,
-    /// Number of requests for which all workers were full or overloaded.
+    /// Number of requests that were placed on an overloaded worker.
     crowded_requests: u64,
 }
 
@@ -156,11 +156,10 @@ impl RequestRouter for HearthRouter {
     fn to_json(&self) -> serde_json::Value {
         serde_json::json!({
             "affinity_s": self.settings.affinity_s,
-            "affinity_percent_of_what_moving_takes": self.settings.move_percent,
             "eviction_percent": self.settings.eviction_percent,
             "memory_percent": self.settings.memory_percent,
             "blocks_max": self.blocks_max,
-            "requests_when_all_were_full_or_busy": self.crowded_requests,
+            "requests_on_overloaded_workers": self.crowded_requests,
             "learned_prefill_s": self.prefill.curve().coefficients(),
         })
     }
