@@ -311,7 +311,9 @@ async fn prepare(client: Client, protocol: Protocol, body: Body) -> Result<Engin
         let (gateway, body) = (&client.state.gateway, body);
         let mut request = gateway.parse(protocol, &body.bytes, &client.tenant)?;
         request.hints.read_headers(&client.headers);
-        gateway.prepare(request, client.tenant)
+        let mut prepared = gateway.prepare(request, client.tenant)?;
+        prepared.body_bytes = body.bytes.len();
+        Ok(prepared)
     });
     prepared.await.map_err(unprocessed)?
 }

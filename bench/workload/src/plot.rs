@@ -119,6 +119,7 @@ impl Panel {
         let mut chart = ChartBuilder::on(area)
             .caption(&self.title, (FONT, 19))
             .margin(10)
+            .margin_right(30)
             .x_label_area_size(46)
             .y_label_area_size(64)
             .build_cartesian_2d(x, y_range)?;
@@ -151,7 +152,11 @@ impl Panel {
         }
         chart
             .configure_series_labels()
-            .position(SeriesLabelPosition::LowerRight)
+            // Curves on a logarithmic axis begin low.
+            .position(match self.x_scale {
+                Scale::Linear => SeriesLabelPosition::LowerRight,
+                Scale::Logarithmic(_) => SeriesLabelPosition::UpperLeft,
+            })
             .background_style(WHITE.mix(0.8))
             .label_font((FONT, 15))
             .draw()

@@ -129,6 +129,11 @@ impl Engine {
 }
 
 impl EngineDescription {
+    /// The bytes of a block, once Hearth's connector has reported those of a token.
+    pub fn block_bytes(&self) -> Option<u64> {
+        self.traits.token_bytes?.checked_mul(self.block_tokens?.into())
+    }
+
     /// Returns the capacity of the KV cache of each rank in blocks, if the engine reports it.
     pub fn cache_blocks(&self) -> Option<u32> {
         self.cache_tokens?.checked_div(self.block_tokens?)

@@ -74,7 +74,7 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// Reports the size of the cache of each rank, with which the router spreads long sessions. Routers lose it when they restart,
+/// Reports the sizes of each rank's cache and blocks, with which the router estimates evictions and loads. Routers lose them when they restart,
 /// so the caller repeats the report.
 ///
 /// # Errors
@@ -92,6 +92,7 @@ pub(super) async fn report_cache_size(
             instance: engine.to_owned(),
             dp_rank,
             blocks_max: Some(blocks.into()),
+            block_bytes: description.block_bytes(),
             ..ReportMeasurementsRequest::default()
         };
         hearth.routing().report(report, Some(REPORT_TIMEOUT)).await?;

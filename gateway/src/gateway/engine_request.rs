@@ -23,6 +23,8 @@ const TEXT_ONLY_ERRORS: [&str; 2] = ["is not a multimodal model", "only supports
 pub struct EngineRequest {
     /// The request of the client, with its restored conversation.
     pub request: GenerateRequest,
+    /// The size of the client's body.
+    pub body_bytes: usize,
     pub(super) served: Arc<ServedModel>,
     pub(super) tenant: Arc<Tenant>,
     pub(super) policy: Arc<Policy>,

@@ -189,8 +189,11 @@ impl Gateway {
         let (began, tenant, served) =
             (Instant::now(), Arc::clone(&prepared.tenant), Arc::clone(&prepared.served));
         let started = async {
+            let waiting =
+                tenant.memory().reserve_waiting(prepared.body_bytes.max(prepared.conversation.len()))?;
             let turn =
                 served.placement.enter(&tenant.name, tenant.share(), &prepared.to_placement(&[])).await?;
+            drop(waiting);
             // The limit is checked again, because requests ahead in the queue may have used up the tenant's tokens.
             tenant.check_tokens()?;
             Ok((turn, Self::start(prepared).await?))

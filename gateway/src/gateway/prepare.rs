@@ -122,6 +122,7 @@ impl Gateway {
             prompt,
             hints,
             retained_tokens,
+            body_bytes: 0,
         })
     }
 
@@ -163,8 +164,11 @@ impl Gateway {
             remove_attribution(&mut request.conversation);
         }
         request.hints.cache_salt = tenant.cache_salt(request.hints.cache_salt.as_deref());
-        let priority = &mut request.hints.precedence.priority;
-        *priority = tenant.settings.priority_max.unwrap_or(i64::MAX).min(*priority);
+        if let Some(limit) = tenant.settings.priority_max {
+            let precedence = &mut request.hints.precedence;
+            precedence.priority = precedence.priority.min(limit);
+            precedence.tier = precedence.tier.min(u32::try_from(limit.max(0)).unwrap_or(u32::MAX));
+        }
         Ok(served)
     }
 

@@ -125,10 +125,15 @@ impl Placement {
         self.engine_requests.store(requests_max, Ordering::Relaxed);
         let available =
             || engines.iter().filter(|engine| engine.is_available()).map(|engine| engine.traits());
+        // An engine that has not reported its cache counts with the mean of the others.
+        let reported: Vec<u64> = available().filter_map(|traits| traits.cache_tokens).collect();
+        let mean_tokens =
+            reported.iter().copied().fold(0, u64::saturating_add).checked_div(reported.len() as u64);
+        let count = available().count().max(1);
         self.queue.set_capacity(EngineCapacity {
             engines: available().map(|traits| traits.ranks).sum::<usize>().max(1),
-            requests: engines.len().saturating_mul(requests_max).max(1),
-            engine_tokens: available().map(|traits| traits.cache_tokens).sum(),
+            requests: count.saturating_mul(requests_max).max(1),
+            engine_tokens: mean_tokens.map(|tokens| tokens.saturating_mul(count as u64)),
             store_tokens,
         });
         *self.engines.write().unwrap_or_else(PoisonError::into_inner) = engines;
@@ -184,7 +189,22 @@ impl Placement {
             let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
-        self.queue.enter(tenant, share, request).await
+        self.queue.enter(tenant, share, request, self.needs_memory(request, &engines)).await
+    }
+
+    /// Whether a prompt counts against the memory of all engines. Requests that pile up before a few engines must not use
+    /// it up. Neither must prompts that every engine refuses, or estimates, which count the bytes of images too.
+    fn needs_memory(&self, request: &PlacementRequest<'_>, engines: &[Arc<Engine>]) -> bool {
+        let choice = &request.hints.engines;
+        let allowed = engines.iter().filter(|engine| engine.is_among(request.allowed)).collect();
+        let is_restricted = select_engines(choice, allowed).len() < engines.len()
+            || choice.dp_rank.is_some() && engines.iter().any(|engine| engine.traits().ranks > 1);
+        !request.is_estimate && !is_restricted && engines.iter().any(|engine| self.fits(request, engine))
+    }
+
+    /// Whether a prompt fits into the context window of an engine.
+    fn fits(&self, request: &PlacementRequest<'_>, engine: &Engine) -> bool {
+        engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
     }
 
     fn unavailable(&self) -> ApiError {
@@ -223,10 +243,7 @@ impl Placement {
         if candidates.is_empty() {
             return Err(self.unavailable());
         }
-        let fits = |engine: &Arc<Engine>| {
-            engine.context_tokens(&self.model).is_none_or(|limit| request.tokens.len() < limit)
-        };
-        prefer(&mut candidates, fits);
+        prefer(&mut candidates, |engine| self.fits(request, engine));
         let requests_max = self.engine_requests.load(Ordering::Relaxed);
         prefer(&mut candidates, |engine| engine.request_count() < requests_max);
         // The router receives the KV events for a prefix that was just computed only some time later, so the gateway

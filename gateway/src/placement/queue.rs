@@ -7,6 +7,7 @@ use std::hash::{BuildHasher, Hash, Hasher, RandomState};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use hearth_proto::router::Urgency;
 use hearth_router::admission::{
     AdmissionQueue, AdmissionRequest, CHUNK_TOKENS, EngineCapacity, Footprint, TenantShare,
 };
@@ -14,7 +15,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::PlacementRequest;
-use crate::protocols::hints::Precedence;
+use crate::protocols::hints::{Precedence, RequestClass};
 use crate::protocols::{ApiError, ErrorKind};
 
 /// Largest number of waiting requests of all tenants together.
@@ -54,7 +55,7 @@ impl FairQueue {
         self.change(|state, _| state.admission.set_capacity(capacity));
     }
 
-    /// Waits until a request may run.
+    /// Waits until a request may run. Its prompt counts only with `needs_memory`.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: too many requests wait, or this one has waited for [`WAIT_MAX`].
@@ -63,14 +64,17 @@ impl FairQueue {
         tenant: &str,
         share: TenantShare,
         request: &PlacementRequest<'_>,
+        needs_memory: bool,
     ) -> Result<Turn, ApiError> {
         let overloaded = |message| ApiError { message, kind: ErrorKind::Overloaded };
         let request = AdmissionRequest {
             tenant: self.hasher.hash_one(tenant),
             share,
             precedence: request.hints.precedence,
+            is_urgent: request.hints.urgency() == Urgency::Urgent,
+            is_auxiliary: !matches!(request.hints.class, RequestClass::Turn),
             session: self.hasher.hash_one(request.session),
-            prompt: self.footprint(request),
+            prompt: if needs_memory { self.footprint(request) } else { Footprint::default() },
         };
         let (waker, started) = oneshot::channel();
         let id = self.change(|state, now_ms| {
@@ -98,16 +102,6 @@ impl FairQueue {
     }
 
     fn footprint(&self, request: &PlacementRequest<'_>) -> Footprint {
-        // The capacity is that of all engines. Requests that pile up before a few of them must not use it up, and neither
-        // must estimates, which count the bytes of images too.
-        let choice = &request.hints.engines;
-        if request.is_estimate
-            || !request.allowed.is_empty()
-            || choice.named.is_some()
-            || !choice.required.is_empty()
-        {
-            return Footprint::default();
-        }
         let mut hasher = self.hasher.build_hasher();
         request.hints.cache_salt.hash(&mut hasher);
         let chunks = request.tokens.chunks_exact(CHUNK_TOKENS).map(|chunk| {
@@ -159,7 +153,8 @@ mod tests {
             engine_tokens: Some(4_000),
             store_tokens: 0,
         });
-        let enter = async |token| queue.enter("a", SHARE, &request(&[token; 2_100].into(), &hints)).await;
+        let enter =
+            async |token| queue.enter("a", SHARE, &request(&[token; 2_100].into(), &hints), true).await;
         let running = [enter(1).await, enter(1).await].map(|turn| turn.expect("equal prompts fit together"));
         assert!(timeout(Duration::from_secs(1), enter(2)).await.is_err());
         assert_eq!(enter(2).await.err().map(|error| error.kind), Some(ErrorKind::Overloaded));

@@ -57,6 +57,8 @@ pub enum ChangedPart {
     Instructions,
     /// A message: its index and role.
     Message(usize, &'static str),
+    /// The message with which the previous prompt ended, so that little is lost. AgentX shortens it in every turn.
+    LastMessage(usize, &'static str),
 }
 
 impl ChangedPart {
@@ -66,6 +68,7 @@ impl ChangedPart {
             Self::Tools => "tools",
             Self::Instructions => "instructions",
             Self::Message(..) => "message",
+            Self::LastMessage(..) => "last_message",
         }
     }
 }
@@ -75,7 +78,9 @@ impl fmt::Display for ChangedPart {
         match self {
             Self::Tools => f.write_str("tools"),
             Self::Instructions => f.write_str("instructions"),
-            Self::Message(index, role) => write!(f, "message {index} ({role})"),
+            Self::Message(index, role) | Self::LastMessage(index, role) => {
+                write!(f, "message {index} ({role})")
+            }
         }
     }
 }
@@ -86,7 +91,8 @@ impl PromptHistory {
         let mut origin = PromptOrigin::unrelated();
         if let Some(earlier) = self.find_related(&digests).and_then(|index| self.prompts.remove(index)) {
             let differing = digests.iter().zip(&earlier.digests).position(|(a, b)| a != b);
-            origin.changed = differing.map(|position| changed_part(conversation, position));
+            origin.changed =
+                differing.map(|position| changed_part(conversation, position, earlier.digests.len()));
             // Only an unchanged continuation replaces the earlier prompt. A changed prompt may belong to another
             // conversation with the same name and instructions, which is still running.
             if digests.starts_with(&earlier.digests) {
@@ -144,12 +150,15 @@ impl PromptHistory {
     }
 }
 
-/// Returns the part with the digest at `position`.
-fn changed_part(conversation: &Conversation, position: usize) -> ChangedPart {
+/// Returns the part with the digest at `position`. The previous prompt had `previous_count` digests.
+fn changed_part(conversation: &Conversation, position: usize, previous_count: usize) -> ChangedPart {
     match position.checked_sub(1).map(|index| &conversation.items[index]) {
         None => ChangedPart::Tools,
         Some(item) => match item.message {
             None => ChangedPart::Instructions,
+            Some(index) if position + 1 == previous_count => {
+                ChangedPart::LastMessage(index, item.content.role())
+            }
             Some(index) => ChangedPart::Message(index, item.content.role()),
         },
     }
@@ -230,5 +239,12 @@ mod tests {
             let expected = changed.map(|index| ChangedPart::Message(index, "user"));
             assert_eq!(record(history, next).changed, expected, "{next}");
         }
+    }
+
+    #[test]
+    fn a_change_of_only_the_last_message_has_its_own_kind() {
+        let history = &mut PromptHistory::default();
+        record(history, "abcd");
+        assert_eq!(record(history, "abcXef").changed, Some(ChangedPart::LastMessage(3, "user")));
     }
 }

@@ -5,12 +5,15 @@ use std::sync::{Arc, Mutex};
 
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::protocols::{ApiError, ErrorKind};
 use crate::sessions::{GeneratedCalls, Sessions, StoredResponses};
 
 /// Memory for the bodies that arrive, in kilobytes.
 const BODIES_KB_MAX: usize = 512 << 10;
+/// Size of the requests that wait for engines, in kilobytes: about 2,000 prompts of 128,000 tokens (INV-BOUND).
+const WAITING_KB_MAX: usize = 1 << 20;
 /// Largest number of parts into which the memory is divided. One part must hold the largest body.
 const SHARES_MAX: usize = 4;
 /// Limit of the prefixes whose length is remembered.
@@ -38,6 +41,8 @@ pub struct TenantMemory {
     pub tokenizing: Semaphore,
     /// The number of tokens in the first items of conversations, by their digest.
     pub prefix_tokens: Cache<u64, usize>,
+    /// One permit for each kilobyte of the requests that wait for engines.
+    waiting: Semaphore,
 }
 
 impl TenantMemory {
@@ -56,12 +61,39 @@ impl TenantMemory {
                 .max_capacity(PREFIXES_MAX / shares as u64)
                 .eviction_policy(EvictionPolicy::lru())
                 .build(),
+            waiting: Semaphore::new(WAITING_KB_MAX / shares),
         }
+    }
+
+    /// Reserves the memory of a request while it waits for engines.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Overloaded`]: the tenant's other waiting requests have used up its share.
+    pub fn reserve_waiting(&self, size_bytes: usize) -> Result<SemaphorePermit<'_>, ApiError> {
+        let size_kb = u32::try_from(size_bytes >> 10).unwrap_or(u32::MAX);
+        self.waiting.try_acquire_many(size_kb).map_err(|_| ApiError {
+            message: "too many large requests are waiting for engines; retry later".into(),
+            kind: ErrorKind::Overloaded,
+        })
     }
 }
 
 impl Default for TenantMemory {
     fn default() -> Self {
         Self::new(1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn waiting_requests_are_limited_by_their_bytes() {
+        let memory = TenantMemory::new(SHARES_MAX);
+        let mut waiting: Vec<_> = (0..100).filter_map(|_| memory.reserve_waiting(64 << 20).ok()).collect();
+        assert_eq!(waiting.len(), 4);
+        waiting.pop();
+        assert!(memory.reserve_waiting(64 << 20).is_ok());
     }
 }

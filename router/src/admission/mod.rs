@@ -4,10 +4,10 @@
 //! its whole prompt. [`AdmissionQueue`] therefore prefers the sessions that still have their blocks:
 //!
 //! 1. Requests start at once while their prompts fit into the engines' memory.
-//! 2. Otherwise the tenant with the fewest running requests for its weight is next. Within a tenant, the highest
-//!    precedence comes first, then the cached sessions, then the earliest arrival.
+//! 2. Otherwise the tenant with the smallest share of the engines for its weight is next. Within a tenant, the highest
+//!    precedence comes first, then the cached sessions if the caches are scarce, then the earliest arrival.
 //! 3. While sessions lose their blocks between turns, uncached ones must also leave memory free for the cached ones.
-//! 4. After [`OVERTAKES_MAX`] other requests, the oldest one of a tenant starts, so that none starves.
+//! 4. After [`OVERTAKES_MAX`] other requests, the oldest one of a tenant starts, so that none starves. Tenants take turns.
 //!
 //! *Source*: load control in Denning, "Thrashing: its causes and prevention", 1968; ThunderAgent in Dynamo.
 
@@ -26,6 +26,8 @@ use session_cache::{SESSIONS_MAX, SessionCache};
 /// Requests that may start between two overdue ones. Computing an agent's prompt again costs about as much as seven of
 /// its turns, so overdue requests take up to a fifth of the engines' time.
 pub const OVERTAKES_MAX: u64 = 32;
+/// Requests for each engine that start whatever their size. An engine then has its next request when one ends.
+const ENGINE_REQUESTS_MIN: usize = 2;
 /// Share of the engines' memory for running prompts. The rest is for answers, and for urgent and overdue requests.
 const RUNNING_PERCENT: u64 = 90;
 /// Shares of the engines' memory, and of all caches, below which an uncached session starts in any case. They are results
@@ -36,7 +38,7 @@ const UNCACHED_CACHE_PERCENT: u64 = 40;
 /// What the engines of a model can run and cache together.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EngineCapacity {
-    /// Number of engines, or of data-parallel ranks. One request for each runs whatever its size.
+    /// Number of engines, or of data-parallel ranks.
     pub engines: usize,
     /// Limit of running requests.
     pub requests: usize,
@@ -62,8 +64,12 @@ pub struct AdmissionRequest<P> {
     pub tenant: u64,
     /// The tenant's current settings.
     pub share: TenantShare,
-    /// The greatest value starts first. Values above the default are urgent.
+    /// The greatest value starts first among the requests of the tenant.
     pub precedence: P,
+    /// Whether the request may use all of the engines' memory, and is never held back for other sessions.
+    pub is_urgent: bool,
+    /// Whether the session's next turn does not continue this prompt, as with a request for a title.
+    pub is_auxiliary: bool,
     /// A hash of the names of the tenant and the session.
     pub session: u64,
     /// The memory that the request needs.
@@ -96,6 +102,9 @@ pub struct AdmissionQueue<P> {
 struct TenantQueue<P> {
     share: TenantShare,
     running: usize,
+    running_prompts: FootprintSet,
+    /// The queue's `start_count` at the tenant's first request, or after its last overdue one.
+    overdue_start_count: u64,
     by_position: BTreeSet<QueuePosition<P>>,
     by_arrival: BTreeMap<Arrival, QueuePosition<P>>,
 }
@@ -141,8 +150,7 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
     pub fn add(&mut self, id: u64, mut request: AdmissionRequest<P>, now_ms: u64) {
         self.remove(id, now_ms);
         // An engine refuses a prompt that exceeds its memory. Making space for it would only delay the others.
-        let EngineCapacity { engines, engine_tokens, .. } = self.capacity;
-        if engine_tokens.is_none_or(|tokens| request.prompt.tokens() > tokens / engines.max(1) as u64) {
+        if self.capacity.engine_tokens.is_none_or(|tokens| request.prompt.tokens() > tokens) {
             request.prompt = Footprint::default();
         }
         self.arrival_count += 1;
@@ -150,13 +158,16 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
         let position = QueuePosition {
             precedence: Reverse(request.precedence),
             is_uncached: request.prompt.tokens() > 0
-                && !self.sessions.record_arrival(request.session, now_ms),
+                && !self.sessions.record_arrival(request.session, now_ms)
+                && self.sessions.is_scarce(now_ms),
             arrival: self.abandoned.remove(&request.session).unwrap_or(arrival),
             id,
         };
         let queue = self.tenants.entry(request.tenant).or_insert_with(|| TenantQueue {
             share: request.share,
             running: 0,
+            running_prompts: FootprintSet::default(),
+            overdue_start_count: self.start_count,
             by_position: BTreeSet::new(),
             by_arrival: BTreeMap::new(),
         });
@@ -170,8 +181,12 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
     pub fn remove(&mut self, id: u64, now_ms: u64) {
         let tenant = if let Some(request) = self.running.remove(&id) {
             self.running_prompts.remove(&request.prompt);
-            self.sessions.record_use(request.session, request.prompt, true, now_ms);
-            self.tenant_mut(request.tenant).running -= 1;
+            let queue = self.tenant_mut(request.tenant);
+            queue.running -= 1;
+            queue.running_prompts.remove(&request.prompt);
+            if !request.is_auxiliary {
+                self.sessions.record_use(request.session, request.prompt, true, now_ms);
+            }
             request.tenant
         } else if let Some((request, arrival)) = self.take_waiting(id) {
             if self.abandoned.len() >= SESSIONS_MAX {
@@ -190,68 +205,85 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
     /// Returns the id of a request that may start, and counts it as running.
     pub fn start_next(&mut self, now_ms: u64) -> Option<u64> {
         self.sessions.shrink_to(self.cache_tokens(), now_ms);
-        let id = self.choose_next(now_ms)?;
-        let tenant = &self.tenants[&self.waiting[&id].0.tenant];
-        if self.overdue_of(tenant).is_some_and(|position| position.id == id) {
-            self.overdue_start_count = self.start_count + 1;
+        if self.running.len() >= self.capacity.requests {
+            return None;
         }
+        let overdue = self.find_overdue();
+        let id = match overdue {
+            Some(id) => self.fits(id, self.engine_tokens()).then_some(id)?,
+            None => self.choose_next(now_ms)?,
+        };
         let (request, _) = self.take_waiting(id)?;
         self.start_count += 1;
-        self.tenant_mut(request.tenant).running += 1;
+        if overdue.is_some() {
+            self.overdue_start_count = self.start_count;
+            self.tenant_mut(request.tenant).overdue_start_count = self.start_count;
+        }
+        let queue = self.tenant_mut(request.tenant);
+        queue.running += 1;
+        queue.running_prompts.add(&request.prompt);
         self.running_prompts.add(&request.prompt);
-        self.sessions.record_use(request.session, request.prompt.clone(), false, now_ms);
+        if !request.is_auxiliary {
+            self.sessions.record_use(request.session, request.prompt.clone(), false, now_ms);
+        }
         self.running.insert(id, request);
         Some(id)
     }
 
+    /// Returns the request that must start next, because too many others have overtaken it.
+    fn find_overdue(&self) -> Option<u64> {
+        let overdue = self.open_tenants().filter_map(|queue| {
+            let oldest = queue.by_arrival.values().next()?;
+            let overtakes = self.start_count - oldest.arrival.start_count.max(self.overdue_start_count);
+            (overtakes >= OVERTAKES_MAX).then_some((queue.overdue_start_count, oldest.arrival, oldest.id))
+        });
+        overdue.min().map(|(.., id)| id)
+    }
+
     fn choose_next(&self, now_ms: u64) -> Option<u64> {
-        if self.running.len() >= self.capacity.requests {
-            return None;
-        }
-        let engine_tokens = self.capacity.engine_tokens.unwrap_or(u64::MAX);
+        let engine_tokens = self.engine_tokens();
         let running_tokens = engine_tokens / 100 * RUNNING_PERCENT;
         let least_tokens = (engine_tokens / 100 * UNCACHED_ENGINE_PERCENT)
             .min(self.cache_tokens() / 100 * UNCACHED_CACHE_PERCENT);
         let uncached_tokens =
             running_tokens.saturating_sub(self.sessions.endangered_tokens(now_ms)).max(least_tokens);
-        let fits = |position: &QueuePosition<P>, tokens_max| {
-            let prompt = &self.waiting[&position.id].0.prompt;
-            self.running.len() < self.capacity.engines
-                || prompt.tokens() == 0
-                || self.running_prompts.tokens_with(prompt) <= tokens_max
-        };
-        if self.start_count >= self.overdue_start_count + OVERTAKES_MAX
-            && let Some(overdue) = self.fairest(|queue| self.overdue_of(queue))
-        {
-            return fits(&overdue, engine_tokens).then_some(overdue.id);
-        }
-        let is_urgent = |position: &QueuePosition<P>| position.precedence.0 > P::default();
-        // A session that is held back must not block the cached sessions of other tenants.
-        let is_held = |position: &QueuePosition<P>| {
-            position.is_uncached
-                && !is_urgent(position)
+        let total_weight: f64 = self.tenants.values().map(|queue| queue.share.weight).sum();
+        let candidates = self.open_tenants().filter_map(|queue| {
+            let first = queue.by_position.first()?;
+            let request = &self.waiting[&first.id].0;
+            // A held session blocks no other tenant, and the sessions of others hold back no tenant below its share.
+            let share_tokens = uncached_tokens as f64 * queue.share.weight / total_weight;
+            let is_held = first.is_uncached
+                && !request.is_urgent
                 && uncached_tokens < running_tokens
-                && !fits(position, uncached_tokens)
-        };
-        let next =
-            self.fairest(|queue| queue.by_position.first().copied().filter(|first| !is_held(first)))?;
-        fits(&next, if is_urgent(&next) { engine_tokens } else { running_tokens }).then_some(next.id)
+                && !self.fits(first.id, uncached_tokens)
+                && queue.running_prompts.tokens_with(&request.prompt) as f64 > share_tokens;
+            (!is_held).then(|| (self.dominant_share(queue) / queue.share.weight, first, request.is_urgent))
+        });
+        let (_, next, is_urgent) =
+            candidates.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.arrival.cmp(&b.1.arrival)))?;
+        self.fits(next.id, if is_urgent { engine_tokens } else { running_tokens }).then_some(next.id)
     }
 
-    /// Returns the candidate of the tenant that has the fewest running requests in relation to its weight.
-    fn fairest(
-        &self,
-        candidate_of: impl Fn(&TenantQueue<P>) -> Option<QueuePosition<P>>,
-    ) -> Option<QueuePosition<P>> {
-        let open = self.tenants.values().filter(|queue| queue.running < queue.share.running_max);
-        let candidates =
-            open.filter_map(|queue| Some((queue.running as f64 / queue.share.weight, candidate_of(queue)?)));
-        candidates.min_by(|a, b| a.0.total_cmp(&b.0).then(a.1.cmp(&b.1))).map(|(_, position)| position)
+    /// Returns whether a waiting request and the running ones need at most `tokens_max`, or an engine lacks work.
+    fn fits(&self, id: u64, tokens_max: u64) -> bool {
+        let prompt = &self.waiting[&id].0.prompt;
+        self.running.len() < ENGINE_REQUESTS_MIN * self.capacity.engines
+            || prompt.tokens() == 0
+            || self.running_prompts.tokens_with(prompt) <= tokens_max
     }
 
-    fn overdue_of(&self, queue: &TenantQueue<P>) -> Option<QueuePosition<P>> {
-        let oldest = queue.by_arrival.values().next().copied();
-        oldest.filter(|oldest| self.start_count >= oldest.arrival.start_count + OVERTAKES_MAX)
+    /// Returns the larger of a tenant's shares of the engines' requests and of their memory.
+    ///
+    /// *Source*: Ghodsi et al., "Dominant Resource Fairness", NSDI 2011.
+    fn dominant_share(&self, queue: &TenantQueue<P>) -> f64 {
+        let memory = queue.running_prompts.tokens() as f64 / self.engine_tokens() as f64;
+        memory.max(queue.running as f64 / self.capacity.requests as f64)
+    }
+
+    /// Returns the tenants that are below their limits of running requests.
+    fn open_tenants(&self) -> impl Iterator<Item = &TenantQueue<P>> {
+        self.tenants.values().filter(|queue| queue.running < queue.share.running_max)
     }
 
     fn take_waiting(&mut self, id: u64) -> Option<(AdmissionRequest<P>, Arrival)> {
@@ -267,6 +299,10 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
     }
 
     fn cache_tokens(&self) -> u64 {
-        self.capacity.engine_tokens.unwrap_or(u64::MAX).max(self.capacity.store_tokens)
+        self.engine_tokens().max(self.capacity.store_tokens)
+    }
+
+    fn engine_tokens(&self) -> u64 {
+        self.capacity.engine_tokens.unwrap_or(u64::MAX)
     }
 }

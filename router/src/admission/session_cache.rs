@@ -8,6 +8,8 @@ use super::footprint::{Footprint, FootprintSet};
 const CACHED_MS_MIN: u64 = 30_000;
 /// The caches are too small if a session loses its blocks in a shorter pause. That finding is valid for the same time.
 const THRASHING_MS: u64 = 600_000;
+/// Caches that keep an idle session for longer have space for new ones. Few pauses of agents last an hour.
+const SCARCE_MS: u64 = 3_600_000;
 /// Limits of the model, with which it needs about 100 MB at most (INV-BOUND).
 pub(super) const SESSIONS_MAX: usize = 65_536;
 const TOKENS_MAX: u64 = 1 << 31;
@@ -22,6 +24,7 @@ pub(super) struct SessionCache {
     /// The sum of [`KnownSession::expected_tokens`] over the cached sessions.
     expected_tokens: u64,
     thrashing_until_ms: u64,
+    scarce_until_ms: u64,
 }
 
 #[derive(Debug)]
@@ -65,6 +68,13 @@ impl SessionCache {
 
     /// Evicts the sessions that do not fit into `capacity_tokens`.
     pub(super) fn shrink_to(&mut self, capacity_tokens: u64, now_ms: u64) {
+        // Sessions grow, so those that fill half of the caches now will soon evict each other.
+        if self.prompts.tokens() > capacity_tokens / 2
+            && let Some(&(used_ms, _)) = self.cached.first()
+            && now_ms >= used_ms + CACHED_MS_MIN
+        {
+            self.scarce_until_ms = used_ms + SCARCE_MS;
+        }
         while let Some(&(used_ms, session)) = self.cached.first()
             && (self.prompts.tokens() > capacity_tokens && now_ms >= used_ms + CACHED_MS_MIN
                 || self.prompts.total_tokens() > TOKENS_MAX
@@ -77,6 +87,11 @@ impl SessionCache {
         {
             self.sessions.remove(&session);
         }
+    }
+
+    /// Whether a new session would soon evict one that may still continue.
+    pub(super) const fn is_scarce(&self, now_ms: u64) -> bool {
+        now_ms < self.scarce_until_ms
     }
 
     /// The tokens of the sessions between two turns that further sessions would evict. Zero while the caches suffice.

@@ -5,6 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
+const LIGHT: TenantShare = TenantShare { weight: 0.1, ..SHARE };
 /// One engine, on which four prompts of [`request`] run at a time. A fifth one fits if it is urgent.
 const CAPACITY: EngineCapacity = EngineCapacity {
     engines: 1,
@@ -18,7 +19,15 @@ type Queue = AdmissionQueue<i8>;
 
 fn request(session: u64) -> AdmissionRequest<i8> {
     let prompt = Footprint::new([2 * session, 2 * session + 1].into(), 0);
-    AdmissionRequest { tenant: 0, share: SHARE, precedence: 0, session, prompt }
+    AdmissionRequest {
+        tenant: 0,
+        share: SHARE,
+        precedence: 0,
+        is_urgent: false,
+        is_auxiliary: false,
+        session,
+        prompt,
+    }
 }
 
 /// Adds requests, whose ids are their sessions, and returns those that start.
@@ -48,20 +57,66 @@ fn crowded(store_tokens: u64) -> Queue {
 fn an_evicted_session_is_held_back_unless_it_is_urgent_or_the_store_has_it() {
     let queue = &mut crowded(0);
     assert_eq!(add(queue, [0, 10].map(request), MINUTE_MS), [10]);
-    assert_eq!(add(queue, [AdmissionRequest { precedence: 1, ..request(1) }], MINUTE_MS), [1]);
+    assert_eq!(
+        add(queue, [AdmissionRequest { precedence: 1, is_urgent: true, ..request(1) }], MINUTE_MS),
+        [1]
+    );
     assert_eq!(add(&mut crowded(1 << 20), [0, 10].map(request), MINUTE_MS), [0, 10]);
 }
 
 #[test]
 fn a_held_session_blocks_no_other_tenant_and_starts_after_a_bounded_number_of_requests() {
     let queue = &mut crowded(0);
-    let held = || [AdmissionRequest { tenant: 1, ..request(0) }];
+    let held = || [AdmissionRequest { tenant: 1, share: LIGHT, ..request(0) }];
     for _ in 1..OVERTAKES_MAX {
         // Its client gives up and retries.
         assert!(add(queue, held(), MINUTE_MS).is_empty());
         serve(queue, [10], MINUTE_MS);
     }
     assert_eq!(add(queue, [request(10)], MINUTE_MS), [10, 0]);
+}
+
+#[test]
+fn a_tenant_below_its_share_is_not_held_back() {
+    let heavy = AdmissionRequest { tenant: 1, share: TenantShare { weight: 9.0, ..SHARE }, ..request(0) };
+    assert_eq!(add(&mut crowded(0), [heavy], MINUTE_MS), [0]);
+}
+
+#[test]
+fn the_backlog_of_one_tenant_does_not_starve_the_held_session_of_another() {
+    let queue = &mut crowded(0);
+    let share = TenantShare { weight: 9.0, running_max: 1 };
+    let backlog = (100..300).map(|session| AdmissionRequest { tenant: 1, share, ..request(session) });
+    let mut started = add(queue, backlog.chain([request(0)]), MINUTE_MS);
+    assert_eq!(started, [100]);
+    for _ in 0..3 * OVERTAKES_MAX {
+        queue.remove(*started.iter().max().unwrap(), MINUTE_MS);
+        started.extend(add(queue, [], MINUTE_MS));
+    }
+    assert!(started.contains(&0));
+}
+
+#[test]
+fn new_sessions_keep_their_place_while_the_store_has_space() {
+    assert_eq!(add(&mut crowded(1 << 20), [20, 10].map(request), MINUTE_MS), [20, 10]);
+    assert_eq!(add(&mut crowded(0), [20, 10].map(request), MINUTE_MS), [10, 20]);
+}
+
+#[test]
+fn an_auxiliary_request_does_not_count_as_the_blocks_of_its_session() {
+    let queue = &mut crowded(0);
+    let title = AdmissionRequest { is_auxiliary: true, prompt: Footprint::default(), ..request(0) };
+    assert_eq!(add(queue, [title], MINUTE_MS), [0]);
+    assert!(add(queue, [request(0)], MINUTE_MS).is_empty());
+}
+
+#[test]
+fn tenants_with_long_and_short_prompts_receive_equal_memory() {
+    let short =
+        |session| AdmissionRequest { tenant: 1, prompt: Footprint::new([].into(), 512), ..request(session) };
+    let queue = &mut Queue::new(CAPACITY);
+    add(queue, (0..20).map(request).chain((20..40).map(short)), 0);
+    assert_eq!([0, 1].map(|tenant| queue.tenants[&tenant].running), [2, 8]);
 }
 
 #[test]
@@ -126,7 +181,7 @@ proptest! {
         for (is_added, id, session, precedence) in steps {
             now_ms += 5_000;
             match is_added {
-                true => queue.add(id, AdmissionRequest { tenant: session % 3, precedence, ..request(session) }, now_ms),
+                true => queue.add(id, AdmissionRequest { tenant: session % 3, precedence, is_urgent: precedence > 0, ..request(session) }, now_ms),
                 false => queue.remove(id, now_ms),
             }
             add(queue, [], now_ms);

@@ -154,7 +154,7 @@ impl Arrivals {
         let ArrivalModel::Closed { sessions: concurrent } = self.arrival_model else { return self };
         let original = self.clone();
         // Long sessions stay unfinished, so the short ones alone may have to supply the answers.
-        for copy in 1..=(answers / self.jobs.len() + (2 * concurrent).div_ceil(self.sessions.len())) as u64 {
+        for copy in 1..=(answers / self.jobs.len() + (3 * concurrent).div_ceil(self.sessions.len())) as u64 {
             let [blocks, jobs, sessions] =
                 [self.parents.len(), self.jobs.len(), self.sessions.len()].map(|len| len as u32);
             let renumber = |block: BlockNumber| if block == 0 { 0 } else { block + blocks };

@@ -42,17 +42,24 @@ pub(super) struct TimeQuantiles {
     pub(super) p50: f64,
     pub(super) p90: f64,
     pub(super) p99: f64,
+    /// The mean includes the few long waits of held sessions, which the p90 omits.
+    mean: f64,
 }
 
 impl TimeQuantiles {
     fn of(times_ns: impl Iterator<Item = u64>) -> Self {
         let times_s: Vec<f64> = times_ns.map(seconds).collect();
         let at = |share| percentile(&times_s, share).unwrap_or(f64::NAN);
-        Self { p50: at(0.5), p90: at(0.9), p99: at(0.99) }
+        Self {
+            p50: at(0.5),
+            p90: at(0.9),
+            p99: at(0.99),
+            mean: times_s.iter().sum::<f64>() / times_s.len() as f64,
+        }
     }
 
     fn to_json(self) -> serde_json::Value {
-        serde_json::json!({ "p50": self.p50, "p90": self.p90, "p99": self.p99 })
+        serde_json::json!({ "p50": self.p50, "p90": self.p90, "p99": self.p99, "mean": self.mean })
     }
 }
 
@@ -96,7 +103,7 @@ impl RouterResult {
 
     /// Formats the results as a line for a terminal.
     pub(super) fn line(&self) -> String {
-        let TimeQuantiles { p50, p90, p99 } = self.ttft_s;
+        let TimeQuantiles { p50, p90, p99, .. } = self.ttft_s;
         let tagged = self.tagged_ttft_s;
         format!(
             "{:<26}{} TTFT p50 {p50:8.3} p90 {p90:8.3} p99 {p99:8.3} s, tagged {:8.3} {:8.3} {:8.3} s, answer p50 {:7.2} \

@@ -54,6 +54,8 @@ pub(super) struct ServedRequest {
     pub(super) loaded_tokens: u32,
     /// How many times it ended. Must be 1.
     end_count: u32,
+    /// Whether it arrived before [`Arrivals::answers_max`] answers.
+    is_measured: bool,
 }
 
 /// Results of all requests.
@@ -82,6 +84,8 @@ struct FleetRun<'a> {
     answers: usize,
     answered_tokens: u64,
     answered_ns: u64,
+    /// Measured requests that have not ended. The load continues for them, so that no wait is cut short.
+    unfinished_count: usize,
     served: Vec<ServedRequest>,
     arrived_ns: Vec<u64>,
     /// Future events by time. Events at the same time are processed in the order in which they were
@@ -115,6 +119,7 @@ impl Fleet {
             answers: 0,
             answered_tokens: 0,
             answered_ns: 0,
+            unfinished_count: 0,
             served: vec![ServedRequest::default(); arrivals.jobs.len()],
             arrived_ns: vec![0; arrivals.jobs.len()],
             next: BinaryHeap::new(),
@@ -193,7 +198,9 @@ impl FleetRun<'_> {
 
     fn handle_arrival(&mut self, number: u32, now_ns: u64) {
         let arrivals = self.state.arrivals;
-        if self.answers >= arrivals.answers_max {
+        let is_measured = self.answers < arrivals.answers_max;
+        self.unfinished_count += usize::from(is_measured);
+        if self.unfinished_count == 0 {
             return;
         }
         let job = &arrivals.jobs[number as usize];
@@ -201,6 +208,7 @@ impl FleetRun<'_> {
         self.served[number as usize] = ServedRequest {
             is_tagged: job.is_tagged,
             prompt_tokens: job.input_tokens,
+            is_measured,
             ..ServedRequest::default()
         };
         let Some(admission) = &mut self.admission else { return self.place(number, now_ns) };
@@ -211,6 +219,8 @@ impl FleetRun<'_> {
             tenant: 0,
             share: TenantShare { weight: 1.0, running_max: usize::MAX },
             precedence: job.is_tagged && self.fleet.priorities,
+            is_urgent: job.is_tagged && self.fleet.priorities,
+            is_auxiliary: false,
             session: job.session.into(),
             prompt: Footprint::new(chunks.collect(), job.input_tokens.into()),
         };
@@ -251,6 +261,7 @@ impl FleetRun<'_> {
             FleetNotification::Ended { job } => {
                 let served = &mut self.served[*job as usize];
                 served.end_count += 1;
+                self.unfinished_count -= usize::from(served.is_measured);
                 served.answer_ns = now_ns - self.arrived_ns[*job as usize];
                 if let Some(admission) = &mut self.admission {
                     admission.remove((*job).into(), now_ns / NS_PER_MS);
@@ -284,7 +295,7 @@ impl FleetRun<'_> {
 
     fn outcome(mut self, elapsed_ns: u64) -> FleetOutcome {
         if self.answers == self.state.arrivals.answers_max {
-            self.served.retain(|served| served.prompt_tokens > 0);
+            self.served.retain(|served| served.is_measured);
         }
         let invalid = self.served.iter().filter(|served| served.end_count != 1).count() as u64;
         let left: usize = self.workers.iter().map(SimulatedWorker::len).sum();
