@@ -35,7 +35,7 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
-from hearth.engine import compatibility, segments
+from hearth.engine import compatibility
 from hearth.engine.device import self_test
 from hearth.vllm import HearthConnector, layout
 from hearth.vllm.connector.replicas import count_replicas
@@ -359,11 +359,10 @@ def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Cal
     assert jobs[0].result().statuses == ["pinned"]
 
 
-def test_engines_with_different_segments_share_nothing(engine: Callable[..., Engine], monkeypatch, caplog):
+def test_engines_with_different_segments_share_nothing(engine: Callable[..., Engine], caplog):
     tokens = prompt(1_100)
     engine().serve(tokens)
-    monkeypatch.setattr(segments, "SEGMENT_TOKENS", 512)
-    assert engine().serve(tokens) == 0
+    assert engine(segment_tokens=512).serve(tokens) == 0
     until(lambda: "tokens of a segment: '512' here, '256' there" in caplog.text)
 
 

@@ -10,9 +10,11 @@ CHECKPOINTED_BYTES, CHECKPOINTED_TOKENS_MAX = 10 << 20, 1_024
 """Size and longest length of a segment if checkpoints have the last, incomplete one. Its length then costs no hits."""
 
 
-def count_segment_blocks(block_tokens: int, block_bytes: int, *, has_checkpoints: bool = False) -> int:
+def count_segment_blocks(
+    block_tokens: int, block_bytes: int, segment_tokens: int = SEGMENT_TOKENS, *, has_checkpoints: bool = False
+) -> int:
     """Returns the number of an engine's blocks in a segment, at least 1. `block_bytes` is the size of a block in one part."""
-    blocks = round(SEGMENT_TOKENS / block_tokens)
+    blocks = round(segment_tokens / block_tokens)
     if has_checkpoints:
         blocks = max(blocks, min(ceil(CHECKPOINTED_BYTES / block_bytes), CHECKPOINTED_TOKENS_MAX // block_tokens))
     return max(1, min(blocks, SEGMENT_BYTES_MAX // block_bytes))

@@ -3,6 +3,7 @@
 from dataclasses import dataclass
 from typing import ClassVar
 
+from ..engine.segments import SEGMENT_TOKENS
 from ..engine.settings import EngineSettings
 from ..errors import ConfigError
 
@@ -20,6 +21,9 @@ class Settings(EngineSettings):
     lets a CPU and PyTorch copy the blocks."""
     ring_bytes: int = 256 << 20
     """GPU memory of each worker through which the GPU transport passes blocks. It must hold four segments."""
+    segment_tokens: int = SEGMENT_TOKENS
+    """Usual length of the connector's segments. Shorter ones suit prompts of a few hundred tokens, and need more metadata.
+    Only engines with the same length share blocks."""
 
     enable_kv_events: bool = False
     """Whether the engine's KV events include the blocks stored in Hearth."""

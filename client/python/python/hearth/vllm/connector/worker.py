@@ -73,7 +73,8 @@ class Worker:
         self.registration: WorkerRegistration = registration
         registration.state_caches = [cache for cache in caches if cache != ATTENTION]
         if attention := caches.get(ATTENTION):
-            most = count_segment_blocks(block_tokens, attention.block_bytes, has_checkpoints=bool(states))
+            usual_tokens = self._settings.segment_tokens
+            most = count_segment_blocks(block_tokens, attention.block_bytes, usual_tokens, has_checkpoints=bool(states))
             lengths = (blocks for blocks in range(most, 1, -1) if keeps_pages_of(self._cache, blocks * block_tokens))
             registration.segment_blocks, registration.block_bytes = next(lengths, 1), attention.block_bytes
             registration.replicas = count_replicas(self._config, self._cache, groups)
