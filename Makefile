@@ -38,6 +38,10 @@ DENY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/cargo-deny
 # Folder for the programs of agents.
 AGENTS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/agents
 
+# Folders for the stores and routers that Hearth is compared with, and for the load generator of AgentX.
+PEERS_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/peers
+AIPERF_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/aiperf
+
 # Folders for the tools that build the artifacts, and for those that test them with the chart, the alerts and the console.
 DIST_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/dist
 DEPLOY_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/deploy
@@ -49,7 +53,7 @@ KUBERNETES_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/kubernetes
 LAB_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth/lab
 
 .PHONY: help docs setup setup-python setup-python-dev setup-vllm build wheel dist test-dist test-deploy test-kubernetes deploy-environment demo lint test test-repeat test-python test-engines test-indexers vllm-environment test-vllm test-sglang test-lmcache test-releases test-agents agents gateway gpu-bundle test-gpu test-gpu-python test-lab test-lab-nvme test-lab-changed ci-full fuzz planted-bugs miri
-.PHONY: dist-environment dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
+.PHONY: bench-agents agentx peers-environment dist-environment dev-build python-package python-environment lint-rust lint-python lint-dependencies test-adapters test-soak test-vllm-adapter test-vllm-restart test-gpu-host gpu-host-figures test-vllm-changed test-lmcache-adapter lmcache-environment test-lab-rdma-changed test-lab-nvme-changed
 
 help:
 	@sed -n 's/^# \{0,1\}//p;/^$$/q' Makefile
@@ -63,7 +67,9 @@ help:
 	@echo "make test-adapters  tests the adapters for vLLM, SGLang and LMCache without a model (needs PyPI, 7 GB)"
 	@echo "make test-vllm-restart  restarts a real vLLM, which loads its prompt (needs PyPI, 6 GB)"
 	@echo "make test-gpu-host  runs vLLM's scheduler and the connector on a model of eight GPUs (needs PyPI, 6 GB)"
-	@echo "make agents        agents on two engines with a small model, behind the gateway (needs PyPI, 6 GB)"
+	@echo "make agents  shows agents on two real engines with and without Hearth, and kills an engine (needs PyPI, 7 GB)"
+	@echo "make bench-agents  compares Hearth with LMCache and Mooncake on real engines (needs PyPI, 7 GB, an hour)"
+	@echo "make agentx  replays AgentX with aiperf against the gateway, scaled down (needs PyPI, 8 GB)"
 	@echo "make test-engines  tests with Dynamo's indexer, vLLM, SGLang and LMCache (needs PyPI, 7 GB)"
 	@echo "make test-releases  tests the last releases of vLLM, SGLang and LMCache (needs PyPI, 10 GB, an hour)"
 	@echo "make gpu-bundle  packs the tests and benchmarks for a machine with a GPU, without network or Rust"
@@ -305,10 +311,26 @@ test-agents: setup-python-dev vllm-environment
 		SGLANG_DIR="$(SGLANG_DIR)" env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" \
 		"$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
-# Runs two agents on three nodes, two vLLM engines with a small model, and the gateway.
-agents: vllm-environment
-	PYTHONPATH="$(PACKAGE_DIR):client/python/tests" "$(VLLM_DIR)/venv/bin/python" \
-		tests/agents/demo.py "$(VLLM_DIR)/venv/bin/vllm" "$(DEBUG_DIR)"
+# The demonstration and the benchmarks of bench/agents. FLAGS=--help lists the options of each.
+HEARTH_AGENTS = PATH="$(DEBUG_DIR):$(VLLM_DIR)/venv/bin:$(AIPERF_DIR)/venv/bin:$$PATH" \
+	PYTHONPATH="$(PACKAGE_DIR):$(CURDIR)/bench/agents" \
+	env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache" "$(PEERS_DIR)/venv/bin/python" -m hearth_agents
+
+peers-environment: vllm-environment
+	tests/engines/lmcache/install.sh "$(PEERS_DIR)" "$(VLLM_DIR)" bench/agents/requirements.txt
+
+agents: peers-environment
+	$(HEARTH_AGENTS) demo $(FLAGS)
+
+# The peers are optimised programs, so this target optimises the crates that the dev profile does not.
+bench-agents: CARGO_FLAGS += $(foreach crate,server server-common router-service client gateway,\
+	--config profile.dev.package.hearth-$(crate).opt-level=2 --config profile.dev.package.hearth-$(crate).debug=false)
+bench-agents: peers-environment
+	$(HEARTH_AGENTS) compare $(FLAGS)
+
+agentx: peers-environment
+	scripts/venv.sh "$(AIPERF_DIR)" bench/agents/aiperf.txt
+	$(HEARTH_AGENTS) agentx $(FLAGS)
 
 # Packs what `run.sh` in the archive needs on a machine with a GPU, without network, Rust or vLLM.
 gpu-bundle: dist-environment

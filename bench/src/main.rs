@@ -19,7 +19,7 @@
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
 //! | `failover/` | `failover` | loss of a Raft leader |
 //! | `failures/` | `failures` | consequences of failures for clients |
-//! | `serve/` | `serve`, `agents` | real engines with the requests of agents |
+//! | `serve/` | `serve` | real engines with single prompts |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
 //! | `measure/` | | processor time, memory and traces, for all benchmarks |
 
@@ -101,10 +101,7 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
-    /// Conversations of agents through Hearth's gateway with real vLLM engines, compared with round robin, sticky sessions,
-    /// SMG and Dynamo.
-    Agents(Box<serve::gateways::GatewaysArgs>),
-    /// Real vLLM engines with agents, compared with no store and with LMCache.
+    /// Real vLLM engines with a shared prompt, a slow store and prefetch. For agents, see `python -m hearth_agents`.
     Serve(Box<serve::ServeArgs>),
     /// Gets from NVMe and durable puts, compared with fio.
     Store(Box<store::StoreArgs>),
@@ -206,7 +203,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Pool(args) => pool::run(args).await,
         Command::Processes(args) => metadata::processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
-        Command::Agents(args) => serve::gateways::run(*args).await,
         Command::Scale { options } => {
             let program = hearth_tests::sibling_binary("hearth-bench-scale")?;
             // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.

@@ -63,12 +63,13 @@ class Release:
         self.libraries = [package for library, package in LIBRARY_PACKAGES.items() if library in headers]
 
     def write_wheel(self) -> None:
-        """The Python package, and the programs as its scripts."""
+        """The Python packages, and the programs as their scripts."""
         tree, source = self.work / "wheel", ROOT / "client/python"
         project = tomllib.loads((source / "pyproject.toml").read_text())["project"]
         # In the names of a wheel's files, a hyphen separates the fields.
         name = f"{project['name'].replace('-', '_')}-{self.version}"
         shutil.copytree(source / "python", tree, ignore=shutil.ignore_patterns("__pycache__", "*.so"))
+        shutil.copytree(ROOT / "bench/agents/hearth_agents", tree / "hearth_agents", ignore=shutil.ignore_patterns("__pycache__"))
         install(self.binaries / MODULE, tree / "hearth/_hearth.abi3.so")
         for program in PROGRAMS:
             install(self.binaries / program, tree / f"{name}.data/scripts" / program)

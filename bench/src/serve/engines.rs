@@ -1,4 +1,4 @@
-//! vLLM engines as separate processes, with or without a store, and the router that places requests on them.
+//! vLLM engines as separate processes, with or without a store.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -7,8 +7,6 @@ use std::thread::available_parallelism;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use hearth_client::Client;
-use hearth_proto::router;
 use hearth_tests::{
     ClusterOptions, NodeOptions, TestCluster, free_port, hearth_command, http_get, http_post,
     http_post_streamed,
@@ -19,48 +17,29 @@ use tempfile::TempDir;
 use tokio::process::{Child, Command};
 
 /// Name under which the engines serve the model.
-pub(super) const MODEL: &str = "bench";
-pub(super) const BLOCK_TOKENS: usize = 32;
+const MODEL: &str = "bench";
+const BLOCK_TOKENS: usize = 32;
 const CONTEXT_TOKENS: usize = 16 << 10;
 const VOCABULARY: u32 = 8 << 10;
 /// Number of tokens in each answer.
 const ANSWER_TOKENS: u32 = 4;
 const START_TIMEOUT: Duration = Duration::from_secs(600);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
-const PLACE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Where blocks are kept that an engine no longer has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Store {
     /// Nowhere.
     None,
-    /// In one LMCache server, in memory.
-    Lmcache,
     /// In a cluster of two nodes.
     Hearth,
-}
-
-impl Store {
-    /// The name in figures.
-    pub(super) const fn name(self) -> &'static str {
-        match self {
-            Self::None => "no store",
-            Self::Lmcache => "LMCache",
-            Self::Hearth => "Hearth",
-        }
-    }
 }
 
 /// How engines are started.
 pub(super) struct EngineOptions {
     vllm: PathBuf,
-    pub(super) lmcache: Option<PathBuf>,
     model: String,
     options: Vec<String>,
-    /// Whether the engines serve messages, for which the model needs a tokenizer and a template.
-    pub(super) is_chat: bool,
-    /// Whether the engines divide the cores among them, so that the load of one does not slow down the others.
-    pub(super) has_own_cores: bool,
     /// The configuration of the small model.
     _folder: TempDir,
 }
@@ -69,7 +48,6 @@ impl EngineOptions {
     /// Writes the configuration of the small model if no other one is given.
     pub(super) fn new(
         vllm: PathBuf,
-        lmcache: Option<PathBuf>,
         model: Option<String>,
         mut options: Vec<String>,
     ) -> anyhow::Result<Self> {
@@ -89,17 +67,14 @@ impl EngineOptions {
                 folder.path().display().to_string()
             }
         };
-        Ok(Self { vllm, lmcache, model, options, is_chat: false, has_own_cores: false, _folder: folder })
+        Ok(Self { vllm, model, options, _folder: folder })
     }
 }
 
-/// Engines that serve the same model, and the cluster that places their requests and stores their blocks.
+/// Engines that serve the same model, and the cluster that stores their blocks.
 pub(super) struct EngineGroup {
     pub(super) cluster: TestCluster,
-    client: Client,
     engines: Vec<Engine>,
-    /// Killed on drop.
-    _lmcache: Option<Child>,
 }
 
 struct Engine {
@@ -131,18 +106,10 @@ impl EngineGroup {
             ..NodeOptions::default()
         };
         let cluster = TestCluster::start(ClusterOptions { nodes: 2, node, ..Default::default() }).await?;
-        let client = cluster.client(0).await?;
-        let mut group = Self { cluster, client, engines: Vec::new(), _lmcache: None };
-        let lmcache_port = match store {
-            Store::Lmcache => Some(group.start_lmcache(options).await?),
-            Store::None | Store::Hearth => None,
-        };
-        let core_count = available_parallelism()?.get();
-        let cores_each = if options.has_own_cores { (core_count / count).max(1) } else { core_count };
+        let mut group = Self { cluster, engines: Vec::new() };
+        let cores = format!("0-{}", available_parallelism()?.get() - 1);
         for index in 0..count {
-            let first_core = index * cores_each % core_count;
-            let cores = format!("{first_core}-{}", first_core + cores_each - 1);
-            let flags = group.engine_flags(index, store, lmcache_port)?;
+            let flags = if store == Store::Hearth { group.engine_flags(index)? } else { Map::new() };
             let blocks = cache_tokens / BLOCK_TOKENS;
             group.engines.push(Engine::start(
                 options,
@@ -159,83 +126,14 @@ impl EngineGroup {
         Ok(group)
     }
 
-    async fn start_lmcache(&mut self, options: &EngineOptions) -> anyhow::Result<u16> {
-        let program = options.lmcache.as_ref().context("`--lmcache` names no program")?;
-        let (port, http_port) = (free_port(), free_port());
-        let log = File::create(self.cluster.folder().join("lmcache.log"))?;
-        let command = Command::new(program)
-            .args(["server", "--port", &port.to_string(), "--http-port", &http_port.to_string()])
-            .args(["--l1-size-gb", "2", "--eviction-policy", "LRU", "--chunk-size", "64"])
-            .args(["--supported-transfer-mode", "auto", "--disable-metrics"])
-            .stdout(log.try_clone()?)
-            .stderr(log)
-            .kill_on_drop(true)
-            .spawn();
-        self._lmcache = Some(command.with_context(|| format!("cannot start {}", program.display()))?);
-        TestCluster::wait_until("LMCache is ready", START_TIMEOUT, async || {
-            http_get(http_port, "/healthcheck", REQUEST_TIMEOUT).await.is_ok_and(|(status, _)| status == 200)
-        })
-        .await?;
-        Ok(port)
-    }
-
     /// Returns the flags that `hearth engine-config` prints, by name.
-    fn engine_flags(
-        &self,
-        index: usize,
-        store: Store,
-        lmcache_port: Option<u16>,
-    ) -> anyhow::Result<Map<String, Value>> {
+    fn engine_flags(&self, index: usize) -> anyhow::Result<Map<String, Value>> {
         let node = &self.cluster.nodes[index % self.cluster.nodes.len()];
-        // The engine uses the port after this one for replays.
-        let (events_port, _replay_port) = (free_port(), free_port());
         let mut command = hearth_command(&node.control_address());
-        command.args(["engine-config", "vllm", "-o", "json", "--kv-events-port", &events_port.to_string()]);
-        match lmcache_port {
-            Some(port) => command.args(["--lmcache", &port.to_string()]),
-            None => command.args(["--instance", &Self::instance(index)]),
-        };
+        command.args(["engine-config", "vllm", "-o", "json"]);
         let output = command.output()?;
         ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let mut flags: Map<String, Value> = serde_json::from_slice(&output.stdout)?;
-        if store == Store::None {
-            flags.remove("kv_transfer_config");
-        }
-        Ok(flags)
-    }
-
-    /// Makes the router follow the blocks of all engines.
-    pub(super) async fn register(&self) -> anyhow::Result<()> {
-        for index in 0..self.engines.len() {
-            let [events, replay] = self.event_endpoints(index).await?;
-            let worker = json!({
-                "instance_id": Self::instance(index), "model_name": MODEL, "block_size": BLOCK_TOKENS,
-                "endpoint": events, "replay_endpoint": replay,
-            });
-            let port = self.cluster.nodes[0].http_port;
-            let (status, body) =
-                http_post(port, "/register", worker.to_string().as_bytes(), REQUEST_TIMEOUT).await?;
-            ensure!(status < 300, "the router refused an engine: {body}");
-        }
-        Ok(())
-    }
-
-    /// Returns the addresses at which an engine publishes and replays its KV events.
-    pub(super) async fn event_endpoints(&self, engine: usize) -> anyhow::Result<[String; 2]> {
-        let (_, text) = http_get(self.engines[engine].port, "/kv_event_sources", REQUEST_TIMEOUT).await?;
-        let sources: Value = serde_json::from_str(&text).with_context(|| text.clone())?;
-        let endpoint = |name| find_endpoint(&sources, name).with_context(|| text.clone());
-        Ok([endpoint("endpoint")?, endpoint("replay_endpoint")?])
-    }
-
-    /// Returns the engine that the router chooses for a prompt of a session.
-    pub(super) async fn place(&self, session: &str, prompt: &[u32]) -> anyhow::Result<usize> {
-        let chain = router::Chain { model: MODEL.into(), token_ids: prompt.to_vec(), ..Default::default() };
-        let request =
-            router::PlacePromptRequest { chain: Some(chain), session: session.into(), ..Default::default() };
-        let placed = self.client.routing().place(request, Some(PLACE_TIMEOUT)).await?;
-        let index = (0..self.engines.len()).find(|index| Self::instance(*index) == placed.instance);
-        index.with_context(|| format!("the router chose the unknown engine {:?}", placed.instance))
+        Ok(serde_json::from_slice(&output.stdout)?)
     }
 
     /// Serves a prompt on an engine. `hints` are its `kv_hints`, if any.
@@ -257,16 +155,6 @@ impl EngineGroup {
         Ok(Served { first_token_s: answer.first_byte.as_secs_f64(), computed_tokens })
     }
 
-    /// The ports of the engines.
-    pub(super) fn ports(&self) -> Vec<u16> {
-        self.engines.iter().map(|engine| engine.port).collect()
-    }
-
-    /// The name of an engine for the router.
-    pub(super) fn instance(index: usize) -> String {
-        format!("engine-{index}")
-    }
-
     /// Clears the cache of an engine, but not the store.
     pub(super) async fn clear_cache(&self, engine: usize) -> anyhow::Result<()> {
         let port = self.engines[engine].port;
@@ -286,14 +174,14 @@ impl Engine {
         flags: &Map<String, Value>,
     ) -> anyhow::Result<Self> {
         let port = free_port();
-        let path = folder.join(format!("{}.log", EngineGroup::instance(index)));
+        let path = folder.join(format!("engine-{index}.log"));
         let log = File::create(&path)?;
         // One page of the cache is reserved.
         let context_tokens = CONTEXT_TOKENS.min((cache_blocks - 1) * BLOCK_TOKENS);
         let mut command = Command::new(&options.vllm);
         command
             .args(["serve", &options.model, "--served-model-name", MODEL, "--enforce-eager"])
-            .args((!options.is_chat).then_some("--tokens-only"))
+            .arg("--tokens-only")
             .args(["--port", &port.to_string(), "--block-size", &BLOCK_TOKENS.to_string()])
             .args(["--max-model-len", &context_tokens.to_string(), "--max-num-seqs", "8"])
             .args(["--num-gpu-blocks-override", &cache_blocks.to_string(), "--enable-prompt-tokens-details"])
@@ -335,17 +223,5 @@ impl Drop for Engine {
         let leader = self.process.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         // Fails if all processes have ended.
         let _killed = leader.map(|leader| kill_process_group(leader, Signal::KILL));
-    }
-}
-
-/// Finds the first value with this name, as an address that other processes can connect to.
-fn find_endpoint(value: &Value, name: &str) -> Option<String> {
-    match value {
-        Value::Object(fields) => match fields.get(name) {
-            Some(Value::String(endpoint)) => Some(endpoint.replace('*', "127.0.0.1")),
-            _ => fields.values().find_map(|value| find_endpoint(value, name)),
-        },
-        Value::Array(values) => values.iter().find_map(|value| find_endpoint(value, name)),
-        _ => None,
     }
 }

@@ -6,11 +6,10 @@ use futures::future::try_join_all;
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, put_all};
 use hearth_workload::{Figure, Goal};
-use rand::SeedableRng;
+use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::{Value, json};
 
-use super::agents::random_tokens;
 use super::engines::{EngineGroup, EngineOptions, Served, Store};
 use crate::measure::percentile;
 
@@ -31,6 +30,12 @@ const TOOL_SECONDS: [u64; 3] = [2, 10, 30];
 const JUNK_BLOCK_BYTES: usize = 1 << 20;
 /// More than the memory of a node.
 const JUNK_BLOCKS: usize = 600;
+/// The tokens of prompts. Lower ids have special meanings.
+const TOKEN_IDS: std::ops::Range<u32> = 3..8_000;
+
+fn random_tokens(rng: &mut impl Rng, len: usize) -> Vec<u32> {
+    (0..len).map(|_| rng.random_range(TOKEN_IDS)).collect()
+}
 
 async fn start_warm(options: &EngineOptions, engines: usize, store: Store) -> anyhow::Result<EngineGroup> {
     let group = EngineGroup::start(options, engines, CACHE_TOKENS, store).await?;

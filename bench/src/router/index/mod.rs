@@ -51,9 +51,12 @@ fn measure_fleets(args: &IndexArgs) -> anyhow::Result<bool> {
         let name = |what: &str| format!("{workers} workers: {what}");
         let latencies_us = time_lookups(&index, &workload);
         let lookups_per_s = 1e6 * latencies_us.len() as f64 / latencies_us.iter().sum::<f64>();
+        let query_blocks =
+            workload.queries.iter().map(Vec::len).sum::<usize>() as f64 / workload.queries.len() as f64;
         figures.extend([
             Figure::new(name("blocks added"), "per CPU s", blocks as f64 / cpu_s),
             Figure::new(name("lookups of whole prompts"), "per s", lookups_per_s),
+            Figure::new(name("blocks in these lookups"), "per s", lookups_per_s * query_blocks),
             Figure::new(name("lookup, p50"), "us", percentile(&latencies_us, 0.5))
                 .with_goal(Goal::AtMost(P50_GOAL_US)),
             Figure::new(name("lookup, p99"), "us", percentile(&latencies_us, 0.99)),

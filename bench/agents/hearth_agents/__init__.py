@@ -1,0 +1,8 @@
+"""The demonstration and the benchmarks that need real vLLM engines. `python -m hearth_agents --help` lists them.
+
+Each command starts its own engines, store and router on this host, and stops them at its end.
+"""
+
+
+class RunError(Exception):
+    """An invalid option, or a failed process or request. The message is for the user."""

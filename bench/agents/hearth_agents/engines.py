@@ -1,0 +1,145 @@
+"""vLLM engines and the models that they serve."""
+
+import json
+import os
+import random
+import string
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from . import RunError
+from .processes import Processes, fetch, free_port, is_cpu, sum_metric
+from .sessions import BLOCK_TOKENS, MODEL_NAME, WORDS, random_text
+from .stores import Store
+
+CPU_ENVIRONMENT = {
+    # Each engine computes with one thread, and in one process.
+    "OMP_NUM_THREADS": "1",
+    "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",
+    "VLLM_CPU_KVCACHE_SPACE": "1",
+    "TOKENIZERS_PARALLELISM": "false",
+}
+CPU_OPTIONS = ["--dtype=float32", "--enforce-eager", "--max-num-seqs=16", "--distributed-executor-backend=uni"]
+RECOMPUTATION_COUNTERS = ["num_preemptions", "hearth_load_failed_blocks", "mooncake_store_operation_failed_keys"]
+"""Events after which vLLM computes tokens that it has reported as cached."""
+COUNTERS = [*RECOMPUTATION_COUNTERS, "hearth_loaded_blocks", "hearth_saved_blocks"]
+WARM_UP_TOKENS = 300
+"""Length of an engine's first prompts, with which it compiles kernels and connects to its store."""
+TEMPLATE = """\
+{%- for message in messages -%}
+{{ '<|im_start|>' + message.role + '\\n' + (message.content or '') }}
+{%- if loop.first and tools %}{{ '\\nTools: ' + tools | tojson }}{% endif %}
+{%- for call in message.tool_calls or [] %}{{ '<tool_call>\\n{"name": "' + call.function.name + '", "arguments": ' }}
+{{- call.function.arguments | tojson }}{{ '}\\n</tool_call>' }}{% endfor %}{{ '<|im_end|>\\n' }}
+{%- endfor %}{% if add_generation_prompt %}{{ '<|im_start|>assistant\\n' }}{% endif %}"""
+"""ChatML with tools, for models whose own template has none."""
+
+
+@dataclass(frozen=True)
+class Engine:
+    """The name and the addresses of an engine, which it keeps over a restart."""
+
+    name: str
+    port: int = field(default_factory=free_port)
+    events: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
+    replay: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
+
+    @property
+    def url(self) -> str:
+        """The address of the engine's HTTP API."""
+        return f"http://127.0.0.1:{self.port}"
+
+
+@dataclass
+class EngineGroup:
+    """Engines with the same model and store. With GPUs, each engine uses one of them."""
+
+    processes: Processes
+    store: Store
+    model: str
+    cache_tokens: int
+    """Size of the KV cache of each engine."""
+    context_tokens: int
+    """Longest prompt with its answer."""
+    options: Sequence[str] = ()
+    """Further options of `vllm serve`."""
+    engines: list[Engine] = field(default_factory=list)
+
+    def start(self, *indexes: int) -> None:
+        """Starts new or killed engines, and waits until each has served requests."""
+        self.engines += [Engine(f"engine-{index}") for index in range(len(self.engines), max(indexes) + 1)]
+        for index in indexes:
+            self._spawn(index)
+        for engine in (self.engines[index] for index in indexes):
+            self.processes.wait_for_url(engine.name, f"{engine.url}/health")
+            for _ in range(2):
+                message = {"role": "user", "content": random_text(random.Random(), min(WARM_UP_TOKENS, self.context_tokens // 2))}
+                fetch(f"{engine.url}/v1/chat/completions", {"messages": [message], "max_tokens": 2})
+
+    def read_counters(self) -> Counter[str]:
+        """Returns the sums of `COUNTERS` over all engines."""
+        metrics = "".join(fetch(f"{engine.url}/metrics") for engine in self.engines)
+        return Counter({name: int(sum_metric(metrics, f"vllm:{name}_total")) for name in COUNTERS})
+
+    def _spawn(self, index: int) -> None:
+        engine, variables = self.engines[index], dict(self.store.variables)
+        # vLLM listens only on an address with a wildcard.
+        events = {"endpoint": engine.events.replace("127.0.0.1", "*"), "replay_endpoint": engine.replay}
+        options = [
+            *("--served-model-name", MODEL_NAME, "--host", "127.0.0.1", "--port", engine.port),
+            *("--block-size", BLOCK_TOKENS, "--max-model-len", self.context_tokens),
+            # vLLM reserves one block.
+            *("--num-gpu-blocks-override", self.cache_tokens // BLOCK_TOKENS + 1),
+            *("--kv-events-config", json.dumps({"enable_kv_cache_events": True} | events)),
+            *("--enable-prompt-tokens-details", "--disable-uvicorn-access-log"),
+        ]
+        if connector := self.store.connector(engine.name):
+            common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+            options += ["--kv-transfer-config", json.dumps(common | connector)]
+        if is_cpu():
+            options += CPU_OPTIONS
+        else:
+            variables["CUDA_VISIBLE_DEVICES"] = choose_gpu(index)
+        self.processes.start(engine.name, "vllm", "serve", self.model, *options, *self.options, **variables)
+
+
+def choose_gpu(index: int) -> str:
+    """Returns the GPU of an engine, among those that this process may use."""
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
+    if visible is None:
+        return str(index)
+    if index > visible.count(","):
+        raise RunError(f"CUDA_VISIBLE_DEVICES is {visible!r}, but {index + 1} engines need one GPU each")
+    return visible.split(",")[index]
+
+
+def write_tiny_model(folder: Path) -> str:
+    """Writes a Llama with 9 million random weights, whose tokens are ASCII characters and `WORDS`. Returns its path."""
+    import torch
+    from tokenizers import Regex, Tokenizer, decoders, models, pre_tokenizers
+    from transformers import LlamaConfig, LlamaForCausalLM, PreTrainedTokenizerFast
+
+    special = {"bos_token": "<|im_start|>", "eos_token": "<|im_end|>"}
+    tokens = [*special.values(), *string.printable, "system", "user", "assistant", *WORDS]
+    tokenizer = Tokenizer(models.BPE({token: id for id, token in enumerate(tokens)}, [], unk_token="?", ignore_merges=True))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.Split(Regex(r" ?\w+"), "isolated"), decoders.Fuse()
+    PreTrainedTokenizerFast(tokenizer_object=tokenizer, chat_template=TEMPLATE, **special).save_pretrained(folder)
+    torch.manual_seed(0)
+    config = LlamaConfig(
+        vocab_size=len(tokens),
+        hidden_size=512,
+        intermediate_size=1_024,
+        num_hidden_layers=4,
+        num_attention_heads=8,
+        num_key_value_heads=2,
+        max_position_embeddings=32_768,
+        bos_token_id=0,
+        eos_token_id=1,
+        # With large weights an answer depends on the whole prompt, so a wrong block changes it.
+        initializer_range=0.1,
+    )
+    LlamaForCausalLM(config).save_pretrained(folder)
+    return str(folder)

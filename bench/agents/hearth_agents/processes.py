@@ -1,0 +1,149 @@
+"""The processes of one run, with their ports and logs."""
+
+import json
+import multiprocessing
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
+from functools import cache
+from importlib.metadata import entry_points, version
+from itertools import count
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import psutil
+
+from . import RunError
+
+START_SECONDS_MAX = 1_800
+"""Large models take many minutes to load and to compile."""
+FIRST_PORT, PORT_COUNT = 20_000, 12_000
+"""A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
+_ports = count(os.getpid() * 97)
+
+
+class Processes(ExitStack):
+    """A temporary folder, and processes that are killed with their children at the end of the `with` block."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.folder = Path(self.enter_context(TemporaryDirectory(prefix="hearth-agents-")))
+        self._running: dict[str, psutil.Process] = {}
+
+    def start(self, name: str, program: str, *arguments: object, **variables: str) -> None:
+        """Starts a program with further environment variables."""
+        command, log = [find_program(program), *map(str, arguments)], self.folder / f"{name}.log"
+        variables |= {"HEARTH_SOCKET_DIR": str(self.folder), "TMPDIR": str(self.folder), "VLLM_RPC_BASE_PATH": str(self.folder)}
+        if program in ("vllm", "lmcache") and is_cpu():
+            # A small engine spends most of its start on imports, and a comparison starts hundreds of engines.
+            context = multiprocessing.get_context("forkserver")
+            context.set_forkserver_preload(["hearth_agents.preload"])
+            process = context.Process(target=run_forked, args=(command, variables, log))
+            process.start()
+            self._running[name] = psutil.Process(process.pid)
+        else:
+            with log.open("w") as file:
+                streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
+                self._running[name] = psutil.Popen(command, env=os.environ | variables, start_new_session=True, **streams)
+        self.callback(self.kill, name)
+
+    def run(self, program: str, *arguments: object) -> int:
+        """Runs a program with this process's output, and returns its exit status."""
+        self._running[program] = psutil.Popen([find_program(program), *map(str, arguments)], start_new_session=True)
+        self.callback(self.kill, program)
+        return self._running[program].wait()
+
+    def kill(self, name: str) -> None:
+        """Sends SIGKILL to a process and its children, unless they were killed before."""
+        if not (process := self._running.pop(name, None)):
+            return
+        with suppress(psutil.NoSuchProcess):
+            # It may not have its own process group yet.
+            process.kill()
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        process.wait()
+
+    def wait_until(self, name: str, condition: Callable[[], object]) -> None:
+        """Waits until a condition on a process is true and raises no `OSError`.
+
+        Raises:
+            RunError: The process has ended, or is not ready in time.
+        """
+        end, process = time.monotonic() + START_SECONDS_MAX, self._running[name]
+        with suppress(psutil.NoSuchProcess):
+            while process.status() != psutil.STATUS_ZOMBIE and time.monotonic() < end:
+                with suppress(OSError):
+                    if condition():
+                        return
+                time.sleep(0.1)
+        lines = (self.folder / f"{name}.log").read_text(errors="replace").splitlines()
+        causes = [line for line in lines[:-10] if "Error: " in line]
+        raise RunError("\n".join([f"{name} did not start. Its log has:", *causes[:5], *lines[-10:]]))
+
+    def wait_for_url(self, name: str, url: str) -> None:
+        """Waits until a process answers at an address without an error."""
+        self.wait_until(name, lambda: fetch(url) is not None)
+
+
+def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path) -> None:
+    """Runs a Python program in this process, which has imported vLLM already. Its children inherit the imports too."""
+    os.setsid()
+    with log.open("w") as file:
+        for stream in (sys.stdout, sys.stderr):
+            os.dup2(file.fileno(), stream.fileno())
+    os.environ.update(variables)
+    fork = multiprocessing.get_context("fork")
+    multiprocessing.get_context = lambda _method=None: fork
+    sys.argv = list(command)
+    entry_points(group="console_scripts")[Path(command[0]).name].load()()
+
+
+@cache
+def is_cpu() -> bool:
+    """Returns whether the installed vLLM computes on the CPU."""
+    return version("vllm").endswith("+cpu")
+
+
+def find_program(name: str) -> str:
+    """Returns the path of a program beside Python or in `PATH`, or raises `RunError`."""
+    if path := shutil.which(name, path=os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])):
+        return path
+    raise RunError(f"the program {name} is missing: install it, or add its folder to PATH")
+
+
+def free_port() -> int:
+    """Returns a free loopback port that no recent call has returned."""
+    for _ in range(PORT_COUNT):
+        port = FIRST_PORT + next(_ports) % PORT_COUNT
+        with suppress(OSError), socket.socket() as probe:
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RunError(f"all ports from {FIRST_PORT} on are in use")
+
+
+def fetch(url: str, body: Any = None, method: str | None = None) -> str:
+    """Gets an address, or posts `body` to it as JSON. Raises `OSError` unless that succeeds."""
+    data = None if body is None else json.dumps(body).encode()
+    request = urllib.request.Request(url, data, {"content-type": "application/json"}, method=method)
+    with local_opener().open(request, timeout=START_SECONDS_MAX) as answer:
+        return answer.read().decode()
+
+
+@cache
+def local_opener() -> urllib.request.OpenerDirector:
+    """Returns an HTTP client that ignores proxies."""
+    return urllib.request.build_opener(urllib.request.ProxyHandler({}))
+
+
+def sum_metric(metrics: str, name: str) -> float:
+    """Returns the sum of the series that begin with `name`, in the text format of Prometheus."""
+    return sum(float(line.split()[-1]) for line in metrics.splitlines() if line.startswith(name))
