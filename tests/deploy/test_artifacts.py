@@ -99,6 +99,7 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     with running_node([programs / "hearthd"], environment) as clients:
         run("python", ROOT / "examples/python/put_and_get.py", clients["HEARTH_ADDR"], env=clients)
     run("hearth-gateway", "--version", env=environment)
+    run("python", "-m", "hearth_agents", "demo", "--help", env=environment)
     run("hearth-bench", "demo", "--quick", env=environment, cwd=tmp_path)
 
 
