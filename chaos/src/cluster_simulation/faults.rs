@@ -233,8 +233,9 @@ impl Faults {
         let crashed = &world.machines[machine];
         match rng.below(10) {
             0..2 | 7.. if has_voters => crashed.back_up(),
-            // A new node at another address than the lost one of its name has to wait for a minute.
-            2..5 if crashed.node_id().is_some() => {
+            // A new node at another address than the lost one of its name has to wait for a minute. A restored folder
+            // becomes a new node too.
+            2..5 if crashed.node_id().is_some() && crashed.may_vote() => {
                 crashed.change_port();
                 world.record_event(&format!("{} gets port {}", crashed.name, crashed.port()));
                 self.counts.addresses_changed += 1;

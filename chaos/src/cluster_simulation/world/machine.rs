@@ -280,7 +280,13 @@ impl Machine {
         let cluster = start(config, LIMITS).await?;
         let incoming = listen(self.port(), CancellationToken::new()).await?;
         let routes = NodeServices::new(cluster.clone(), cluster_id).add_to_routes(cluster.services());
-        let server = tonic::transport::Server::builder().add_routes(routes);
+        // The simulated TCP never retransmits, so a connection can lose one direction for good. Its client does not
+        // notice that while it receives a stream. The server closes it, with the keep-alive of a real node.
+        let keep_alive = Some(Duration::from_secs(5));
+        let server = tonic::transport::Server::builder()
+            .http2_keepalive_interval(keep_alive)
+            .http2_keepalive_timeout(keep_alive)
+            .add_routes(routes);
         tokio::spawn(server.serve_with_incoming(incoming));
         self.lock().cluster = Some(cluster.clone());
         if self.lock().identity.is_forming {
