@@ -8,7 +8,7 @@ from argparse import ArgumentDefaultsHelpFormatter, ArgumentParser, ArgumentType
 from collections.abc import Callable
 from importlib import import_module
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, TemporaryFile
 
 from . import RunError
 
@@ -32,6 +32,8 @@ def positive(kind: type) -> Callable[[str], float]:
             raise ArgumentTypeError(f"{text} is not a number above 0")
         return kind(text)
 
+    # argparse names the function in its message about an invalid value.
+    number.__name__ = "whole number" if kind is int else "number"
     return number
 
 
@@ -95,6 +97,8 @@ def main() -> None:
             del os.environ[name]
         os.environ.update(ENVIRONMENT | (CPU_ENVIRONMENT if is_cpu() else {}))
         options.output.mkdir(parents=True, exist_ok=True)
+        # A folder that is not writable must not cost the results of a long run.
+        TemporaryFile(dir=options.output).close()
         with TemporaryDirectory(prefix="hearth-model-") as folder:
             import_module(f"hearth_agents.{options.command}").run(options, Path(folder))
     except ModuleNotFoundError as error:

@@ -60,7 +60,7 @@ def scale_down(record: dict[str, Any]) -> dict[str, Any]:
         scaled[name] = max(1, record[name] // TOKEN_DIVISOR)
     for name in filter(record.get, ("tool_tokens", "system_tokens")):
         scaled[name] = record[name] // TOKEN_DIVISOR // TRACE_BLOCK_TOKENS * TRACE_BLOCK_TOKENS
-    if "hash_ids" in record:
+    if "requests" not in record:
         scaled["hash_ids"] = record["hash_ids"][TOKEN_DIVISOR - 1 :: TOKEN_DIVISOR]
     for name in filter(record.get, ("t", "api_time", "think_time", "ttft", "duration_ms")):
         scaled[name] = record[name] // TIME_DIVISOR if name == "duration_ms" else record[name] / TIME_DIVISOR
@@ -77,7 +77,7 @@ def write_sessions(trace: Path | None, count: int, folder: Path) -> None:
         sessions = map(scale_down, read_sessions(trace) if trace else map(generate_session, range(count)))
         for number, session in enumerate(islice((session for session in sessions if session["requests"]), count)):
             (folder / f"{number}.json").write_text(json.dumps(session))
-    except (ValueError, KeyError, TypeError, EOFError, lzma.LZMAError) as error:
+    except (ValueError, KeyError, TypeError, AttributeError, EOFError, lzma.LZMAError) as error:
         raise RunError(f"{trace} does not have the format of AgentX ({error!r}); omit --trace to generate sessions") from error
     if not any(folder.iterdir()):
         raise RunError(f"{trace} has no session; omit --trace to generate sessions")

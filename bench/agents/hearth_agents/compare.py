@@ -193,6 +193,8 @@ def run(options: Namespace, folder: Path) -> None:
     for setup, runs in results.items():
         for name in RECOMPUTATION_COUNTERS:
             if count := sum(result.get(name, 0) for result in runs):
-                print(f"{setup.store.name} at {setup.cache_percent}%: {name} is {count} in all runs. These tokens are not counted.")
+                print(
+                    f"{setup.store.name} at {setup.cache_percent}%: {name} is {count} in all runs. These tokens are not counted."
+                )
     different = sum(result["different_answers"] for result in report["runs"])
     print(f"{different} answers differ from those of the first run. The report is {options.output / 'compare.json'}.")

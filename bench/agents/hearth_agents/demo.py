@@ -45,6 +45,7 @@ INSTRUCTIONS = "You are an agent that finds the cause of an outage. Read logs wi
 TOOL = {
     "name": "read_log",
     "description": "Returns the next lines of a service's log",
+    "strict": True,
     "parameters": {
         "type": "object",
         "properties": {"service": {"type": "string", "enum": SERVICES}},
@@ -84,7 +85,10 @@ class Agent:
             "type": "function",
             "function": {"name": TOOL["name"], "arguments": answer.text},
         }
-        result = self._read_log(json.loads(answer.text)["service"], TOOL_LINES)
+        try:
+            result = self._read_log(json.loads(answer.text)["service"], TOOL_LINES)
+        except (ValueError, KeyError, TypeError) as error:
+            raise RunError(f"the model has called the tool with {answer.text!r}: use another --model") from error
         self._messages += [
             {"role": "assistant", "tool_calls": [call]},
             {"role": "tool", "tool_call_id": call["id"], "content": result},
@@ -165,7 +169,9 @@ def run(options: Namespace, folder: Path) -> None:
     """Runs both sides one after the other, so that they do not compete for the processor."""
     console, name = Console(highlight=False), options.model or SMALL_MODEL
     model = options.model or add_tools_to_template(name, folder)
-    flags = ["--enable-auto-tool-choice", "--tool-call-parser=hermes", *options.engine_option]
+    # A small model would fill its calls with white space.
+    compact = "--structured-outputs-config=" + json.dumps({"backend": "xgrammar", "disable_any_whitespace": True})
+    flags = ["--enable-auto-tool-choice", "--tool-call-parser=hermes", compact, *options.engine_option]
     results: Results = {side: [] for side in SIDES}
     with Live(draw_table(results), console=console) as live:
         for side, (store, _) in SIDES.items():

@@ -27,6 +27,13 @@ START_SECONDS_MAX = 1_800
 """Large models take many minutes to load and to compile."""
 FIRST_PORT, PORT_COUNT = 20_000, 12_000
 """A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
+PACKAGES = {
+    "aiperf": "aiperf==0.13.0",
+    "hearth-gateway": "hearth_kv-*.whl",
+    "hearthd": "hearth_kv-*.whl",
+    "mooncake_master": "mooncake-transfer-engine",
+}
+"""The packages of the programs whose names do not suffice to install them."""
 _ports = count(os.getpid() * 97)
 
 
@@ -117,7 +124,7 @@ def find_program(name: str) -> str:
     """Returns the path of a program beside Python or in `PATH`, or raises `RunError`."""
     if path := shutil.which(name, path=os.pathsep.join([str(Path(sys.executable).parent), *os.get_exec_path()])):
         return path
-    raise RunError(f"the program {name} is missing: install it, or add its folder to PATH")
+    raise RunError(f"the program {name} is missing: add its folder to PATH, or run `pip install {PACKAGES.get(name, name)}`")
 
 
 def free_port() -> int:
