@@ -47,8 +47,7 @@ impl LocalNode {
         }
         // The memberships are read before the control state is locked, because a lock must not be taken twice.
         let mut memberships = vec![(GroupId::CONTROL, self.control_state().members())];
-        let (is_directory_node, directory_nodes) =
-            (memberships[0].1.contains(self.node_id()), memberships[0].1.all().count());
+        let is_directory_node = memberships[0].1.contains(self.node_id());
         let directory = self.local_directory();
         let groups = directory.iter().flat_map(|set| &set.groups);
         memberships.extend(groups.map(|group| (group.id(), group.replicated().members())));
@@ -66,6 +65,9 @@ impl LocalNode {
             let problem = find_missing_voters(&nodes, own, members, self.config.expected_nodes as usize)?;
             Some(format!("group {group} {problem}"))
         });
+        // A removed member does not count. Its replacement would otherwise be ready as a storage node, while a directory
+        // group still lacks the lost voter.
+        let directory_nodes = memberships[0].1.all().filter(|member| !control.is_removed(*member)).count();
         let is_wanted = !own.storage_only && directory_nodes < control.wanted_directory_nodes() as usize;
         let lacks_directory =
             (is_directory_node || is_wanted) && directory.is_none() || self.current_set().is_none();
