@@ -34,3 +34,12 @@ def test_the_store_saves_tokens_and_changes_no_answer(tmp_path: Path) -> None:
 def test_an_impossible_comparison_is_refused_with_advice(tmp_path: Path, options: str, advice: str) -> None:
     ran = run(tmp_path, f"compare --stores none {options}")
     assert ran.returncode and advice in ran.stderr and "Traceback" not in ran.stderr, ran.stderr
+
+
+def test_an_infinite_cache_computes_shared_blocks_once_and_always_the_last_token() -> None:
+    long = list(range(100))
+    prompts = [long[:62], long, [*long[:40], *range(500, 530)], long[:64]]
+    # The module needs the packages of vLLM's environment.
+    code = f"from hearth_agents.sessions import replay_infinite_cache; print(list(replay_infinite_cache({prompts})))"
+    printed = subprocess.check_output([VLLM_DIR / "venv/bin/python", "-c", code], cwd=PACKAGE)
+    assert json.loads(printed) == [62 + 68 + 38 + 32, 96 + 32]
