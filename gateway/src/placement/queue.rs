@@ -106,7 +106,7 @@ impl FairQueue {
         request.hints.cache_salt.hash(&mut hasher);
         let chunks = request.tokens.chunks_exact(CHUNK_TOKENS).map(|chunk| {
             chunk.hash(&mut hasher);
-            hasher.finish()
+            hasher.finish() as u8
         });
         Footprint::new(chunks.collect(), request.tokens.len() as u64)
     }
@@ -162,5 +162,20 @@ mod tests {
         assert_eq!(queue.counts(), (1, 0));
         drop(admitted);
         assert!(queue.counts() == (0, 0) && queue.lock().wakers.is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_that_fit_because_of_a_shared_prefix_do_not_wait() {
+        for shared_tokens in [100, 900, 2_000, 100_001] {
+            let (queue, hints) = (FairQueue::new(), RequestHints::default());
+            let engine_tokens = Some((shared_tokens as u64 + 100 * 48) * 9 / 8);
+            queue.set_capacity(EngineCapacity { engines: 1, requests: 256, engine_tokens, store_tokens: 0 });
+            let mut running = Vec::new();
+            for number in 1..=100 {
+                let tokens = [vec![0; shared_tokens], vec![number; 32]].concat().into();
+                running.push(queue.enter("a", SHARE, &request(&tokens, &hints), true).await.unwrap());
+            }
+            assert_eq!(queue.counts(), (100, 0));
+        }
     }
 }

@@ -1,22 +1,26 @@
 //! The memory that prompts need together, with shared prefixes counted once.
 
-use std::collections::HashMap;
-use std::collections::hash_map::Entry;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
 
-/// Granularity at which shared prefixes are recognised. A prompt of 128,000 tokens then has 125 hashes.
-pub const CHUNK_TOKENS: usize = 1_024;
+/// Granularity at which shared prefixes are recognised: vLLM's default size of a block.
+pub const CHUNK_TOKENS: usize = 16;
 
 /// The KV cache of one prompt. The default is empty, and never waits for memory.
 #[derive(Clone, Debug, Default)]
 pub struct Footprint {
-    chunks: Box<[u64]>,
+    chunks: Arc<[u8]>,
     tokens: u64,
 }
 
 impl Footprint {
     /// Describes a prompt of `tokens`. `chunks` has one hash for each complete [`CHUNK_TOKENS`], which depends on all
     /// tokens up to the end of that chunk. Tokens without a hash are shared with no other prompt.
-    pub fn new(chunks: Box<[u64]>, tokens: u64) -> Self {
+    ///
+    /// Hashes of one byte suffice, because a collision only extends a shared prefix by one chunk. A prompt of 128,000
+    /// tokens then takes 8 kB.
+    pub fn new(chunks: Arc<[u8]>, tokens: u64) -> Self {
         Self { tokens: tokens.max((chunks.len() * CHUNK_TOKENS) as u64), chunks }
     }
 
@@ -28,16 +32,15 @@ impl Footprint {
 /// A multiset of prompts.
 #[derive(Debug, Default)]
 pub(super) struct FootprintSet {
-    reference_counts: HashMap<u64, u32>,
-    /// The tokens of all prompts, and those that another prompt has too.
+    counts: BTreeMap<Arc<[u8]>, u32>,
+    tokens: u64,
     total_tokens: u64,
-    duplicate_tokens: u64,
 }
 
 impl FootprintSet {
     /// The different tokens of all prompts.
     pub(super) const fn tokens(&self) -> u64 {
-        self.total_tokens - self.duplicate_tokens
+        self.tokens
     }
 
     /// The sum of the lengths of all prompts.
@@ -47,30 +50,34 @@ impl FootprintSet {
 
     /// The different tokens if `prompt` were added.
     pub(super) fn tokens_with(&self, prompt: &Footprint) -> u64 {
-        let shared = prompt.chunks.partition_point(|chunk| self.reference_counts.contains_key(chunk));
-        self.tokens() + prompt.tokens - (shared * CHUNK_TOKENS) as u64
+        self.tokens + self.unshared_tokens(prompt)
     }
 
     pub(super) fn add(&mut self, prompt: &Footprint) {
+        self.tokens += self.unshared_tokens(prompt);
         self.total_tokens += prompt.tokens;
-        for chunk in &prompt.chunks {
-            let count = self.reference_counts.entry(*chunk).or_default();
-            self.duplicate_tokens += if *count > 0 { CHUNK_TOKENS as u64 } else { 0 };
-            *count += 1;
-        }
+        *self.counts.entry(Arc::clone(&prompt.chunks)).or_default() += 1;
     }
 
     /// Removes a prompt that was added before.
     pub(super) fn remove(&mut self, prompt: &Footprint) {
-        self.total_tokens -= prompt.tokens;
-        for chunk in &prompt.chunks {
-            let Entry::Occupied(mut count) = self.reference_counts.entry(*chunk) else { continue };
-            if *count.get() == 1 {
-                count.remove();
-            } else {
-                *count.get_mut() -= 1;
-                self.duplicate_tokens -= CHUNK_TOKENS as u64;
-            }
+        let Some(count) = self.counts.get_mut(&prompt.chunks) else { return };
+        *count -= 1;
+        if *count == 0 {
+            self.counts.remove(&prompt.chunks);
         }
+        self.tokens -= self.unshared_tokens(prompt);
+        self.total_tokens -= prompt.tokens;
+    }
+
+    /// The tokens of `prompt` after its longest prefix in the set. One of its neighbours in sorted order has that prefix.
+    fn unshared_tokens(&self, prompt: &Footprint) -> u64 {
+        let key = Bound::Included(&*prompt.chunks);
+        let before = self.counts.range::<[u8], _>((Bound::Unbounded, key)).next_back();
+        let after = self.counts.range::<[u8], _>((key, Bound::Unbounded)).next();
+        let shared_chunks = before.into_iter().chain(after).map(|(neighbour, _)| {
+            neighbour.iter().zip(&*prompt.chunks).take_while(|(theirs, ours)| theirs == ours).count()
+        });
+        prompt.tokens - (shared_chunks.max().unwrap_or(0) * CHUNK_TOKENS) as u64
     }
 }

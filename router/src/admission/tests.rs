@@ -6,19 +6,25 @@ use super::*;
 
 const SHARE: TenantShare = TenantShare { weight: 1.0, running_max: usize::MAX };
 const LIGHT: TenantShare = TenantShare { weight: 0.1, ..SHARE };
+const PART_TOKENS: usize = 1_024;
 /// One engine, on which four prompts of [`request`] run at a time. A fifth one fits if it is urgent.
 const CAPACITY: EngineCapacity = EngineCapacity {
     engines: 1,
     requests: 256,
-    engine_tokens: Some(10 * CHUNK_TOKENS as u64),
+    engine_tokens: Some(10 * PART_TOKENS as u64),
     store_tokens: 0,
 };
 const MINUTE_MS: u64 = 60_000;
 
 type Queue = AdmissionQueue<i8>;
 
+/// Returns a prompt with [`PART_TOKENS`] for each number.
+fn prompt(parts: &[u64]) -> Footprint {
+    let chunks = |part: &u64| part.to_le_bytes().into_iter().cycle().take(PART_TOKENS / CHUNK_TOKENS);
+    Footprint::new(parts.iter().flat_map(chunks).collect(), 0)
+}
+
 fn request(session: u64) -> AdmissionRequest<i8> {
-    let prompt = Footprint::new([2 * session, 2 * session + 1].into(), 0);
     AdmissionRequest {
         tenant: 0,
         share: SHARE,
@@ -26,7 +32,7 @@ fn request(session: u64) -> AdmissionRequest<i8> {
         is_urgent: false,
         is_auxiliary: false,
         session,
-        prompt,
+        prompt: prompt(&[session, session]),
     }
 }
 
@@ -129,10 +135,7 @@ fn sessions_that_never_return_delay_no_other_and_need_bounded_memory() {
 
 #[test]
 fn a_shared_prefix_counts_once() {
-    let sharing = |session| AdmissionRequest {
-        prompt: Footprint::new([100, 101, session].into(), 0),
-        ..request(session)
-    };
+    let sharing = |session| AdmissionRequest { prompt: prompt(&[100, 101, session]), ..request(session) };
     assert_eq!(add(&mut Queue::new(CAPACITY), (0..9).map(sharing), 0).len(), 6);
 }
 
@@ -192,5 +195,21 @@ proptest! {
             add(queue, [], now_ms);
         }
         prop_assert_eq!((queue.counts(), queue.tenants.len(), queue.running_prompts.tokens()), ((0, 0), 0, 0));
+    }
+
+    #[test]
+    fn a_set_counts_each_different_prefix_once(
+        prompts in prop::collection::vec(prop::collection::vec(0..3_u8, 0..6), 0..30),
+    ) {
+        let footprint = |chunks: &[u8]| Footprint::new(chunks.into(), (chunks.len() * CHUNK_TOKENS + 1) as u64);
+        let mut set = FootprintSet::default();
+        prompts.iter().for_each(|chunks| set.add(&footprint(chunks)));
+        for first in 0..prompts.len() {
+            let rest = &prompts[first..];
+            let prefixes: BTreeSet<_> =
+                rest.iter().flat_map(|chunks| (1..=chunks.len()).map(|end| &chunks[..end])).collect();
+            prop_assert_eq!(set.tokens(), (prefixes.len() * CHUNK_TOKENS + rest.len()) as u64);
+            set.remove(&footprint(&rest[0]));
+        }
     }
 }

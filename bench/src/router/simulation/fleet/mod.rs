@@ -23,7 +23,7 @@ use self::worker::SimulatedWorker;
 use super::arrivals::{ArrivalModel, Arrivals, ns, seconds};
 use super::hardware::Hardware;
 use super::notification::FleetNotification;
-use super::routers::{IncomingRequest, RequestRouter, RouterKind};
+use super::routers::{IncomingRequest, RequestRouter, RouterKind, mix_bits};
 
 /// Seconds between the starts of the first concurrent sessions.
 const SESSION_INTERVAL_S: f64 = 2.0;
@@ -212,9 +212,11 @@ impl FleetRun<'_> {
             ..ServedRequest::default()
         };
         let Some(admission) = &mut self.admission else { return self.place(number, now_ns) };
-        let (chain, chunk_blocks) =
-            (arrivals.chain(job), CHUNK_TOKENS.div_ceil(arrivals.block_tokens as usize));
-        let chunks = chain.chunks_exact(chunk_blocks).map(|chunk| u64::from(chunk[chunk_blocks - 1]));
+        let (chain, block_tokens) = (arrivals.chain(job), arrivals.block_tokens as usize);
+        let chunks = (1..=chain.len() * block_tokens / CHUNK_TOKENS).map(|chunk| {
+            let last_block = chain[(chunk * CHUNK_TOKENS - 1) / block_tokens];
+            mix_bits(u64::from(last_block) << 32 | chunk as u64) as u8
+        });
         let request = AdmissionRequest {
             tenant: 0,
             share: TenantShare { weight: 1.0, running_max: usize::MAX },

@@ -12,6 +12,7 @@ use super::hardware::Hardware;
 use super::notification::FleetNotification;
 
 pub(super) use hearth::HearthRouter;
+pub(super) use peers::mix_bits;
 
 /// A request for which a worker must be chosen.
 pub(super) struct IncomingRequest<'a> {
