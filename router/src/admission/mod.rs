@@ -208,6 +208,7 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
         if self.running.len() >= self.capacity.requests {
             return None;
         }
+        self.demote_evicted(now_ms);
         let overdue = self.find_overdue();
         let id = match overdue {
             Some(id) => self.fits(id, self.engine_tokens()).then_some(id)?,
@@ -228,6 +229,24 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
         }
         self.running.insert(id, request);
         Some(id)
+    }
+
+    /// Moves the next requests of each tenant behind the cached ones, if they have lost their blocks while they waited.
+    fn demote_evicted(&mut self, now_ms: u64) {
+        for queue in self.tenants.values_mut() {
+            while let Some(first) = queue.by_position.first()
+                && !first.is_uncached
+                && let Some((request, position)) = self.waiting.get_mut(&first.id)
+                && request.prompt.tokens() > 0
+                && self.sessions.is_scarce(now_ms)
+                && !self.sessions.record_arrival(request.session, now_ms)
+            {
+                queue.by_position.remove(position);
+                position.is_uncached = true;
+                queue.by_position.insert(*position);
+                queue.by_arrival.insert(position.arrival, *position);
+            }
+        }
     }
 
     /// Returns the request that must start next, because too many others have overtaken it.

@@ -38,7 +38,7 @@ struct KnownSession {
 }
 
 impl SessionCache {
-    /// Records that a session has sent a request. Returns whether it probably still has its blocks.
+    /// Records that a session has a waiting request. Returns whether it probably still has its blocks.
     pub(super) fn record_arrival(&mut self, session: u64, now_ms: u64) -> bool {
         let Some(known) = self.sessions.get_mut(&session) else { return false };
         known.has_returned = true;

@@ -83,6 +83,16 @@ fn a_held_session_blocks_no_other_tenant_and_starts_after_a_bounded_number_of_re
 }
 
 #[test]
+fn a_session_that_loses_its_blocks_while_it_waits_no_longer_precedes_cached_ones() {
+    let (queue, later_ms) = (&mut crowded(0), 2 * MINUTE_MS);
+    assert_eq!(add(queue, [11, 12, 10].map(request), MINUTE_MS), [11, 12]);
+    let urgent = AdmissionRequest { precedence: 1, is_urgent: true, ..request(20) };
+    assert_eq!(add(queue, [urgent], later_ms), [20]);
+    queue.remove(20, later_ms);
+    assert_eq!(add(queue, [request(11)], later_ms), [11]);
+}
+
+#[test]
 fn a_tenant_below_its_share_is_not_held_back() {
     let heavy = AdmissionRequest { tenant: 1, share: TenantShare { weight: 9.0, ..SHARE }, ..request(0) };
     assert_eq!(add(&mut crowded(0), [heavy], MINUTE_MS), [0]);
