@@ -18,8 +18,8 @@ impl Footprint {
     /// Describes a prompt of `tokens`. `chunks` has one hash for each complete [`CHUNK_TOKENS`], which depends on all
     /// tokens up to the end of that chunk. Tokens without a hash are shared with no other prompt.
     ///
-    /// Hashes of one byte suffice, because a collision only extends a shared prefix by one chunk. A prompt of 128,000
-    /// tokens then takes 8 kB.
+    /// Hashes of one byte suffice: among 65,536 prompts, collisions extend a shared prefix by about two chunks. A prompt
+    /// of 128,000 tokens then takes 8 kB.
     pub fn new(chunks: Arc<[u8]>, tokens: u64) -> Self {
         Self { tokens: tokens.max((chunks.len() * CHUNK_TOKENS) as u64), chunks }
     }

@@ -231,7 +231,8 @@ impl<P: Copy + Default + Ord> AdmissionQueue<P> {
         Some(id)
     }
 
-    /// Moves the next requests of each tenant behind the cached ones, if they have lost their blocks while they waited.
+    /// Moves each tenant's next uncached requests behind the cached ones, if the caches have become scarce or have
+    /// evicted their sessions while they waited.
     fn demote_evicted(&mut self, now_ms: u64) {
         for queue in self.tenants.values_mut() {
             while let Some(first) = queue.by_position.first()

@@ -10,7 +10,7 @@ const CACHED_MS_MIN: u64 = 30_000;
 const THRASHING_MS: u64 = 600_000;
 /// Caches that keep an idle session for longer have space for new ones. Few pauses of agents last an hour.
 const SCARCE_MS: u64 = 3_600_000;
-/// Limits of the model, with which it needs about 150 MB at most (INV-BOUND).
+/// Limits of the model, with which it needs about 300 MB at most (INV-BOUND).
 pub(super) const SESSIONS_MAX: usize = 65_536;
 const TOKENS_MAX: u64 = 1 << 31;
 
