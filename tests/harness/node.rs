@@ -237,17 +237,18 @@ impl NodeProcess {
     pub async fn wait_ready(&mut self, timeout: Duration) -> anyhow::Result<()> {
         let until = Instant::now() + timeout;
         loop {
-            if matches!(
-                http_get_from(self.host, self.http_port, "/readyz", READY_CALL_TIMEOUT).await,
-                Ok((200, _))
-            ) {
+            let answer = http_get_from(self.host, self.http_port, "/readyz", READY_CALL_TIMEOUT).await;
+            if matches!(answer, Ok((200, _))) {
                 return Ok(());
             }
             if !self.is_running() {
                 bail!("hearthd ended before it was ready:\n{}", self.log_tail());
             }
             if Instant::now() > until {
-                bail!("hearthd was not ready within {timeout:?}:\n{}", self.log_tail());
+                bail!(
+                    "hearthd was not ready within {timeout:?}, and answered {answer:?}:\n{}",
+                    self.log_tail()
+                );
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

@@ -4,7 +4,7 @@ use std::future::Future;
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
-use futures::{Stream, StreamExt};
+use futures::{FutureExt, Stream, StreamExt};
 use hearth_proto::{GroupId, NodeId, v1};
 use openraft::OptionalSend;
 use openraft::entry::RaftEntry;
@@ -16,6 +16,7 @@ use openraft::raft::{
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
 
 use super::connections::Peers;
@@ -208,22 +209,10 @@ impl PeerClient {
             Ok(client) => client,
             Err(error) => return fail(error).await,
         };
-        let peer = self.clone();
+        let (body, mut requests) = mpsc::channel(1);
+        let requests = futures::stream::poll_fn(move |context| requests.poll_recv(context));
         // Responses arrive in the order of the requests. The queue has the entry range of each request.
-        let (sent, ranges) = tokio::sync::mpsc::channel(STREAM_IN_FLIGHT_MAX);
-        // An abandoned stream may produce entries with a gap, because the entries between them were purged. The stream
-        // then ends here, and openraft continues with the stream that has replaced it.
-        let contiguous = input.take_while(|request| std::future::ready(is_contiguous(request)));
-        let requests = contiguous.filter_map(move |request| {
-            let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
-            let (encoded, vote) = (peer.request(&request).ok(), request.vote);
-            let sent = sent.clone();
-            async move {
-                let encoded = encoded?;
-                sent.send((request.prev_log_id, last, vote)).await.ok()?;
-                Some(encoded)
-            }
-        });
+        let (sent, ranges) = mpsc::channel(STREAM_IN_FLIGHT_MAX);
         let opened = tokio::time::timeout(limit, client.stream_entries(requests)).await;
         self.record_call(matches!(&opened, Ok(Ok(_))));
         let responses = match opened {
@@ -256,7 +245,32 @@ impl PeerClient {
                 Some((item, (responses, ranges, ended)))
             }
         });
-        Ok(Box::pin(results))
+        // All streams to a member share one position in the log. The results own `input`, because the connection may
+        // poll its body after openraft has abandoned the stream. It would then consume entries of the next stream, and
+        // the member of an idle group would never receive them (INV-RECOVER).
+        let forwarding = self.clone().forward_requests(input, body, sent);
+        Ok(Box::pin(results.take_until(forwarding.then(|()| std::future::pending::<()>()))))
+    }
+
+    /// Encodes requests into the body of a call until either ends, and queues the entry range of each in `sent`.
+    async fn forward_requests(
+        self,
+        input: impl Stream<Item = AppendEntriesRequest<TypeConfig>>,
+        body: mpsc::Sender<v1::RaftRequest>,
+        sent: mpsc::Sender<(Option<LogId>, Option<LogId>, Vote)>,
+    ) {
+        let mut input = std::pin::pin!(input.take_until(body.closed()));
+        // A request has a gap if entries were purged meanwhile. openraft then continues with a new stream.
+        while let Some(request) = input.next().await.filter(is_contiguous)
+            && let Ok(encoded) = self.request(&request)
+        {
+            let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
+            if sent.send((request.prev_log_id, last, request.vote)).await.is_err()
+                || body.send(encoded).await.is_err()
+            {
+                return;
+            }
+        }
     }
 }
 

@@ -3,6 +3,8 @@
 mod client;
 mod connections;
 pub(super) mod plausibility;
+#[cfg(test)]
+mod tests;
 
 pub(super) use client::{Network, PAYLOAD_VERSION};
 pub(crate) use connections::{Peers, endpoint};
