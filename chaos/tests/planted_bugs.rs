@@ -11,7 +11,7 @@ const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
 const KNOWN_SEEDS: [(PlantedBug, u64); 3] = [
     (PlantedBug::NonSeedForms, 38),
-    (PlantedBug::CallingMembersIgnored, 22),
+    (PlantedBug::CallingMembersIgnored, 182),
     (PlantedBug::OlderClusterIgnored, 30),
 ];
 
