@@ -6,6 +6,7 @@ mod model_files;
 mod registration;
 mod served_model;
 
+use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -234,6 +235,28 @@ impl Fleet {
                     tracing::info!(model = name, "a model can be used");
                 }
                 models.insert(name, Arc::new(ServedModel::new(engines, Arc::clone(placement))));
+            }
+        }
+        share_queues(models.values().collect());
+    }
+}
+
+/// Lets a model use the queue of another one if it runs on at least half of that model's engines, and on no other.
+///
+/// Adapters and further names of a model use the same memory. Half of the engines suffice, so that an adapter keeps its queue
+/// while a new engine loads it. With fewer, its requests could fill the queue while most engines are idle.
+fn share_queues(mut models: Vec<&Arc<ServedModel>>) {
+    // A base model owns the queue, so that it stays while adapters are loaded and unloaded.
+    models.sort_by_key(|&model| (Reverse(model.engines.len()), model.name != model.base, &model.name));
+    let mut owners: Vec<(BTreeSet<_>, &Arc<ServedModel>)> = Vec::new();
+    for model in models {
+        let engines: BTreeSet<_> = model.engines.iter().map(|serving| Arc::as_ptr(&serving.engine)).collect();
+        match owners.iter().find(|(theirs, _)| 2 * engines.len() >= theirs.len() && engines.is_subset(theirs))
+        {
+            Some((_, owner)) => model.placement.use_queue_of(&owner.placement),
+            None => {
+                model.placement.use_queue_of(&model.placement);
+                owners.push((engines, model));
             }
         }
     }

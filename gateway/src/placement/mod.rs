@@ -53,7 +53,9 @@ pub struct Placement {
     /// The rank that has answered the last request of each session.
     last_ranks: Cache<String, EngineRank>,
     prefills: Prefills,
-    queue: FairQueue,
+    own_queue: FairQueue,
+    /// The queue for new requests: `own_queue`, or that of another model on its engines.
+    queue: RwLock<FairQueue>,
 }
 
 /// What a placement needs to know about a request.
@@ -115,7 +117,8 @@ impl Placement {
                 .eviction_policy(EvictionPolicy::lru())
                 .build(),
             prefills,
-            queue,
+            own_queue: queue.clone(),
+            queue: RwLock::new(queue),
         }
     }
 
@@ -130,13 +133,18 @@ impl Placement {
         let mean_tokens =
             reported.iter().copied().fold(0, u64::saturating_add).checked_div(reported.len() as u64);
         let count = available().count().max(1);
-        self.queue.set_capacity(EngineCapacity {
+        self.own_queue.set_capacity(EngineCapacity {
             engines: available().map(|traits| traits.ranks).sum::<usize>().max(1),
             requests: count.saturating_mul(requests_max).max(1),
             engine_tokens: mean_tokens.map(|tokens| tokens.saturating_mul(count as u64)),
             store_tokens,
         });
         *self.engines.write().unwrap_or_else(PoisonError::into_inner) = engines;
+    }
+
+    /// Lets new requests wait in the queue of `owner`. Earlier ones stay in their queue.
+    pub fn use_queue_of(&self, owner: &Self) {
+        *self.queue.write().unwrap_or_else(PoisonError::into_inner) = owner.own_queue.clone();
     }
 
     /// Changes how long a request waits for the router. Tests lengthen it, so that a busy machine changes no placement.
@@ -159,9 +167,9 @@ impl Placement {
         allowed.is_empty() || self.engines().iter().any(|engine| engine.is_among(allowed))
     }
 
-    /// The numbers of running and of waiting requests.
+    /// The numbers of running and of waiting requests in the model's own queue, which other models may use too.
     pub fn request_counts(&self) -> (usize, usize) {
-        self.queue.counts()
+        self.own_queue.counts()
     }
 
     /// Whether the gateway has addresses of Hearth's nodes, and can therefore ask their router.
@@ -189,7 +197,8 @@ impl Placement {
             let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
-        self.queue.enter(tenant, share, request, self.needs_memory(request, &engines)).await
+        let queue = self.queue.read().unwrap_or_else(PoisonError::into_inner).clone();
+        queue.enter(tenant, share, &self.adapter, request, self.needs_memory(request, &engines)).await
     }
 
     /// Whether a prompt counts against the memory of all engines. Requests that pile up before a few engines must not use

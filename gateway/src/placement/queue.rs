@@ -24,7 +24,7 @@ const TENANT_WAITING_MAX: usize = 1_024;
 /// Longest wait, as in ThunderAgent. The request is then refused: starting all such requests would evict all sessions.
 const WAIT_MAX: Duration = Duration::from_secs(1_800);
 
-/// The running and the waiting requests for one model.
+/// The running and the waiting requests for one set of engines.
 #[derive(Clone)]
 pub(super) struct FairQueue {
     state: Arc<Mutex<QueueState>>,
@@ -55,7 +55,8 @@ impl FairQueue {
         self.change(|state, _| state.admission.set_capacity(capacity));
     }
 
-    /// Waits until a request may run. Its prompt counts only with `needs_memory`.
+    /// Waits until a request may run. Its prompt counts only with `needs_memory`, and shares no blocks with those of
+    /// another `adapter`.
     ///
     /// # Errors
     /// [`ErrorKind::Overloaded`]: too many requests wait, or this one has waited for [`WAIT_MAX`].
@@ -63,6 +64,7 @@ impl FairQueue {
         &self,
         tenant: &str,
         share: TenantShare,
+        adapter: &str,
         request: &PlacementRequest<'_>,
         needs_memory: bool,
     ) -> Result<Turn, ApiError> {
@@ -73,8 +75,8 @@ impl FairQueue {
             precedence: request.hints.precedence,
             is_urgent: request.hints.urgency() == Urgency::Urgent,
             is_auxiliary: !matches!(request.hints.class, RequestClass::Turn),
-            session: self.hasher.hash_one(request.session),
-            prompt: if needs_memory { self.footprint(request) } else { Footprint::default() },
+            session: self.hasher.hash_one((adapter, request.session)),
+            prompt: if needs_memory { self.footprint(adapter, request) } else { Footprint::default() },
         };
         let (waker, started) = oneshot::channel();
         let id = self.change(|state, now_ms| {
@@ -101,9 +103,9 @@ impl FairQueue {
         self.lock().admission.counts()
     }
 
-    fn footprint(&self, request: &PlacementRequest<'_>) -> Footprint {
+    fn footprint(&self, adapter: &str, request: &PlacementRequest<'_>) -> Footprint {
         let mut hasher = self.hasher.build_hasher();
-        request.hints.cache_salt.hash(&mut hasher);
+        (adapter, &request.hints.cache_salt).hash(&mut hasher);
         let chunks = request.tokens.chunks_exact(CHUNK_TOKENS).map(|chunk| {
             chunk.hash(&mut hasher);
             hasher.finish() as u8
@@ -154,7 +156,7 @@ mod tests {
             store_tokens: 0,
         });
         let enter =
-            async |token| queue.enter("a", SHARE, &request(&[token; 2_100].into(), &hints), true).await;
+            async |token| queue.enter("a", SHARE, "", &request(&[token; 2_100].into(), &hints), true).await;
         let running = [enter(1).await, enter(1).await].map(|turn| turn.expect("equal prompts fit together"));
         assert!(timeout(Duration::from_secs(1), enter(2)).await.is_err());
         assert_eq!(enter(2).await.err().map(|error| error.kind), Some(ErrorKind::Overloaded));
@@ -173,7 +175,7 @@ mod tests {
             let mut running = Vec::new();
             for number in 1..=100 {
                 let tokens = [vec![0; shared_tokens], vec![number; 32]].concat().into();
-                running.push(queue.enter("a", SHARE, &request(&tokens, &hints), true).await.unwrap());
+                running.push(queue.enter("a", SHARE, "", &request(&tokens, &hints), true).await.unwrap());
             }
             assert_eq!(queue.counts(), (100, 0));
         }

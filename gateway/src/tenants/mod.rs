@@ -36,7 +36,7 @@ pub struct TenantSettings {
     pub requests_per_minute: Option<u32>,
     /// Limit of tokens per minute, in prompts and answers. Cached tokens do not count.
     pub tokens_per_minute: Option<u32>,
-    /// Limit of requests at a time for each model. Further requests wait.
+    /// Limit of requests at a time in each queue. Further requests wait.
     pub concurrent_requests: Option<usize>,
     /// Limit of the priority of requests, with which they overtake those of other tenants in engines.
     pub priority_max: Option<i64>,

@@ -453,17 +453,55 @@ async fn prompts_beyond_the_memory_of_the_engines_wait_in_the_gateway() {
             yes()
         }
     };
-    let engines =
-        RawEngines::start(1, "", |folder: &Path| plain(folder).route("/metrics", get(cache)), answer).await;
-    let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
-    let ask = |letter: &str| {
-        engines.ask(question(json!({ "messages": [{ "role": "user", "content": letter.repeat(4_000) }] })))
+    let describe = |folder: &Path| {
+        // The first name in the alphabet owns the queue.
+        let models = [(MODEL, None), ("synonym", None), ("legal", Some(MODEL)), ("medical", Some(MODEL))]
+            .map(|(id, parent)| json!({ "id": id, "root": folder, "parent": parent }));
+        Router::new().route("/v1/models", get(Json(json!({ "data": models })))).route("/metrics", get(cache))
     };
-    tokio::join!(futures::future::join_all(["a", "b", "c"].map(ask)), async {
-        until(async || placement.request_counts() == (2, 1)).await;
-        release.send_replace(true);
-    });
-    assert_eq!(engines.received().len(), 3);
+    let engines = RawEngines::start(1, "", describe, answer).await;
+    let placement = &engines.gateway.gateway().fleet.model(MODEL).expect("the model is served").placement;
+    let ask = |(model, letter): (&str, &str)| {
+        engines
+            .ask(json!({ "model": model, "messages": [{ "role": "user", "content": letter.repeat(4_000) }] }))
+    };
+    // Two different prompts fit. All names of a model share their blocks, and adapters do not.
+    let cases = [
+        ([(MODEL, "a"), (MODEL, "b"), (MODEL, "c")], (2, 1)),
+        ([(MODEL, "d"), ("synonym", "e"), ("legal", "f")], (2, 1)),
+        ([(MODEL, "g"), ("legal", "g"), ("medical", "g")], (2, 1)),
+        ([(MODEL, "h"), ("synonym", "h"), ("legal", "h")], (3, 0)),
+    ];
+    for (requests, running_and_waiting) in cases {
+        until(async || placement.request_counts() == (0, 0)).await;
+        release.send_replace(false);
+        tokio::join!(futures::future::join_all(requests.map(ask)), async {
+            until(async || placement.request_counts() == running_and_waiting).await;
+            release.send_replace(true);
+        });
+    }
+    assert_eq!(engines.received().len(), 3 * cases.len());
+}
+
+#[tokio::test]
+async fn only_an_adapter_on_few_engines_has_its_own_queue() {
+    let engine_count = AtomicUsize::new(0);
+    let describe = |folder: &Path| {
+        let models = [(MODEL, None), ("common", Some(MODEL)), ("rare", Some(MODEL))]
+            .map(|(id, parent)| json!({ "id": id, "root": folder, "parent": parent }));
+        // The three models run on three engines, on two, and on one.
+        let served = &models[..=engine_count.fetch_add(1, Ordering::Relaxed)];
+        Router::new().route("/v1/models", get(Json(json!({ "data": served }))))
+    };
+    let engines = RawEngines::start(3, "engine_requests = 1", describe, |_| std::future::pending()).await;
+    let counts =
+        |name| engines.gateway.gateway().fleet.model(name).expect("served").placement.request_counts();
+    let requests = [MODEL, MODEL, "common", "common", "rare", "rare"]
+        .map(|model| engines.ask(json!({ "model": model })));
+    tokio::select! {
+        _ = futures::future::join_all(requests) => panic!("the engines never answer"),
+        () = until(async || [MODEL, "common", "rare"].map(counts) == [(3, 1), (0, 0), (1, 1)]) => {}
+    }
 }
 
 /// Starts a session and its subagent, and returns whether the same engine serves both.

@@ -76,7 +76,7 @@ pub struct AdmissionRequest<P> {
     pub prompt: Footprint,
 }
 
-/// The running and the waiting requests for one model.
+/// The running and the waiting requests for one set of engines.
 ///
 /// After each change, call [`start_next`](Self::start_next) until it returns `None`. No timer is needed, because requests
 /// wait only while others run. The caller limits the number of waiting requests.

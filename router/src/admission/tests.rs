@@ -144,6 +144,19 @@ fn sessions_that_never_return_delay_no_other_and_need_bounded_memory() {
 }
 
 #[test]
+fn after_a_restart_the_retries_of_all_sessions_start_in_order_and_within_the_memory() {
+    let queue = &mut Queue::new(CAPACITY);
+    assert_eq!(add(queue, (0..100).map(request), 0), [0, 1, 2, 3]);
+    let mut started = Vec::new();
+    while let Some(&ended) = queue.running.keys().next() {
+        queue.remove(ended, ended * MINUTE_MS);
+        started.extend(add(queue, [], ended * MINUTE_MS));
+        assert!(queue.counts().0 <= 5);
+    }
+    assert_eq!(started, Vec::from_iter(4..100));
+}
+
+#[test]
 fn a_shared_prefix_counts_once() {
     let sharing = |session| AdmissionRequest { prompt: prompt(&[100, 101, session]), ..request(session) };
     assert_eq!(add(&mut Queue::new(CAPACITY), (0..9).map(sharing), 0).len(), 6);
