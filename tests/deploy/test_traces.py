@@ -208,6 +208,16 @@ def test_the_node_samples_requests_whose_caller_has_no_span(start: StartNode, co
     assert not any(span.parent_span_id for trace_id in trace_ids for span in collector.of(trace_id).values())
 
 
+def test_a_repeated_put_is_not_logged_as_a_failure(start: StartNode):
+    # Before a put of this size, the client asks the node for the blocks that it already has.
+    node, keys = start(), [os.urandom(16) for _ in range(8)]
+    for _ in range(2):
+        assert all(node.client.put_from(keys, [bytes(1 << 20)] * len(keys)))
+    failed_id = node.fail_get().trace_id
+    until(lambda: node.events("a request failed", trace_id=failed_id))
+    assert len(node.events("a request failed", failure="buffer_too_small")) == 1
+
+
 def test_a_failed_load_has_one_id_in_the_logs_of_engine_and_node(start: StartNode, caplog: pytest.LogCaptureFixture):
     node, (_, traceparent) = start(), new_trace()
     assert traceparent_of("cmpl-1", {"traceparent": traceparent}) == traceparent

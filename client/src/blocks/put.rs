@@ -172,7 +172,7 @@ impl ClientState {
         let Some(mut lookup) = with_trace(put.trace, self.lookup_for_put(keys, bytes, until)).await else {
             return;
         };
-        let found = with_trace(put.trace, self.find_stored(&lookup, targets, until)).await;
+        let found = self.find_stored(&lookup, targets, until).await;
         put.complete_stored(&found, targets, unstored, done).await;
         if !lookup.overflow.is_empty() {
             let slow_nodes = self.topology.slow_nodes(Instant::now());

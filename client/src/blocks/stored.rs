@@ -14,7 +14,6 @@ use super::lookup::LookupResult;
 use crate::health::CallOutcome;
 use crate::nodes::{DataPeer, TransferSpec};
 use crate::rpc::ClientState;
-use crate::trace::current_trace;
 
 /// A block that a node has confirmed.
 #[derive(Debug, Clone, Copy)]
@@ -54,7 +53,7 @@ impl ClientState {
     /// Returns the length of each block that a node can read by `deadline`.
     ///
     /// A get with empty buffers transfers no payload. Unlike `Contains`, it reports the lengths and counts as a use of
-    /// the blocks, as a put does.
+    /// the blocks, as a put does. It has no trace, because the node would log it as a failed request.
     async fn read_lengths(
         &self,
         peer: &Arc<DataPeer>,
@@ -67,8 +66,7 @@ impl ClientState {
         };
         let items = keys.into_iter().map(|key| GetItem { key, buffer: BlockBuf::default() }).collect();
         let (started, mut outcome) = (Instant::now(), CallOutcome::Timeout);
-        let mut completions =
-            connection.with_trace(current_trace()).get(items, Incarnation(0), Urgency::Normal, deadline);
+        let mut completions = connection.get(items, Incarnation(0), Urgency::Normal, deadline);
         while let Some(completion) = completions.next().await {
             let Err(status) = completion.result else { continue };
             outcome = outcome.max(CallOutcome::from_status(status));
