@@ -8,7 +8,7 @@ import json
 import time
 from argparse import Namespace
 from collections.abc import Callable
-from dataclasses import replace
+from dataclasses import asdict, replace
 from itertools import accumulate
 from pathlib import Path
 from random import Random
@@ -190,5 +190,6 @@ def run(options: Namespace, folder: Path) -> None:
         )
     calls = [[answer.text for answers in turns for answer in answers] for turns in results.values()]
     console.print(f"{sum(a == b for a, b in zip(*calls, strict=True))} of {len(calls[0])} tool calls are equal on both sides.")
+    (options.output / "demo.json").write_text(json.dumps(results, default=asdict) + "\n")
     write_chart(results, name, options.output / "demo.svg")
-    console.print(f"The chart is {options.output / 'demo.svg'}.", markup=False)
+    console.print(f"The chart is {options.output / 'demo.svg'}, and demo.json beside it has all answers.", markup=False)

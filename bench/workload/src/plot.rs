@@ -4,6 +4,7 @@ use std::io;
 use std::iter;
 use std::ops::Range;
 
+pub use plotters::chart::SeriesLabelPosition;
 use plotters::coord::Shift;
 use plotters::coord::combinators::LogCoord;
 use plotters::coord::ranged1d::{Ranged, ValueFormatter};
@@ -11,7 +12,7 @@ use plotters::coord::types::RangedCoordf64;
 use plotters::element::DashedPathElement;
 use plotters::prelude::{
     ChartBuilder, Circle, Color, DrawingArea, DrawingAreaErrorKind, IntoDrawingArea, IntoLogRange,
-    IntoTextStyle, LineSeries, RGBColor, SVGBackend, SeriesLabelPosition, WHITE,
+    IntoTextStyle, LineSeries, RGBColor, SVGBackend, WHITE,
 };
 use plotters::series::DashedLineSeries;
 
@@ -50,6 +51,8 @@ pub struct Panel {
     pub y_label: &'static str,
     /// The scale of the x axis.
     pub x_scale: Scale,
+    /// A corner that the curves leave free.
+    pub legend: SeriesLabelPosition,
     /// The ends of the y axis. `None` is from zero to the highest point.
     pub y_range: Option<Range<f64>>,
     /// The curves. Later ones are drawn over earlier ones.
@@ -152,11 +155,7 @@ impl Panel {
         }
         chart
             .configure_series_labels()
-            // Curves on a logarithmic axis begin low.
-            .position(match self.x_scale {
-                Scale::Linear => SeriesLabelPosition::LowerRight,
-                Scale::Logarithmic(_) => SeriesLabelPosition::UpperLeft,
-            })
+            .position(self.legend.clone())
             .background_style(WHITE.mix(0.8))
             .label_font((FONT, 15))
             .draw()
@@ -198,6 +197,7 @@ mod tests {
             x_label: "size",
             y_label: "GB/s",
             x_scale,
+            legend: SeriesLabelPosition::UpperLeft,
             y_range: None,
             curves: vec![curve],
         };

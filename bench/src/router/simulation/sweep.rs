@@ -1,7 +1,7 @@
 //! `--sweep`: throughput against the time to the first token, from a light load to four times the sessions that fit.
 
 use anyhow::ensure;
-use hearth_workload::plot::{self, Curve, Panel, Scale};
+use hearth_workload::plot::{self, Curve, Panel, Scale, SeriesLabelPosition};
 use hearth_workload::sessions::Workload;
 use hearth_workload::{Figure, Goal};
 
@@ -92,6 +92,7 @@ impl LoadSweep {
                 x_label: "first token, p90 (s)",
                 y_label: "1,000 tokens/s per GPU",
                 x_scale: Scale::Logarithmic(10.0),
+                legend: SeriesLabelPosition::UpperRight,
                 y_range: None,
                 curves: curves.into(),
             });

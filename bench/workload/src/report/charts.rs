@@ -1,7 +1,9 @@
 //! Charts of a replay: hit rate beside that of an infinite cache, throughput, latency distributions.
 
 use super::replay::{ReplayReport, SeriesPoint};
-use crate::plot::{BLUE, Curve, GREEN, GREY, ORANGE, PURPLE, Panel, Scale, VERMILION, render_page};
+use crate::plot::{
+    BLUE, Curve, GREEN, GREY, ORANGE, PURPLE, Panel, Scale, SeriesLabelPosition, VERMILION, render_page,
+};
 
 /// Minimum length of the last interval, in seconds. A shorter one is not drawn.
 const STEP_S_MIN: f64 = 0.5;
@@ -52,6 +54,7 @@ impl ReplayReport {
             x_label: "seconds since the start",
             y_label: "hit rate, %",
             x_scale: Scale::Linear,
+            legend: SeriesLabelPosition::LowerRight,
             y_range: Some(floor..100.0),
             curves: vec![
                 Curve { name: "this store".into(), colour: VERMILION, dashed: false, points: hit },
@@ -69,6 +72,7 @@ impl ReplayReport {
             x_label: "seconds since the start",
             y_label: "GB/s",
             x_scale: Scale::Linear,
+            legend: SeriesLabelPosition::LowerRight,
             y_range: None,
             curves: vec![
                 Curve { name: "get".into(), colour: BLUE, dashed: false, points: get },
@@ -85,6 +89,7 @@ impl ReplayReport {
             x_label: "milliseconds, logarithmic",
             y_label: "% of samples",
             x_scale: Scale::Logarithmic(10.0),
+            legend: SeriesLabelPosition::UpperLeft,
             y_range: Some(0.0..100.0),
             curves: drawn
                 .map(|(curve, colour)| Curve {
