@@ -2,11 +2,11 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use rayon::iter::{ParallelBridge, ParallelIterator};
 
 /// Timeout of one history. A history that exceeds it has failed.
 const HISTORY_TIMEOUT: Duration = Duration::from_secs(180);
@@ -66,29 +66,15 @@ pub fn run_seeds(
     count: u64,
     extra_arguments: &[&str],
 ) -> anyhow::Result<Vec<SeedResult>> {
-    let (next, end) = (AtomicU64::new(first_seed), first_seed.saturating_add(count));
-    let histories = Mutex::new(Vec::new());
-    let work = || -> anyhow::Result<()> {
-        loop {
-            let seed = next.fetch_add(1, Ordering::Relaxed);
-            if seed >= end {
-                return Ok(());
-            }
-            let history = run_seed(program, seed, extra_arguments)?;
-            if history.violation.is_some() {
-                next.store(end, Ordering::Relaxed);
-            }
-            histories.lock().unwrap_or_else(|error| error.into_inner()).push(history);
-        }
+    let is_violated = AtomicBool::new(false);
+    let seeds =
+        (first_seed..first_seed.saturating_add(count)).take_while(|_| !is_violated.load(Ordering::Relaxed));
+    let run = |seed| {
+        let history = run_seed(program, seed, extra_arguments)?;
+        is_violated.fetch_or(history.violation.is_some(), Ordering::Relaxed);
+        Ok(history)
     };
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        let workers: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
-        workers
-            .into_iter()
-            .try_for_each(|worker| worker.join().map_err(|_| anyhow::anyhow!("a worker panicked"))?)
-    })?;
-    let mut histories = histories.into_inner().unwrap_or_else(|error| error.into_inner());
+    let mut histories = seeds.par_bridge().map(run).collect::<anyhow::Result<Vec<_>>>()?;
     histories.sort_by_key(|history| history.seed);
     Ok(histories)
 }

@@ -83,36 +83,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespClient<S> {
     /// The connection ended, or the reply is malformed.
     pub async fn read_reply(&mut self) -> anyhow::Result<Reply> {
         self.0.flush().await?;
-        // Read nested arrays without recursion.
-        let mut open: Vec<(usize, Vec<Reply>)> = Vec::new();
-        loop {
-            let mut reply = match self.read_item().await? {
-                (reply, None) => reply,
-                (_, Some(0)) => Reply::Array(Vec::new()),
-                (_, Some(count)) => {
-                    open.push((count, Vec::new()));
-                    continue;
-                }
-            };
-            loop {
-                let Some((count, mut replies)) = open.pop() else { return Ok(reply) };
-                replies.push(reply);
-                if replies.len() < count {
-                    open.push((count, replies));
-                    break;
-                }
-                reply = Reply::Array(replies);
-            }
-        }
-    }
-
-    /// Returns a reply, or the number of elements of an array that follows.
-    async fn read_item(&mut self) -> anyhow::Result<(Reply, Option<usize>)> {
         let mut line = String::new();
         ensure!(self.0.read_line(&mut line).await? > 0, "the connection was closed");
         let line = line.strip_suffix("\r\n").context("the reply ends within a line")?;
         let (kind, text) = line.split_at_checked(1).context("the reply is empty")?;
-        let reply = match kind {
+        Ok(match kind {
             "+" => Reply::Simple(text.into()),
             "-" => Reply::Error(text.into()),
             ":" => Reply::Integer(text.parse()?),
@@ -125,10 +100,17 @@ impl<S: AsyncRead + AsyncWrite + Unpin> RespClient<S> {
                 bytes.truncate(bytes.len() - 2);
                 Reply::Bulk(bytes)
             }
-            "*" => return Ok((Reply::Null, Some(text.parse()?))),
-            "%" => return Ok((Reply::Null, Some(2 * text.parse::<usize>()?))),
+            "*" => self.read_array(text.parse()?).await?,
+            "%" => self.read_array(2 * text.parse::<usize>()?).await?,
             _ => bail!("the reply {line:?} has an unknown type"),
-        };
-        Ok((reply, None))
+        })
+    }
+
+    async fn read_array(&mut self, count: usize) -> anyhow::Result<Reply> {
+        let mut replies = Vec::new();
+        for _ in 0..count {
+            replies.push(Box::pin(self.read_reply()).await?);
+        }
+        Ok(Reply::Array(replies))
     }
 }

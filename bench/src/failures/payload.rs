@@ -83,7 +83,7 @@ fn find_payloads(from: &mut impl Read) -> io::Result<Vec<(u64, KeyNumber)>> {
         }
         debug_assert!(kept < HEADER_BYTES);
         let mut at = 0;
-        while let Some(next) = next_marker(&chunk[at..]) {
+        while let Some(next) = memchr::memmem::find(&chunk[at..], MARKER) {
             let begins = at + next;
             let Some(number) = chunk.get(begins + MARKER.len()..begins + HEADER_BYTES) else { break };
             let number = number.try_into().map(u64::from_le_bytes).map_err(io::Error::other)?;
@@ -97,17 +97,6 @@ fn find_payloads(from: &mut impl Read) -> io::Result<Vec<(u64, KeyNumber)>> {
         let done = chunk.len().saturating_sub(HEADER_BYTES - 1).max(at);
         chunk.drain(..done);
         start += done as u64;
-    }
-}
-
-fn next_marker(bytes: &[u8]) -> Option<usize> {
-    let mut at = 0;
-    loop {
-        at += bytes[at..].iter().position(|byte| *byte == MARKER[0])?;
-        if bytes[at..].starts_with(MARKER) {
-            return Some(at);
-        }
-        at += 1;
     }
 }
 

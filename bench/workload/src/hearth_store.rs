@@ -6,13 +6,11 @@ use std::time::{Duration, Instant};
 
 use hearth_client::{
     BlockBuf, Chain, Client, ClientConfig, DiscoveryError, GetOptions, GetResult, LookupResult, MissReason,
-    NotStoredReason, PutOptions, PutResult, RequestError,
+    NotStoredReason, PutOptions, PutResult,
 };
 use hearth_proto::{AckLevel, BlockKey, v1};
 
-use crate::engine::{
-    BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreError, StoreErrorKind, WrittenBlock,
-};
+use crate::engine::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
 
 /// Maximum number of buffers that are kept for later gets.
 const SPARE_BUFFERS_MAX: usize = 4_096;
@@ -71,11 +69,11 @@ impl BlockStore for HearthStore {
         &self,
         chain: &[BlockKey],
         deadline: Duration,
-    ) -> Result<HeldPrefix<LookupResult>, StoreError> {
-        let chain = Chain::from_keys(chain.to_vec()).map_err(bad_request)?;
+    ) -> Result<HeldPrefix<LookupResult>, StoreErrorKind> {
+        let chain = Chain::from_keys(chain.to_vec()).map_err(|_| StoreErrorKind::BadRequest)?;
         let lookup = self.client.lookup(&chain, Some(deadline)).await;
         if lookup.source().is_none() {
-            return Err(StoreError::new(StoreErrorKind::Unreachable, "no router answered in time"));
+            return Err(StoreErrorKind::Unreachable);
         }
         Ok(HeldPrefix { blocks: lookup.held_prefix(), locations: lookup })
     }
@@ -87,7 +85,7 @@ impl BlockStore for HearthStore {
         _: &[BlockKey],
         deadline: Duration,
         sink: &mut (dyn FnMut(ReadBlock<'_>) + Send),
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), StoreErrorKind> {
         let began = Instant::now();
         let first = range.start;
         let wanted = range.map(|index| (index, self.take_buffer())).collect();
@@ -109,7 +107,7 @@ impl BlockStore for HearthStore {
         self.client
             .get(locations, wanted, GetOptions::with_timeout(deadline), done)
             .await
-            .map_err(bad_request)
+            .map_err(|_| StoreErrorKind::BadRequest)
     }
 
     async fn put(
@@ -117,11 +115,11 @@ impl BlockStore for HearthStore {
         blocks: &[PutBlock],
         deadline: Duration,
         sink: &mut (dyn FnMut(WrittenBlock) + Send),
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), StoreErrorKind> {
         let began = Instant::now();
         let depth = blocks.first().map_or(0, |block| u32::try_from(block.depth).unwrap_or(u32::MAX));
         let keys = blocks.iter().map(|block| block.key).collect();
-        let chain = Chain::from_keys(keys).map_err(bad_request)?.starting_at(depth);
+        let chain = Chain::from_keys(keys).map_err(|_| StoreErrorKind::BadRequest)?.starting_at(depth);
         let payload: Vec<hearth_client::PutBlock> = blocks
             .iter()
             .enumerate()
@@ -134,12 +132,8 @@ impl BlockStore for HearthStore {
         let done = |index: usize, result: PutResult| {
             sink(WrittenBlock { index, outcome: outcome_of(result), latency: began.elapsed() });
         };
-        self.client.put_each(&chain, &payload, options, done).await.map_err(bad_request)
+        self.client.put_each(&chain, &payload, options, done).await.map_err(|_| StoreErrorKind::BadRequest)
     }
-}
-
-fn bad_request(error: RequestError) -> StoreError {
-    StoreError::new(StoreErrorKind::BadRequest, error)
 }
 
 /// Maps the reason of a miss to a failure. A block that is not stored is not a failure.

@@ -43,9 +43,7 @@ pub mod report;
 mod run;
 pub mod sessions;
 
-pub use engine::{
-    BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreError, StoreErrorKind, WrittenBlock,
-};
+pub use engine::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
 pub use hearth_store::{HearthStore, worker_clients};
 pub use options::ReplayArgs;
 pub use progress::Progress;

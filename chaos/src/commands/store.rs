@@ -3,13 +3,13 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use hearth_store::sim::{
     BitFlips, CrashCoverage, SimulationCounters, SimulationOptions, Violation, explore_crashes, flip_bits,
     run,
 };
+use rayon::iter::{ParallelBridge, ParallelIterator};
 
 use super::{command_line, write_json};
 
@@ -125,26 +125,7 @@ fn run_one(seed: u64, verbose: bool) -> ExitCode {
 
 /// Distributes the numbers `first..end` in order to one thread per core, until one finds a violation.
 fn run_on_every_core(first: u64, end: u64, work: impl Fn(u64) -> WorkResult + Sync) -> WorkResult {
-    let next = AtomicU64::new(first);
-    let result = Mutex::new(None);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let number = next.fetch_add(1, Ordering::Relaxed);
-                    if number >= end {
-                        return;
-                    }
-                    if let Err(violation) = work(number) {
-                        next.store(end, Ordering::Relaxed);
-                        result.lock().unwrap_or_else(|error| error.into_inner()).get_or_insert(violation);
-                    }
-                }
-            });
-        }
-    });
-    result.into_inner().unwrap_or_else(|error| error.into_inner()).map_or(Ok(()), Err)
+    (first..end).par_bridge().try_for_each(&work)
 }
 
 fn report(

@@ -23,9 +23,7 @@ use crate::sessions::{Request, Session, Workload};
 
 pub(crate) use metrics::{BusyClock, LATENCY_UNIT_NS, LatencyHistogram, SecondCounts, WorkerMetrics};
 use request_handler::RequestHandler;
-pub use store::{
-    BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreError, StoreErrorKind, WrittenBlock,
-};
+pub use store::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
 
 /// Maximum payload of one call, unless a single block is larger.
 const REPLAY_BATCH_BYTES_MAX: usize = 32 << 20;

@@ -11,9 +11,7 @@ use hearth_proto::limits::{CHAIN_BLOCKS_MAX, DEADLINE_GRACE_MS};
 use hearth_proto::{BlockKey, Retention, Tier};
 
 use super::metrics::{BusyClock, WorkerMetrics};
-use super::store::{
-    BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreError, StoreErrorKind, WrittenBlock,
-};
+use super::store::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
 use super::{ReplayState, lock};
 use crate::content;
 use crate::sessions::{ChainTip, Request};
@@ -292,13 +290,10 @@ impl<S: BlockStore> RequestHandler<S> {
     /// Waits for `call` until its deadline and a grace period have passed, then drops it.
     async fn with_timeout<T>(
         &self,
-        call: impl Future<Output = Result<T, StoreError>>,
+        call: impl Future<Output = Result<T, StoreErrorKind>>,
     ) -> Result<T, StoreErrorKind> {
         let timeout = self.shared.settings.deadline + Duration::from_millis(DEADLINE_GRACE_MS);
-        match tokio::time::timeout(timeout, call).await {
-            Ok(answer) => answer.map_err(|error| error.kind),
-            Err(_) => Err(StoreErrorKind::Overdue),
-        }
+        tokio::time::timeout(timeout, call).await.unwrap_or(Err(StoreErrorKind::Overdue))
     }
 
     fn move_into(&mut self, metrics: &mut WorkerMetrics) {

@@ -1,12 +1,11 @@
 //! Interface between a replay and the store under test.
 
-use std::error::Error;
 use std::future::Future;
 use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hearth_proto::{BlockKey, Classified, ErrorKind, Retention, Tier};
+use hearth_proto::{BlockKey, Retention, Tier};
 use serde::Serialize;
 
 /// A block store as an inference engine uses it. One value is the connection of one worker.
@@ -23,18 +22,18 @@ pub trait BlockStore: Send + Sync + 'static {
     /// Returns how many blocks of `chain` are cached, contiguous from its start.
     ///
     /// # Errors
-    /// [`StoreError`]. The replay counts it and treats the whole chain as missing.
+    /// [`StoreErrorKind`]. The replay counts it and treats the whole chain as missing.
     fn lookup(
         &self,
         chain: &[BlockKey],
         deadline: Duration,
-    ) -> impl Future<Output = Result<HeldPrefix<Self::Locations>, StoreError>> + Send;
+    ) -> impl Future<Output = Result<HeldPrefix<Self::Locations>, StoreErrorKind>> + Send;
 
     /// Reads the blocks at `range` of the chain that was looked up; `blocks` are their keys. Passes each
     /// block to `sink` once, in any order, as it arrives.
     ///
     /// # Errors
-    /// [`StoreError`] if the call failed as a whole. Blocks that `sink` did not receive count as missing.
+    /// [`StoreErrorKind`] if the call failed as a whole. Blocks that `sink` did not receive count as missing.
     fn get(
         &self,
         locations: &Self::Locations,
@@ -42,18 +41,18 @@ pub trait BlockStore: Send + Sync + 'static {
         blocks: &[BlockKey],
         deadline: Duration,
         sink: &mut (dyn FnMut(ReadBlock<'_>) + Send),
-    ) -> impl Future<Output = Result<(), StoreError>> + Send;
+    ) -> impl Future<Output = Result<(), StoreErrorKind>> + Send;
 
     /// Writes `blocks`, which are consecutive in their chain, and reports the outcome of each to `sink` once.
     ///
     /// # Errors
-    /// [`StoreError`] if the call failed as a whole. Blocks without an outcome count as not written.
+    /// [`StoreErrorKind`] if the call failed as a whole. Blocks without an outcome count as not written.
     fn put(
         &self,
         blocks: &[PutBlock],
         deadline: Duration,
         sink: &mut (dyn FnMut(WrittenBlock) + Send),
-    ) -> impl Future<Output = Result<(), StoreError>> + Send;
+    ) -> impl Future<Output = Result<(), StoreErrorKind>> + Send;
 }
 
 /// The result of a lookup.
@@ -166,36 +165,6 @@ impl StoreErrorKind {
             Self::BadRequest => "bad_request",
             Self::Contract => "contract",
             Self::Other => "other",
-        }
-    }
-}
-
-/// A call to the store failed as a whole.
-#[derive(Debug, thiserror::Error)]
-#[error("the call to the store failed: {}", kind.as_str())]
-pub struct StoreError {
-    /// The kind as which reports count it.
-    pub kind: StoreErrorKind,
-    /// The error of the store.
-    pub source: Box<dyn Error + Send + Sync>,
-}
-
-impl StoreError {
-    /// Creates an error from the error of the store.
-    pub fn new(kind: StoreErrorKind, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
-        Self { kind, source: source.into() }
-    }
-}
-
-impl Classified for StoreError {
-    fn kind(&self) -> ErrorKind {
-        match self.kind {
-            StoreErrorKind::Deadline | StoreErrorKind::Overdue | StoreErrorKind::Overloaded => {
-                ErrorKind::Retry
-            }
-            StoreErrorKind::Unreachable | StoreErrorKind::Corrupt => ErrorKind::Reroute,
-            StoreErrorKind::BadRequest => ErrorKind::FixRequest,
-            StoreErrorKind::Contract | StoreErrorKind::Other => ErrorKind::Stop,
         }
     }
 }

@@ -50,10 +50,10 @@ impl BlockStore for TestNode {
         &self,
         chain: &[BlockKey],
         _deadline: Duration,
-    ) -> Result<HeldPrefix<Vec<BlockKey>>, StoreError> {
+    ) -> Result<HeldPrefix<Vec<BlockKey>>, StoreErrorKind> {
         assert!(chain.len() <= CHAIN_BLOCKS_MAX);
         if self.fault == Fault::FailCalls {
-            return Err(StoreError::new(StoreErrorKind::Unreachable, "no route"));
+            return Err(StoreErrorKind::Unreachable);
         }
         if self.fault == Fault::OverstatePrefix {
             return Ok(HeldPrefix { blocks: chain.len() + 1, locations: chain.to_vec() });
@@ -70,7 +70,7 @@ impl BlockStore for TestNode {
         blocks: &[BlockKey],
         _deadline: Duration,
         sink: &mut (dyn FnMut(ReadBlock<'_>) + Send),
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), StoreErrorKind> {
         assert!(blocks.len() <= CHAIN_BLOCKS_MAX);
         assert_eq!(&locations[range], blocks);
         // In reverse, because a store may return blocks in any order.
@@ -111,13 +111,13 @@ impl BlockStore for TestNode {
         blocks: &[PutBlock],
         _deadline: Duration,
         sink: &mut (dyn FnMut(WrittenBlock) + Send),
-    ) -> Result<(), StoreError> {
+    ) -> Result<(), StoreErrorKind> {
         assert!(blocks.len() <= CHAIN_BLOCKS_MAX);
         assert!(blocks.windows(2).all(|pair| pair[1].parent == Some(pair[0].key)));
         // Lets other sessions run.
         tokio::task::yield_now().await;
         if self.fault == Fault::FailCalls {
-            return Err(StoreError::new(StoreErrorKind::Overloaded, "queue full"));
+            return Err(StoreErrorKind::Overloaded);
         }
         for (index, block) in blocks.iter().enumerate() {
             assert_eq!(block.parent.is_none(), block.depth == 0);

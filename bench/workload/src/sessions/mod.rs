@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use hearth_proto::Priority;
 
-pub use distribution::{Quantiles, QuantilesError};
+pub use distribution::Quantiles;
 pub use reader::{ReadTraceError, TraceFormat, read_trace};
 pub use tree::{BlockTree, ChainTip, IdScope, TreeFull};
 
