@@ -326,6 +326,7 @@ agents: peers-environment
 bench-agents: CARGO_FLAGS += $(foreach crate,server server-common router-service client gateway,\
 	--config profile.dev.package.hearth-$(crate).opt-level=2 --config profile.dev.package.hearth-$(crate).debug=false)
 bench-agents: peers-environment
+	@scripts/setup.sh mooncake
 	$(HEARTH_AGENTS) compare $(FLAGS)
 
 agentx: peers-environment

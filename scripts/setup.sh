@@ -1,9 +1,10 @@
 #!/usr/bin/env bash
 # Installs the packages that the build needs with the system's package manager. Exits at once if all are installed.
-# Usage: setup.sh [python] [python-dev] [vllm] [dist] [deploy]
+# Usage: setup.sh [python] [python-dev] [vllm] [mooncake] [dist] [deploy]
 #   python      also packages for Python environments
 #   python-dev  also packages for compiling Python modules
 #   vllm        also packages for vLLM on the CPU
+#   mooncake    also the libraries that Mooncake's wheel needs
 #   dist        also programs that build the image
 #   deploy      also programs that test the packages, the alerts and the console
 # WITH_PEERS=1 also installs the systems that hearth-bench compares with Hearth.
@@ -25,19 +26,10 @@ have_libclang() {
   return 1
 }
 
-# Whether libfaketime is installed, which changes the clock of a process.
-have_libfaketime() {
+# Whether the shared library with the file name $1 is installed.
+have_library() {
   local library
-  for library in /usr/lib/*/faketime/libfaketime.so.1 /usr/lib{,64}{,/faketime}/libfaketime.so.1; do
-    [ ! -e "$library" ] || return 0
-  done
-  return 1
-}
-
-# Whether libnuma is installed, with which vLLM binds its threads.
-have_libnuma() {
-  local library
-  for library in /usr/lib/*/libnuma.so.1 /usr/lib{,64}/libnuma.so.1; do
+  for library in /usr/lib/*/"$1" /usr/lib{,64}/"$1"; do
     [ ! -e "$library" ] || return 0
   done
   return 1
@@ -56,7 +48,7 @@ if [ -n "${WITH_PEERS:-}" ]; then
   command -v fio >/dev/null || required+=(fio)
   command -v etcd >/dev/null || required+=(etcd-server)
   # hearth-bench installs Mooncake from PyPI into a separate Python environment.
-  set -- python "$@"
+  set -- python mooncake "$@"
 fi
 python="${PYTHON:-python3}"
 headers='import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")'
@@ -64,7 +56,12 @@ for part in "$@"; do
   case "$part" in
     python) "$python" -c 'import ensurepip, venv' 2>/dev/null || required+=(python3-venv) ;;
     python-dev) "$python" -c "$headers" 2>/dev/null || required+=(python3-dev) ;;
-    vllm) have_libnuma || required+=(libnuma1) ;;
+    vllm) have_library libnuma.so.1 || required+=(libnuma1) ;;
+    mooncake)
+      have_library libcurl.so.4 || required+=(libcurl4)
+      have_library libibverbs.so.1 || required+=(libibverbs1)
+      have_library libnuma.so.1 || required+=(libnuma1)
+      ;;
     dist)
       command -v umoci >/dev/null || required+=(umoci)
       # The image consists of Debian packages, and new systems have no package lists.
@@ -79,13 +76,13 @@ for part in "$@"; do
       command -v chromium >/dev/null || required+=(chromium)
       command -v systemd-analyze >/dev/null || required+=(systemd)
       ;;
-    *) fail "unknown argument $part; use python, python-dev, vllm, dist or deploy" ;;
+    *) fail "unknown argument $part; use python, python-dev, vllm, mooncake, dist or deploy" ;;
   esac
 done
 
 # Packages for single tests, which print what they skip: clock jumps, Redis clients and, for root, network partitions.
 optional=()
-have_libfaketime || optional+=(faketime)
+have_library faketime/libfaketime.so.1 || have_library libfaketime.so.1 || optional+=(faketime)
 command -v redis-benchmark >/dev/null || optional+=(redis-tools)
 if [ "$(id -u)" = 0 ]; then
   command -v ip >/dev/null || optional+=(iproute2)
@@ -104,6 +101,7 @@ if [ ${#required[@]} -gt 0 ]; then
     # Python packages for dnf include the module venv.
     [[ " ${required[*]}" != *" python3-"* ]] || packages+=(python3-devel)
     [[ " ${required[*]}" != *" libnuma1"* ]] || packages+=(numactl-libs)
+    [[ " ${required[*]}" != *" libibverbs1"* ]] || packages+=(libibverbs)
     "${root[@]}" dnf install -y -q "${packages[@]}"
   else
     fail "neither apt-get nor dnf is available: install ${required[*]}, then run this again"
