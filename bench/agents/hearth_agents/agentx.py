@@ -98,6 +98,8 @@ def run(options: Namespace, folder: Path) -> None:
             *("--model", MODEL_NAME, "--tokenizer", model, "--endpoint-type", "chat", "--streaming", "--use-server-token-count"),
             *("--input-file", folder / "sessions", "--custom-dataset-type", "weka_trace", "--random-seed", 1),
             *("--concurrency", options.concurrency, "--benchmark-duration", options.duration_s),
+            # Random weights can answer with only a special token, and aiperf counts an empty answer as an error.
+            *("--extra-inputs", '{"skip_special_tokens": false}'),
             *("--workers-max", 1, "--record-processors", 1, "--ui", "none", "--artifact-dir", options.output / "agentx"),
         ]
         status = processes.run(*command)
