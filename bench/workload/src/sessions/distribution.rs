@@ -52,6 +52,15 @@ mod tests {
     use rand::SeedableRng;
     use rand_chacha::ChaCha8Rng;
 
+    #[test]
+    fn invalid_percentiles_are_rejected() {
+        for bad in [3.0, f64::NAN] {
+            let mut values = [1.0; 11];
+            values[5] = bad;
+            assert!(std::panic::catch_unwind(|| Quantiles::from_percentiles(values)).is_err(), "{bad}");
+        }
+    }
+
     proptest! {
         #[test]
         fn draws_follow_the_quantiles(mut values in prop::array::uniform11(0.0..1e6f64), seed: u64) {
