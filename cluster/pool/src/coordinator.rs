@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::time::Duration;
 
-use hearth_proto::v1::{self, NamespaceSpace, NodeSpace};
+use hearth_proto::v1::{self, NodeSpace};
 
 use crate::member::{has_free_space, target_order};
-use crate::shares::divide_limits;
+use crate::shares::{NamespaceUsage, divide_limits};
 
 /// Interval at which each node reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ pub struct PoolCoordinator {
 #[derive(Debug)]
 struct SpaceReport {
     space: NodeSpace,
-    namespaces: BTreeMap<u32, NamespaceSpace>,
+    namespaces: BTreeMap<u32, NamespaceUsage>,
     at: Duration,
 }
 
@@ -55,7 +55,11 @@ impl PoolCoordinator {
     ) -> v1::ReportSpaceResponse {
         let space = request.space.unwrap_or_default();
         let node_id = space.node_id;
-        let namespaces = request.namespaces.into_iter().map(|space| (space.namespace_id, space)).collect();
+        let namespaces = request
+            .namespaces
+            .into_iter()
+            .map(|space| (space.namespace_id, NamespaceUsage::new(space)))
+            .collect();
         let is_new = self.reports.insert(node_id, SpaceReport { space, namespaces, at: now }).is_none();
         let age_max = VIEW_AGE_PER_NODE * self.reports.len().saturating_sub(SMALL_CLUSTER_NODES) as u32;
         let is_due = now.saturating_sub(self.computed_at) >= age_max;
@@ -68,15 +72,28 @@ impl PoolCoordinator {
             self.rank_nodes();
         }
         let targets = self.targets(&self.reports[&node_id].space, &request.unreachable_node_ids, now);
-        v1::ReportSpaceResponse { targets, shares: self.shares.get(&node_id).cloned().unwrap_or_default() }
+        v1::ReportSpaceResponse { targets, shares: self.answer_shares(node_id) }
+    }
+
+    /// Returns the shares for the answer to a node, and records the evictions that they cause.
+    fn answer_shares(&mut self, node_id: u64) -> Vec<v1::NamespaceShare> {
+        let shares = self.shares.get(&node_id).cloned().unwrap_or_default();
+        for share in &shares {
+            let report = self.reports.get_mut(&node_id);
+            if let Some(usage) = report.and_then(|report| report.namespaces.get_mut(&share.namespace_id)) {
+                usage.record_answer(share);
+            }
+        }
+        shares
     }
 
     fn divide_limits(&mut self, limits: &[v1::NamespaceSpec]) {
         self.shares.clear();
         for spec in limits {
-            let space_of =
-                |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied().unwrap_or_default();
-            let nodes = self.reports.iter().map(|(id, report)| (*id, space_of(report))).collect();
+            // A node that does not know the limit yet gets no share, because its usage is unknown.
+            let usage_of = |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied();
+            let nodes =
+                self.reports.iter().filter_map(|(id, report)| Some((*id, usage_of(report)?))).collect();
             divide_limits(spec, nodes)
                 .into_iter()
                 .for_each(|(id, share)| self.shares.entry(id).or_default().push(share));
@@ -135,6 +152,7 @@ mod tests {
 
     use super::*;
     use crate::member::tests::node;
+    use crate::rank::tests::idle;
 
     fn targets(
         coordinator: &mut PoolCoordinator,
@@ -149,6 +167,68 @@ mod tests {
         };
         let answer = coordinator.report(request, &[], Duration::from_secs(at_s));
         answer.targets.iter().map(|target| target.node_id).collect()
+    }
+
+    /// Nodes with blocks of one namespace, which report in turn and evict what exceeds their shares.
+    struct ReportingNodes {
+        coordinator: PoolCoordinator,
+        used_bytes: Vec<u64>,
+        now: Duration,
+    }
+
+    impl ReportingNodes {
+        fn new(count: u64) -> Self {
+            let used_bytes = (0..count).map(|id| 1_000_000 * (1 + id % 3)).collect();
+            Self { coordinator: PoolCoordinator::default(), used_bytes, now: Duration::ZERO }
+        }
+
+        fn total_bytes(&self) -> u64 {
+            self.used_bytes.iter().sum()
+        }
+
+        /// With `knows_quota` false, the nodes learn of the quota between their report and its answer.
+        fn run_round(&mut self, quota_bytes: u64, knows_quota: bool) {
+            let limits = [v1::NamespaceSpec { quota_bytes, ..Default::default() }];
+            let gap = REPORT_INTERVAL / self.used_bytes.len() as u32;
+            for (id, used_bytes) in (0..).zip(&mut self.used_bytes) {
+                self.now += gap;
+                let lowest = (*used_bytes > 0).then(|| idle(id * 7 % 5));
+                let space = v1::NamespaceSpace { used_bytes: *used_bytes, lowest, ..Default::default() };
+                let request = v1::ReportSpaceRequest {
+                    space: Some(node(id, 0, 0)),
+                    namespaces: Vec::from_iter(knows_quota.then_some(space)),
+                    ..Default::default()
+                };
+                let shares = self.coordinator.report(request, &limits, self.now).shares;
+                let share = shares.first().and_then(|share| share.quota_bytes);
+                *used_bytes = share.unwrap_or(quota_bytes).min(*used_bytes);
+            }
+        }
+    }
+
+    #[test]
+    fn a_new_or_lower_quota_evicts_only_the_excess() {
+        for count in [2, 3, 16, 100, 1_000] {
+            for (percent, was_reported) in [10, 50, 90].into_iter().flat_map(|it| [(it, true), (it, false)]) {
+                let mut nodes = ReportingNodes::new(count);
+                let quota_bytes = nodes.total_bytes() * percent / 100;
+                (0..3).for_each(|_| nodes.run_round(u64::MAX, was_reported));
+                (0..10).for_each(|_| nodes.run_round(quota_bytes, true));
+                let case = format!("{count} nodes, {percent}%, reported before: {was_reported}");
+                assert_eq!(nodes.total_bytes() * 100 / quota_bytes, 96, "{case}");
+                assert!(!nodes.used_bytes.contains(&0), "a node has lost all blocks: {case}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_node_that_has_not_reported_a_namespace_keeps_its_blocks() {
+        let mut nodes = ReportingNodes::new(3);
+        let total_bytes = nodes.total_bytes();
+        nodes.run_round(total_bytes * 2, true);
+        let limits = [v1::NamespaceSpec { quota_bytes: total_bytes, ..Default::default() }];
+        let request = v1::ReportSpaceRequest { space: Some(node(3, 0, 0)), ..Default::default() };
+        assert_eq!(nodes.coordinator.report(request, &limits, nodes.now).shares, []);
     }
 
     #[test]

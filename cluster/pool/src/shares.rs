@@ -2,6 +2,9 @@
 //!
 //! Each node may use all of the quota that the others do not use. Several nodes can therefore exceed it together until
 //! their next reports. The nodes with the least valuable blocks of the namespace then evict the excess.
+//!
+//! An eviction cannot be undone, and the reports are taken at different times. Bytes therefore do not count as excess if a
+//! node has been asked to evict them since its report, or if both ends of a move may have reported them.
 
 use hearth_proto::v1::{NamespaceShare, NamespaceSpace, NamespaceSpec};
 
@@ -14,34 +17,77 @@ const UNUSED_DIVISOR: u64 = 32;
 /// of each node is known.
 const STEP_DIVISOR: u64 = 4;
 
+/// What the coordinator knows about one namespace on one node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct NamespaceUsage {
+    reported: NamespaceSpace,
+    /// The part of the reported bytes that the node evicts because of the answer to that report.
+    evicted_bytes: u64,
+}
+
+impl NamespaceUsage {
+    pub(crate) fn new(reported: NamespaceSpace) -> Self {
+        Self { reported, evicted_bytes: 0 }
+    }
+
+    /// Records the share that the node receives as the answer to its report.
+    pub(crate) fn record_answer(&mut self, share: &NamespaceShare) {
+        self.evicted_bytes = self.reported.used_bytes.saturating_sub(share.quota_bytes.unwrap_or(u64::MAX));
+    }
+
+    /// The reported bytes that no other node has reported too.
+    fn settled_bytes(&self) -> u64 {
+        self.reported.used_bytes.saturating_sub(self.reported.incoming_bytes)
+    }
+
+    fn evictable_bytes(&self) -> u64 {
+        self.settled_bytes().saturating_sub(self.evicted_bytes)
+    }
+
+    fn kept_bytes(&self) -> u64 {
+        self.reported.used_bytes - self.evicted_bytes
+    }
+}
+
 /// The limits that each node applies, by its id. `nodes` has what each node stores of the namespace.
 pub(crate) fn divide_limits(
     spec: &NamespaceSpec,
-    mut nodes: Vec<(u64, NamespaceSpace)>,
+    mut nodes: Vec<(u64, NamespaceUsage)>,
 ) -> Vec<(u64, NamespaceShare)> {
-    let total = nodes.iter().fold(0, |total: u64, (_, space)| total.saturating_add(space.used_bytes));
-    let part =
-        |bytes: u64, used: u64| (u128::from(bytes) * u128::from(used) / u128::from(total.max(1))) as u64;
+    let sum = |bytes: fn(&NamespaceUsage) -> u64| {
+        nodes.iter().map(|(_, usage)| bytes(usage)).fold(0, u64::saturating_add)
+    };
+    let (settled_bytes, total_bytes) = (sum(NamespaceUsage::settled_bytes), sum(NamespaceUsage::kept_bytes));
     let unused_bytes = if nodes.len() > 1 { spec.quota_bytes / UNUSED_DIVISOR } else { 0 };
-    let excess = total.saturating_sub(spec.quota_bytes - unused_bytes);
-    let mut left = excess;
-    nodes.sort_by_cached_key(|(_, space)| space.lowest.as_ref().map(eviction_order));
-    let share = |(id, NamespaceSpace { used_bytes, lowest, .. })| {
-        let step = (used_bytes / STEP_DIVISOR).max(part(excess, used_bytes).saturating_add(1));
-        let evicted = lowest.map_or(0, |_| left.min(step).min(used_bytes));
-        left -= evicted;
-        let quota_bytes = if evicted > 0 {
-            used_bytes - evicted
+    let excess = |bytes: u64| bytes.saturating_sub(spec.quota_bytes - unused_bytes);
+    let mut left_bytes = excess(sum(NamespaceUsage::evictable_bytes));
+    nodes.sort_by_cached_key(|(_, usage)| usage.reported.lowest.as_ref().map(eviction_order));
+    let share = |(id, usage): (u64, NamespaceUsage)| {
+        // The step follows from the reports alone, so that it does not depend on which nodes were answered first.
+        let own_bytes = usage.settled_bytes();
+        let proportional_bytes = part(excess(settled_bytes), own_bytes, settled_bytes).saturating_add(1);
+        let step_bytes = proportional_bytes.clamp(own_bytes / STEP_DIVISOR, own_bytes);
+        let further_bytes = step_bytes.saturating_sub(usage.evicted_bytes).min(left_bytes);
+        let kept_bytes = usage.kept_bytes();
+        let quota_bytes = if further_bytes > 0 && usage.reported.lowest.is_some() {
+            left_bytes -= further_bytes;
+            kept_bytes - further_bytes
         } else {
-            used_bytes + spec.quota_bytes.saturating_sub(total)
+            kept_bytes + spec.quota_bytes.saturating_sub(total_bytes)
         };
-        let unused_floor = spec.floor_bytes.checked_sub(total);
-        let floor_bytes =
-            unused_floor.map_or_else(|| part(spec.floor_bytes, used_bytes), |unused| used_bytes + unused);
+        let floor_bytes = match spec.floor_bytes.checked_sub(total_bytes) {
+            Some(unused_bytes) => kept_bytes + unused_bytes,
+            None => part(spec.floor_bytes, kept_bytes, total_bytes),
+        };
         let quota_bytes = (spec.quota_bytes > 0).then_some(quota_bytes);
         (id, NamespaceShare { namespace_id: spec.namespace_id, quota_bytes, floor_bytes })
     };
     nodes.into_iter().map(share).collect()
+}
+
+/// The part of `bytes` for a node that has `own_bytes` of `total_bytes`.
+fn part(bytes: u64, own_bytes: u64, total_bytes: u64) -> u64 {
+    (u128::from(bytes) * u128::from(own_bytes) / u128::from(total_bytes.max(1))) as u64
 }
 
 #[cfg(test)]
@@ -53,11 +99,12 @@ mod tests {
     fn shares(quota_bytes: u64, floor_bytes: u64, nodes: &[(u64, u64)]) -> Vec<(u64, u64)> {
         let spec = NamespaceSpec { quota_bytes, floor_bytes, ..Default::default() };
         let space = |&(used_bytes, idle_s)| NamespaceSpace {
-            namespace_id: 0,
             used_bytes,
             lowest: (used_bytes > 0).then(|| idle(idle_s)),
+            ..Default::default()
         };
-        let mut shares = divide_limits(&spec, (0..).zip(nodes.iter().map(space)).collect());
+        let mut shares =
+            divide_limits(&spec, (0..).zip(nodes.iter().map(space).map(NamespaceUsage::new)).collect());
         shares.sort_by_key(|(id, _)| *id);
         shares.iter().map(|(_, share)| (share.quota_bytes.unwrap_or(u64::MAX), share.floor_bytes)).collect()
     }
@@ -76,6 +123,24 @@ mod tests {
     fn the_node_with_the_oldest_blocks_makes_space_for_the_others() {
         assert_eq!(shares(3_200, 0, &[(0, 0), (1_200, 5), (2_000, 9)]), [(0, 0), (1_200, 0), (1_900, 0)]);
         assert_eq!(shares(3_200, 0, &[(0, 0), (1_200, 5), (1_900, 9)]), [(100, 0), (1_300, 0), (2_000, 0)]);
+    }
+
+    #[test]
+    fn blocks_that_both_ends_of_a_move_report_do_not_count_as_excess() {
+        let spec = NamespaceSpec { quota_bytes: 3_200, ..Default::default() };
+        let usage = |used_bytes, incoming_bytes| {
+            let lowest = Some(idle(5));
+            NamespaceUsage::new(NamespaceSpace { namespace_id: 0, used_bytes, lowest, incoming_bytes })
+        };
+        let allowed_bytes = |incoming_bytes| {
+            let shares = divide_limits(&spec, vec![(1, usage(3_100, 0)), (2, usage(400, incoming_bytes))]);
+            shares.iter().filter_map(|(_, share)| share.quota_bytes).sum::<u64>()
+        };
+        assert_eq!([0, 300, 400, u64::MAX].map(allowed_bytes), [3_100, 3_400, 3_500, 3_500]);
+
+        // An eviction of the moving blocks would not reduce the excess, and would repeat until they are all gone.
+        let shares = divide_limits(&spec, vec![(2, usage(400, 400)), (1, usage(3_150, 0))]);
+        assert_eq!((shares[0].1.quota_bytes, shares[1].1.quota_bytes), (Some(400), Some(3_100)));
     }
 
     #[test]

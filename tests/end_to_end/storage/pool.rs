@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_client::{BlockBuf, Client, ClientConfig, GetOptions, GetResult};
 use hearth_proto::{AckLevel, v1};
@@ -14,6 +14,8 @@ use crate::support::{hearth_ok, wait_until, wait_visible};
 const MIB: usize = 1 << 20;
 /// Blocks of a chain, one MiB each.
 const BLOCKS: usize = 4;
+/// Time by which an eviction for a quota can follow its cause: three seconds after a move, and two reports.
+const EVICTION_DELAY: Duration = Duration::from_secs(4);
 
 /// Starts nodes with these capacities of memory and disk, in MiB.
 async fn start(capacities: &[(usize, usize)]) -> TestCluster {
@@ -53,6 +55,38 @@ async fn count_stored(client: &Client, seeds: Range<u64>) -> usize {
 async fn status(cluster: &TestCluster, index: usize) -> (v1::StoreStatus, v1::PoolStatus) {
     let status = cluster.status(index).await.expect("the node answers");
     (status.store.unwrap_or_default(), status.pool.unwrap_or_default())
+}
+
+async fn count_on_disks(cluster: &TestCluster) -> u64 {
+    let mut blocks = 0;
+    for index in 0..cluster.nodes.len() {
+        blocks += status(cluster, index).await.0.nvme_blocks;
+    }
+    blocks
+}
+
+/// Counts the blocks that remain after the evictions for a quota.
+async fn count_within_quota(cluster: &TestCluster, quota_mib: u64) -> u64 {
+    let (mut blocks, mut changed_at) = (0, Instant::now());
+    wait_until("the quota holds and evictions have ended", async || {
+        let current = count_on_disks(cluster).await;
+        if current != blocks {
+            (blocks, changed_at) = (current, Instant::now());
+        }
+        blocks <= quota_mib && changed_at.elapsed() > EVICTION_DELAY
+    })
+    .await;
+    blocks
+}
+
+async fn set_quota(client: &Client, quota_mib: u64) {
+    let spec = v1::NamespaceSpec {
+        name: "default".into(),
+        quota_bytes: quota_mib << 20,
+        default_priority: 35,
+        ..Default::default()
+    };
+    client.put_namespace(spec).await.expect("the cluster has a leader");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -117,22 +151,10 @@ async fn a_quota_applies_to_the_whole_cluster() {
     let cluster = start(&[(128, 128); 3]).await;
     let clients =
         [cluster.client(0).await, cluster.client(1).await].map(|client| client.expect("the node answers"));
-    let spec = v1::NamespaceSpec {
-        name: "default".into(),
-        quota_bytes: 96 << 20,
-        default_priority: 35,
-        ..Default::default()
-    };
-    clients[0].put_namespace(spec).await.expect("the cluster has a leader");
+    set_quota(&clients[0], 96).await;
     put_chains(&clients[0], 0..40, AckLevel::Durable).await;
-    let on_disks = async || {
-        let mut blocks = 0;
-        for index in 0..3 {
-            blocks += status(&cluster, index).await.0.nvme_blocks;
-        }
-        blocks
-    };
-    wait_until("one writer has the whole quota", async || (88..=96).contains(&on_disks().await)).await;
+    let blocks = count_within_quota(&cluster, 96).await;
+    assert!((88..=96).contains(&blocks), "one writer has {blocks} MiB of a quota of 96");
 
     // A writer on another node takes the quota over, because its blocks are newer.
     let mut seeds = 100..;
@@ -143,7 +165,22 @@ async fn a_quota_applies_to_the_whole_cluster() {
         status(&cluster, 1).await.0.nvme_blocks >= 48
     })
     .await;
-    wait_until("the quota holds", async || on_disks().await <= 96).await;
+    wait_until("the quota holds", async || count_on_disks(&cluster).await <= 96).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_new_or_lower_quota_evicts_only_the_excess() {
+    let cluster = start(&[(128, 128); 3]).await;
+    for (index, seeds) in [0..16, 16..32, 32..48].into_iter().enumerate() {
+        put_chains(&cluster.client(index).await.expect("the node answers"), seeds, AckLevel::Durable).await;
+    }
+    let client = cluster.client(0).await.expect("the node answers");
+    for quota_mib in [128, 32] {
+        set_quota(&client, quota_mib).await;
+        let blocks = count_within_quota(&cluster, quota_mib).await;
+        // 1/32 stays unused, and each node rounds down to whole blocks.
+        assert!(blocks >= quota_mib * 31 / 32 - 3, "{blocks} blocks of 1 MiB in {quota_mib} MiB");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -5,9 +5,9 @@ use std::time::{Duration, Instant};
 
 use hearth_pool::accept_blocks;
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::v1::BlockRank;
-use hearth_proto::{BlockId, NodeId};
-use rustc_hash::FxHashMap;
+use hearth_proto::v1::{BlockRank, NamespaceSpace};
+use hearth_proto::{BlockId, NamespaceId, NodeId};
+use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::{Pool, lock};
 
@@ -15,7 +15,7 @@ use super::{Pool, lock};
 const SOURCES_MAX: usize = 16;
 /// Time without an arrival after which a reservation ends, because its source has failed.
 const RESERVATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time after a move for which the directory may still list its blocks on their source.
+/// Time after a move for which the directory and the coordinator may still count its blocks on their source.
 const STALE_LOCATION_TIME: Duration = Duration::from_secs(3);
 
 /// A block of an offer.
@@ -26,18 +26,34 @@ pub(super) struct OfferedBlock {
     pub(super) rank: BlockRank,
 }
 
+impl OfferedBlock {
+    fn charged_bytes(&self) -> u64 {
+        self.bytes.max(SECTOR_BYTES as u64)
+    }
+}
+
 /// The accepted offers.
 #[derive(Default)]
 pub(super) struct IncomingMoves {
     /// At most one for each source.
     open: BTreeMap<NodeId, MoveReservation>,
-    /// The blocks of the moves that have just ended, with the time of the end.
-    finished: FxHashMap<BlockId, Instant>,
+    /// The blocks of the moves that have just ended, with the time of the end and the bytes that have arrived.
+    finished: FxHashMap<BlockId, (Instant, u64)>,
+}
+
+/// The bytes of one namespace in moves to this node, as they count for its quota.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct IncomingBytes {
+    /// Accepted, and not here yet.
+    pub(super) awaited: u64,
+    /// Received in a move that is running or has just ended.
+    pub(super) arrived: u64,
 }
 
 struct MoveReservation {
-    /// The accepted blocks. Those that have arrived have no bytes.
+    /// The accepted blocks.
     blocks: FxHashMap<BlockId, OfferedBlock>,
+    arrived: FxHashSet<BlockId>,
     offered_at: Instant,
     active_at: Instant,
 }
@@ -62,7 +78,8 @@ impl Pool {
             return Vec::new();
         }
         let blocks = offer.iter().map(|(_, block)| (block.id, *block)).collect();
-        incoming.open.insert(source, MoveReservation { blocks, offered_at: now, active_at: now });
+        let arrived = FxHashSet::default();
+        incoming.open.insert(source, MoveReservation { blocks, arrived, offered_at: now, active_at: now });
         offer.iter().map(|(position, _)| *position).collect()
     }
 
@@ -80,18 +97,34 @@ impl Pool {
         incoming.finished.contains_key(id) || incoming.open.values().any(|open| open.blocks.contains_key(id))
     }
 
+    /// What a namespace uses here. Awaited blocks count, so that the node's share of the quota has space for them.
+    pub(super) fn namespace_space(
+        &self,
+        id: NamespaceId,
+        incoming: &BTreeMap<NamespaceId, IncomingBytes>,
+    ) -> NamespaceSpace {
+        let IncomingBytes { awaited, arrived } = incoming.get(&id).copied().unwrap_or_default();
+        let stored = self.store.namespace_space(id);
+        NamespaceSpace {
+            used_bytes: stored.used_bytes + awaited,
+            incoming_bytes: awaited + arrived,
+            ..stored
+        }
+    }
+
     /// Numbers the blocks of an offer, and drops those that are here already or would displace their own namespace.
     fn without_stored_and_over_quota(&self, offer: Vec<OfferedBlock>) -> Vec<(u32, OfferedBlock)> {
         let (limits, mut unused) = (lock(&self.limits).clone(), BTreeMap::new());
+        let incoming = lock(&self.incoming).bytes_by_namespace(Instant::now());
         let is_wanted = |(_, block): &(u32, OfferedBlock)| {
             let namespace = block.id.namespace;
             let unused_bytes = unused.entry(namespace).or_insert_with(|| {
                 let quota_bytes = limits.get(&namespace).and_then(|limits| limits.quota_bytes);
                 quota_bytes.map_or(u64::MAX, |quota| {
-                    quota.saturating_sub(self.store.namespace_space(namespace).used_bytes)
+                    quota.saturating_sub(self.namespace_space(namespace, &incoming).used_bytes)
                 })
             });
-            let left = unused_bytes.checked_sub(block.bytes.max(SECTOR_BYTES as u64));
+            let left = unused_bytes.checked_sub(block.charged_bytes());
             left.filter(|_| !self.store.contains(&block.id).any()).map(|left| *unused_bytes = left).is_some()
         };
         (0..).zip(offer).filter(is_wanted).collect()
@@ -101,24 +134,77 @@ impl Pool {
 impl IncomingMoves {
     fn finish(&mut self, source: NodeId, now: Instant) -> Option<MoveReservation> {
         let reservation = self.open.remove(&source)?;
-        self.finished.extend(reservation.blocks.keys().map(|id| (*id, now)));
+        for (id, block) in &reservation.blocks {
+            let bytes = if reservation.arrived.contains(id) { block.charged_bytes() } else { 0 };
+            self.finished.insert(*id, (now, bytes));
+        }
         Some(reservation)
+    }
+
+    fn expire(&mut self, now: Instant) {
+        self.finished.retain(|_, (at, _)| now < *at + STALE_LOCATION_TIME);
+        self.open.retain(|_, reservation| now < reservation.active_at + RESERVATION_TIMEOUT);
     }
 
     /// Bytes of the accepted blocks that have not arrived.
     pub(super) fn reserved_bytes(&mut self, now: Instant) -> u64 {
-        self.finished.retain(|_, at| now < *at + STALE_LOCATION_TIME);
-        self.open.retain(|_, reservation| now < reservation.active_at + RESERVATION_TIMEOUT);
-        self.open.values().flat_map(|reservation| reservation.blocks.values()).map(|block| block.bytes).sum()
+        self.expire(now);
+        let awaited = self
+            .open
+            .values()
+            .flat_map(|open| open.blocks.values().filter(|block| !open.arrived.contains(&block.id)));
+        awaited.map(|block| block.bytes).sum()
+    }
+
+    pub(super) fn bytes_by_namespace(&mut self, now: Instant) -> BTreeMap<NamespaceId, IncomingBytes> {
+        self.expire(now);
+        let mut sums = BTreeMap::<_, IncomingBytes>::new();
+        for (id, (_, bytes)) in &self.finished {
+            sums.entry(id.namespace).or_default().arrived += bytes;
+        }
+        for open in self.open.values() {
+            for (id, block) in &open.blocks {
+                let sum = sums.entry(id.namespace).or_default();
+                let bytes = if open.arrived.contains(id) { &mut sum.arrived } else { &mut sum.awaited };
+                *bytes += block.charged_bytes();
+            }
+        }
+        sums
     }
 
     /// Returns the current rank of a block that was accepted for a move; `None` for any other block.
     pub(super) fn record_arrival(&mut self, id: &BlockId, now: Instant) -> Option<BlockRank> {
         self.open.values_mut().find_map(|reservation| {
-            let block = reservation.blocks.get_mut(id)?;
-            (block.bytes, reservation.active_at) = (0, now);
+            let block = reservation.blocks.get(id)?;
+            reservation.arrived.insert(*id);
+            reservation.active_at = now;
             let waited_ms = now.saturating_duration_since(reservation.offered_at).as_millis() as u64;
             Some(BlockRank { idle_ms: block.rank.idle_ms.saturating_add(waited_ms), ..block.rank })
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hearth_proto::BlockKey;
+
+    use super::*;
+
+    #[test]
+    fn a_move_counts_until_shortly_after_its_end() {
+        let (mut moves, now, namespace) = (IncomingMoves::default(), Instant::now(), NamespaceId(7));
+        let id = |key| BlockId { namespace, key: BlockKey([key; 32]) };
+        let block = |key, bytes| (id(key), OfferedBlock { id: id(key), bytes, rank: BlockRank::default() });
+        let (blocks, arrived) = (FxHashMap::from_iter([block(1, 1), block(2, 50_000)]), FxHashSet::default());
+        moves.open.insert(NodeId(1), MoveReservation { blocks, arrived, offered_at: now, active_at: now });
+
+        moves.record_arrival(&id(1), now);
+        let arrived = SECTOR_BYTES as u64;
+        assert_eq!(moves.reserved_bytes(now), 50_000);
+        assert_eq!(moves.bytes_by_namespace(now)[&namespace], IncomingBytes { awaited: 50_000, arrived });
+
+        moves.finish(NodeId(1), now);
+        assert_eq!(moves.bytes_by_namespace(now)[&namespace], IncomingBytes { awaited: 0, arrived });
+        assert!(moves.bytes_by_namespace(now + STALE_LOCATION_TIME).is_empty());
     }
 }

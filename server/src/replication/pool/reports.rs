@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::v1::pool_client::PoolClient;
@@ -53,7 +53,9 @@ impl Pool {
             unreachable.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
             unreachable.keys().copied().collect()
         };
-        let space_of = |spec: &v1::NamespaceSpec| self.store.namespace_space(NamespaceId(spec.namespace_id));
+        let incoming = lock(&self.incoming).bytes_by_namespace(Instant::now());
+        let space_of =
+            |spec: &v1::NamespaceSpec| self.namespace_space(NamespaceId(spec.namespace_id), &incoming);
         v1::ReportSpaceRequest {
             cluster_id: self.cluster_id(),
             space: Some(self.node_space()),
