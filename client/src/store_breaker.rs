@@ -1,6 +1,6 @@
 //! Circuit breaker for the whole store, which keeps engines from waiting for an unavailable one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
@@ -8,6 +8,7 @@ use futures::stream::FuturesUnordered;
 use hearth_fabric::{BlockBuf, Connection, GetItem, Transport};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::{BlockKey, Incarnation, Urgency};
+use parking_lot::Mutex;
 
 use crate::client::Client;
 use crate::error::DiscoveryError;
@@ -62,23 +63,23 @@ impl StoreBreaker {
     /// Whether a call may be sent now. The caller treats a rejected get as a miss, and a rejected put as not
     /// stored.
     pub fn admits(&self) -> bool {
-        self.shared.state().admits(Instant::now())
+        self.shared.state.lock().admits(Instant::now())
     }
 
     /// Whether the store is unavailable and no call is admitted.
     pub fn is_open(&self) -> bool {
-        self.shared.state().outage().is_some()
+        self.shared.state.lock().outage().is_some()
     }
 
     /// The reason of the outage, while no call is admitted.
     pub fn outage(&self) -> Option<Outage> {
-        self.shared.state().outage().cloned()
+        self.shared.state.lock().outage().cloned()
     }
 
     /// Reports a call without any response, or a get without any block by its deadline. Must be called in a
     /// tokio runtime.
     pub fn report_failure(&self) {
-        if self.shared.state().begin_probe() {
+        if self.shared.state.lock().begin_probe() {
             let shared = Arc::downgrade(&self.shared);
             // The task ends when a probe succeeds or the breaker is dropped.
             tokio::spawn(async move {
@@ -97,21 +98,17 @@ impl StoreBreaker {
 }
 
 impl SharedBreaker {
-    fn state(&self) -> MutexGuard<'_, BreakerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Probes the store, updates the breaker, and returns whether the store is available.
     async fn probe_store(&self) -> bool {
         let until = Instant::now() + Duration::from_millis(PROBE_MS_MAX);
         let Err(outage) = self.client.state.check_health(until).await else {
-            if let Some(downtime) = self.state().recover(Instant::now()) {
+            if let Some(downtime) = self.state.lock().recover(Instant::now()) {
                 tracing::info!(?downtime, "Hearth is available again; calls resume in steps");
             }
             return true;
         };
         let reason = outage.to_string();
-        if self.state().open(outage, Instant::now()) {
+        if self.state.lock().open(outage, Instant::now()) {
             tracing::warn!("{reason}; every block is a miss until this is resolved");
         }
         false

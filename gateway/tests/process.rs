@@ -4,7 +4,7 @@ mod scripted;
 
 use std::fs::File;
 use std::process::{Command, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
@@ -15,6 +15,7 @@ use hearth_server::Node;
 use hearth_server::config::{Config, Flags};
 use hearth_tests::{CertificateAuthority, TestCluster};
 use hearth_tls::Tls;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use scripted::{MODEL, ScriptedEngine};
 use serde_json::json;
@@ -40,7 +41,7 @@ async fn a_single_host_needs_one_process() {
         let traces = Arc::clone(&traces);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("a bound socket");
-        let collect = async move |body: Bytes| traces.lock().expect("no request panicked").push(body);
+        let collect = async move |body: Bytes| traces.lock().push(body);
         let routes = Router::new().route("/v1/traces", post(collect));
         tokio::spawn(async move { axum::serve(listener, routes).await });
         format!("http://{address}")
@@ -119,7 +120,7 @@ async fn a_single_host_needs_one_process() {
     assert!(text.ends_with("data: [DONE]\n\n"), "{text}");
     let status = tokio::task::spawn_blocking(move || process.wait()).await.expect("no panic");
     assert!(status.expect("the process has ended").success());
-    let traces = traces.lock().expect("no request panicked").concat();
+    let traces = traces.lock().concat();
     let spans = traces.windows(16).filter(|bytes| *bytes == trace.trace_id.0).count();
     assert!(spans >= 2, "the trace has the gateway's span and that of the placement");
     let traces = String::from_utf8_lossy(&traces);

@@ -1,17 +1,18 @@
 //! Synchronization primitives of the crate.
 //!
-//! They are those of the standard library or, with the feature `shuttle`, replacements that let a test choose the
+//! They are those of the standard library and parking_lot or, with the feature `shuttle`, replacements that let a test choose the
 //! next thread at each operation. shuttle simulates sequentially consistent memory only; miri tests the weaker memory
 //! orders.
 
-#[cfg(feature = "shuttle")]
-pub(crate) use shuttle::sync::{
-    Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, atomic,
-};
 #[cfg(not(feature = "shuttle"))]
-pub(crate) use std::sync::{
-    Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard, atomic,
-};
+pub(crate) use std::sync::atomic;
+
+#[cfg(not(feature = "shuttle"))]
+pub(crate) use parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
+#[cfg(feature = "shuttle")]
+pub(crate) use shuttle::sync::atomic;
+#[cfg(feature = "shuttle")]
+pub(crate) use shuttle_parking_lot::{Mutex, MutexGuard, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Lets shuttle switch threads before an access to memory that is shared by other means than the types above.
 #[inline(always)]

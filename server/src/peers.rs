@@ -2,13 +2,14 @@
 //!
 //! Every node is reached by TCP or TLS. Copies use RDMA instead if both nodes have it, over all devices in turns.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
 use hearth_fabric::{Connection, ConnectionOptions, RdmaDevices, TransferMemory, Transport};
 use hearth_proto::limits::{COPY_PAUSE_MS, RDMA_CONNECT_MS_MAX};
 use hearth_proto::{NodeId, v1};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
 const PEER_PAUSE: Duration = Duration::from_millis(COPY_PAUSE_MS);
@@ -86,7 +87,7 @@ impl BlockPeers {
     }
 
     fn lock(&self) -> MutexGuard<'_, FxHashMap<NodeId, Arc<BlockPeer>>> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 }
 
@@ -130,7 +131,7 @@ impl BlockPeer {
     /// Returns the RDMA connection whose turn it is. Connections are opened in the background, and no copy waits for them.
     pub(crate) fn next_rail(self: &Arc<Self>, cluster: &Cluster) -> Option<Connection> {
         let own_rails = self.own_rails.as_ref()?;
-        let (mut rails, now) = (self.rails(), Instant::now());
+        let (mut rails, now) = (self.rails.lock(), Instant::now());
         rails.connections.retain(|(_, connection)| !connection.is_closed());
         if rails.connect_at.is_none_or(|at| at <= now) {
             let deadline = now + Duration::from_millis(RDMA_CONNECT_MS_MAX);
@@ -151,13 +152,13 @@ impl BlockPeer {
         };
         drop(cluster);
         let is_missing = |address: &&str| {
-            !address.is_empty() && self.rails().connections.iter().all(|(open, _)| open != address)
+            !address.is_empty() && self.rails.lock().connections.iter().all(|(open, _)| open != address)
         };
         let connect = async |address: &str| {
             let source = own_rails.devices.source_address(address).flatten();
             match Connection::rdma(address, source, options.clone(), deadline).await {
                 Ok(connection) if connection.peer().node_id == self.node => {
-                    self.rails().connections.push((address.to_owned(), connection));
+                    self.rails.lock().connections.push((address.to_owned(), connection));
                 }
                 other => {
                     tracing::debug!(node = %self.node, address, error = ?other.err(), "copies do not use this RDMA device");
@@ -166,19 +167,15 @@ impl BlockPeer {
         };
         let connecting: Vec<_> = node.rdma_address.split(',').filter(is_missing).map(&connect).collect();
         futures::future::join_all(connecting).await;
-        self.rails().connect_at = Some(Instant::now() + RAIL_PAUSE);
-    }
-
-    fn rails(&self) -> MutexGuard<'_, PeerRails> {
-        self.rails.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rails.lock().connect_at = Some(Instant::now() + RAIL_PAUSE);
     }
 
     /// Suspends calls to the node for `COPY_PAUSE_MS`.
     pub(crate) fn pause(&self, now: Instant) {
-        *self.paused_until.lock().unwrap_or_else(PoisonError::into_inner) = Some(now + PEER_PAUSE);
+        *self.paused_until.lock() = Some(now + PEER_PAUSE);
     }
 
     pub(crate) fn is_paused(&self, now: Instant) -> bool {
-        self.paused_until.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|until| until > now)
+        self.paused_until.lock().is_some_and(|until| until > now)
     }
 }

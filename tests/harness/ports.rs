@@ -2,7 +2,8 @@
 
 use std::collections::VecDeque;
 use std::net::{Ipv4Addr, TcpListener};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 const FIRST: u16 = 20_000;
 const COUNT: u16 = 12_000;
@@ -24,7 +25,7 @@ struct OwnPorts {
 pub fn free_port() -> u16 {
     static OWN: Mutex<OwnPorts> =
         Mutex::new(OwnPorts { listeners: Vec::new(), ports: VecDeque::new(), unused: 0 });
-    let mut own = OWN.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut own = OWN.lock();
     (0..COUNT)
         .filter_map(|_| own.next())
         .find(|&port| listen(port).is_some())

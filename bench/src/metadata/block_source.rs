@@ -3,11 +3,11 @@
 use std::future::Future;
 use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{BlockSource, DeltaStatus};
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Interval at which a source with a rate checks for new blocks.
@@ -73,19 +73,19 @@ impl NumberedBlockSource {
 
     /// Adds blocks that were reported before a restart.
     pub(crate) fn add_reported(&self, count: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         (state.taken_blocks, state.added_blocks) = (count, count);
     }
 
     /// Adds `count` blocks immediately.
     pub(crate) fn add_blocks(&self, count: u64) {
-        self.lock().added_blocks += count;
+        self.state.lock().added_blocks += count;
         self.changed.notify_one();
     }
 
     /// Adds `count` blocks at a rate.
     pub(crate) fn add_blocks_at_rate(&self, per_s: f64, count: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let from = state.added_blocks;
         state.add_rate = Some(AddRate { since: Instant::now(), from, per_s, end: from + count });
         drop(state);
@@ -94,13 +94,13 @@ impl NumberedBlockSource {
 
     /// Returns true while blocks still have to be added or reported.
     pub(crate) fn has_pending(&self) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.add_rate.is_some() || state.taken_blocks < state.added_blocks
     }
 
     /// Adds a probe and returns its key.
     pub(crate) fn add_probe(&self) -> BlockKey {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.probes += 1;
         let key = block_key(self.node, FIRST_PROBE + state.probes - 1);
         drop(state);
@@ -116,10 +116,6 @@ impl NumberedBlockSource {
             added: true,
             payload_len: PAYLOAD_BYTES + (number / self.turn_blocks % 2) as u32,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, SourceState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -139,7 +135,7 @@ impl SourceState {
 impl BlockSource for NumberedBlockSource {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
         let (added_blocks, probes) = {
-            let state = self.lock();
+            let state = self.state.lock();
             (state.added_blocks, state.probes)
         };
         let probes = FIRST_PROBE..FIRST_PROBE + probes;
@@ -148,7 +144,7 @@ impl BlockSource for NumberedBlockSource {
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
         let (blocks, probes) = {
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             state.advance();
             let probes = state.taken_probes..state.probes;
             let blocks = state.taken_blocks
@@ -165,7 +161,7 @@ impl BlockSource for NumberedBlockSource {
         Box::pin(async {
             loop {
                 let has_rate = {
-                    let mut state = self.lock();
+                    let mut state = self.state.lock();
                     state.advance();
                     if state.taken_blocks < state.added_blocks || state.taken_probes < state.probes {
                         return;

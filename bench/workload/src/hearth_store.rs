@@ -1,7 +1,6 @@
 //! The [`BlockStore`] of a Hearth cluster, with one client for each worker.
 
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
@@ -9,6 +8,7 @@ use hearth_client::{
     NotStoredReason, PutOptions, PutResult,
 };
 use hearth_proto::{AckLevel, BlockKey, v1};
+use parking_lot::Mutex;
 
 use crate::engine::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
 
@@ -51,11 +51,11 @@ impl HearthStore {
 
     /// Returns a buffer for one block, if possible a recycled one.
     fn take_buffer(&self) -> BlockBuf {
-        lock(&self.spare_buffers).pop().unwrap_or_else(|| BlockBuf::with_capacity(self.block_bytes))
+        self.spare_buffers.lock().pop().unwrap_or_else(|| BlockBuf::with_capacity(self.block_bytes))
     }
 
     fn recycle_buffer(&self, buffer: BlockBuf) {
-        let mut spare_buffers = lock(&self.spare_buffers);
+        let mut spare_buffers = self.spare_buffers.lock();
         if spare_buffers.len() < SPARE_BUFFERS_MAX {
             spare_buffers.push(buffer);
         }
@@ -160,8 +160,4 @@ fn outcome_of(result: PutResult) -> PutOutcome {
             NotStoredReason::Failed => PutOutcome::Failed(StoreErrorKind::Other),
         },
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -2,13 +2,13 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::Mutex;
 use std::time::Instant;
 
 use hearth_store::sim::{
     BitFlips, CrashCoverage, SimulationCounters, SimulationOptions, Violation, explore_crashes, flip_bits,
     run,
 };
+use parking_lot::Mutex;
 use rayon::iter::{ParallelBridge, ParallelIterator};
 
 use super::{command_line, write_json};
@@ -59,7 +59,7 @@ pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
         return Ok(run_one(seed, arguments.verbose));
     }
     let totals = Mutex::new(Totals::default());
-    let add = |add: &dyn Fn(&mut Totals)| add(&mut totals.lock().unwrap_or_else(|error| error.into_inner()));
+    let add = |add: &dyn Fn(&mut Totals)| add(&mut totals.lock());
     let started = Instant::now();
     let mut repeat: fn(&StoreArguments, u64) -> String = |_, seed| format!("--seed {seed} --verbose");
     let mut result = run_on_every_core(

@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, Write};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use super::operation::{Operation, Reply};
@@ -128,13 +128,13 @@ impl Recorder {
 
     /// Records an operation after its reply or its timeout.
     pub(super) fn record(&self, record: Record) {
-        self.records.lock().unwrap_or_else(PoisonError::into_inner).push(record);
+        self.records.lock().push(record);
     }
 
     /// Returns the numbers of recorded operations by name.
     pub(super) fn operations(&self) -> BTreeMap<&'static str, OperationCount> {
         let mut operations: BTreeMap<&'static str, OperationCount> = BTreeMap::new();
-        for record in self.records.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for record in self.records.lock().iter() {
             let count = operations.entry(record.operation.name()).or_default();
             count.all += 1;
             count.answered += u64::from(matches!(record.outcome, Outcome::Replied { .. }));
@@ -144,7 +144,7 @@ impl Recorder {
 
     /// Returns the history. Call it after all clients have ended.
     pub(super) fn into_history(self, seed: u64, clocks_jump: bool) -> History {
-        let mut records = self.records.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let mut records = self.records.into_inner();
         records.sort_by_key(|record| record.began_ns);
         History { header: HistoryHeader { seed, began_ms: self.began_ms, clocks_jump }, records }
     }

@@ -1,10 +1,10 @@
 //! Results of the load: counts, and descriptions of violations.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use hearth_tests::OVERRUN_MAX;
+use parking_lot::Mutex;
 
 /// Number of violations that are described. All are counted.
 const VIOLATIONS_KEPT: usize = 20;
@@ -82,6 +82,6 @@ impl FindingsRecorder {
     }
 
     fn with<T>(&self, change: impl FnOnce(&mut Findings) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 }

@@ -1,13 +1,14 @@
 //! The load: tasks that put and get blocks with known bytes, and record every durable acknowledgement.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, PutOptions, PutResult};
 use hearth_proto::{AckLevel, NodeId};
 use hearth_tests::blocks::{blocks, chain, get_all};
 use hearth_tests::measure_overrun;
+use parking_lot::Mutex;
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
 use tokio_util::sync::CancellationToken;
@@ -41,13 +42,12 @@ pub(crate) struct DurableAcks(Mutex<BTreeMap<u64, ChainAcks>>);
 
 impl DurableAcks {
     fn record(&self, seed: u64, index: usize, durable_ack: DurableAck) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).entry(seed).or_default()[index] =
-            Some(durable_ack);
+        self.0.lock().entry(seed).or_default()[index] = Some(durable_ack);
     }
 
     /// Forgets the acknowledgements of a node whose disk is lost.
     pub(crate) fn forget_node(&self, node: u64) {
-        let mut durable_acks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut durable_acks = self.0.lock();
         for ack in durable_acks.values_mut().flatten() {
             ack.take_if(|ack| ack.node == NodeId(node));
         }
@@ -55,7 +55,7 @@ impl DurableAcks {
 
     /// Returns the acknowledgements until now, by chain seed.
     pub(crate) fn all(&self) -> Vec<(u64, ChainAcks)> {
-        let durable_acks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let durable_acks = self.0.lock();
         durable_acks.iter().map(|(seed, blocks)| (*seed, *blocks)).collect()
     }
 }

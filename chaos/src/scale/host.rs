@@ -5,7 +5,7 @@ use std::ops::{ControlFlow, Range};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::sim::{Hooks, SimDisk};
@@ -17,6 +17,7 @@ use hearth_proto::{
     BlockDelta, BlockId, BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, NamespaceId, NodeId, Tier,
 };
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
@@ -105,7 +106,7 @@ pub(crate) fn block_id(number: u64) -> BlockId {
 
 impl Host {
     pub(crate) fn lock(&self) -> MutexGuard<'_, HostState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 
     pub(crate) fn cluster(&self) -> Option<Cluster> {

@@ -4,12 +4,13 @@
 //! correct answer. New turns replace each other.
 
 use std::ops::Range;
-use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::{Cluster, Freshness, ReplicaLocation};
 use hearth_proto::{BlockKey, NamespaceId};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::Options;
 use crate::host::{Host, block_id, block_key, hosts};
@@ -62,7 +63,7 @@ pub(crate) struct LoadSamples {
 
 pub(crate) fn load() -> MutexGuard<'static, Load> {
     static LOAD: LazyLock<Mutex<Load>> = LazyLock::new(Mutex::default);
-    LOAD.lock().unwrap_or_else(PoisonError::into_inner)
+    LOAD.lock()
 }
 
 /// Returns the blocks with which a host is filled.

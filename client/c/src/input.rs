@@ -2,7 +2,7 @@
 
 use std::ffi::{CStr, c_char};
 use std::slice;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use hearth_ffi::JobRequest;
 use hearth_proto::{Layout, PrefixHash};
@@ -86,7 +86,7 @@ pub(crate) unsafe fn block_memory(
     blocks: &[hearth_block],
     access: &Arc<ReadAccess>,
 ) -> Result<Vec<EngineMemory>, InputError> {
-    let registered = client.gpu_memory.read().unwrap_or_else(PoisonError::into_inner);
+    let registered = client.gpu_memory.read();
     let memory_of = |(index, block): (usize, &hearth_block)| {
         let refuse = |why| Err(InputError::Block(index, why));
         // SAFETY: the caller guarantees a readable array of pieces.

@@ -19,13 +19,14 @@ mod input;
 mod memory;
 
 use std::ffi::{c_char, c_void};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ::hearth_client::{ClientConfig, DeviceMemory, Gpu, PrefetchTarget, Tls}; // The crate, not the struct below.
 use hearth_ffi::{BlockOperation, BlockOutcome, JobClient, JobError, JobHandle, PutJobOptions};
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::{AckLevel, LayoutId, NodeId, Priority, Retention, Urgency};
+use parking_lot::RwLock;
 
 use error::{InputError, into_pointer, last_error, record_error};
 use input::{block_memory, read_layout, read_request, read_text};
@@ -180,7 +181,7 @@ pub unsafe extern "C" fn hearth_register_gpu_memory(
         if len > 0 {
             // SAFETY: the caller guarantees that the memory outlives all jobs.
             let memory = unsafe { gpu.adopt(start.addr() as u64, len, ()) }.map_err(JobError::from)?;
-            client.gpu_memory.write().unwrap_or_else(PoisonError::into_inner).push((gpu, memory));
+            client.gpu_memory.write().push((gpu, memory));
         }
         Ok(())
     };

@@ -3,10 +3,11 @@
 use std::ffi::c_void;
 use std::ptr::NonNull;
 use std::slice;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use hearth_client::{DeviceMemory, EngineBuf, Gpu, GpuError, ScatterList};
 use hearth_ffi::{BlockMemory, Payload, PayloadLease};
+use parking_lot::Mutex;
 
 /// Read access to the memory of a put. True once it is revoked.
 #[derive(Default)]
@@ -15,12 +16,12 @@ pub(crate) struct ReadAccess(Mutex<bool>);
 impl ReadAccess {
     /// Revokes the access. Waits for a read in progress.
     pub(crate) fn revoke(&self) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = true;
+        *self.0.lock() = true;
     }
 
     /// Runs `read`, unless the access is revoked.
     fn with_access<T>(&self, read: impl FnOnce() -> T) -> Option<T> {
-        let has_ended = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let has_ended = self.0.lock();
         (!*has_ended).then(read)
     }
 }

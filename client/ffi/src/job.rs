@@ -3,12 +3,13 @@
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use hearth_client::{BlockBuf, EngineBuf, Gpu, Hit, TraceId};
 use hearth_proto::Tier;
+use parking_lot::{Condvar, Mutex};
 use rustix::event::{EventfdFlags, eventfd};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
@@ -101,7 +102,7 @@ impl<M> JobHandle<M> {
 
     /// Whether the job has ended and the caller may use the memory again. Never blocks.
     pub fn has_ended(&self) -> bool {
-        self.status().has_ended
+        self.status.lock().has_ended
     }
 
     /// The outcome of each key so far. With several parts it is the first failure, or else the slowest tier.
@@ -111,7 +112,7 @@ impl<M> JobHandle<M> {
             (Ok(_), Ok(tier)) if tier == Tier::Nvme.as_str() => next,
             _ => first,
         };
-        let block_state = self.block_state();
+        let block_state = self.block_state.lock();
         block_state
             .outcomes
             .chunks(self.parts)
@@ -121,26 +122,26 @@ impl<M> JobHandle<M> {
 
     /// Returns the memory of a get after the job has ended.
     pub fn take_memory(&self) -> Vec<M> {
-        std::mem::take(&mut self.block_state().memory)
+        std::mem::take(&mut self.block_state.lock().memory)
     }
 
     /// Waits for the end of the job until `until`. Returns whether it has ended.
     pub fn wait_until(&self, until: Instant) -> bool {
-        let left = until.saturating_duration_since(Instant::now());
-        let waited = self.ended.wait_timeout_while(self.status(), left, |status| !status.has_ended);
-        waited.unwrap_or_else(PoisonError::into_inner).0.has_ended
+        let mut status = self.status.lock();
+        self.ended.wait_while_until(&mut status, |status| !status.has_ended, until);
+        status.has_ended
     }
 
     /// Ends the job now. Later outcomes are ignored, and nothing more is written to the memory.
     pub fn cancel(self: &Arc<Self>) {
         self.end();
-        let task = self.status().task.take();
+        let task = self.status.lock().task.take();
         task.iter().for_each(AbortHandle::abort);
     }
 
     /// Adds the job to `queue` when it ends, or at once if it has ended.
     pub fn notify(self: &Arc<Self>, queue: &Arc<CompletedJobs<M>>) {
-        let mut status = self.status();
+        let mut status = self.status.lock();
         if status.has_ended {
             drop(status);
             queue.push(Arc::clone(self));
@@ -151,46 +152,38 @@ impl<M> JobHandle<M> {
 
     /// Records the outcome of one block.
     pub(crate) fn set_outcome(&self, index: usize, outcome: BlockOutcome) {
-        let mut block_state = self.block_state();
+        let mut block_state = self.block_state.lock();
         if !block_state.is_closed {
             block_state.outcomes[index] = outcome;
         }
     }
 
     pub(crate) fn end(self: &Arc<Self>) {
-        let mut block_state = self.block_state();
+        let mut block_state = self.block_state.lock();
         block_state.is_closed = true;
         let bufs = Arc::clone(&block_state.bufs);
         drop(block_state);
         // Outside the lock: a concurrent call also waits here for copies in progress.
         bufs.iter().for_each(EngineBuf::revoke);
-        let mut status = self.status();
+        let mut status = self.status.lock();
         status.has_ended = true;
         let queues = std::mem::take(&mut status.queues);
         drop(status);
         self.ended.notify_all();
         queues.into_iter().for_each(|queue| queue.push(Arc::clone(self)));
     }
-
-    fn status(&self) -> MutexGuard<'_, JobStatus<M>> {
-        self.status.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn block_state(&self) -> MutexGuard<'_, BlockState<M>> {
-        self.block_state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl<M: BlockMemory> JobHandle<M> {
     /// The GPUs with memory of this job.
     pub(crate) fn gpus(&self) -> Vec<Gpu> {
-        gpus_of(&self.block_state().memory)
+        gpus_of(&self.block_state.lock().memory)
     }
 
     /// Returns buffers for the blocks at `indices` that write directly to the caller's memory. Empty if the
     /// job has ended.
     pub(crate) fn buffers(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, BlockBuf)> {
-        let mut block_state = self.block_state();
+        let mut block_state = self.block_state.lock();
         let BlockState { is_closed: false, bufs, memory, .. } = &mut *block_state else { return Vec::new() };
         let (blocks, leased): (Vec<_>, Vec<_>) = indices
             .map(|index| {
@@ -204,7 +197,7 @@ impl<M: BlockMemory> JobHandle<M> {
 
     /// Records that a block has arrived in the caller's memory, unless the job has ended.
     pub(crate) fn record_hit(&self, index: usize, hit: &Hit) {
-        let mut block_state = self.block_state();
+        let mut block_state = self.block_state.lock();
         if block_state.is_closed {
             return;
         }
@@ -223,7 +216,7 @@ impl<M: BlockMemory> JobHandle<M> {
             let _end = end;
             future.await;
         });
-        self.status().task = Some(task.abort_handle());
+        self.status.lock().task = Some(task.abort_handle());
     }
 }
 
@@ -252,7 +245,7 @@ impl<M> CompletedJobs<M> {
     }
 
     pub(crate) fn push(&self, job: Arc<JobHandle<M>>) {
-        let mut ended = self.ended();
+        let mut ended = self.ended.lock();
         ended.push(job);
         if ended.len() == 1 {
             // Cannot fail: the counter is at most one, far from overflow.
@@ -262,14 +255,10 @@ impl<M> CompletedJobs<M> {
 
     /// Returns the jobs that have ended since the last call, in the order of their ends. Never blocks.
     pub fn drain(&self) -> Vec<Arc<JobHandle<M>>> {
-        let mut ended = self.ended();
+        let mut ended = self.ended.lock();
         // Fails if the caller has read the eventfd itself, which is harmless.
         let _count = (&self.event).read(&mut [0; 8]);
         std::mem::take(&mut *ended)
-    }
-
-    fn ended(&self) -> MutexGuard<'_, Vec<Arc<JobHandle<M>>>> {
-        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

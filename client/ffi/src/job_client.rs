@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::marker::PhantomData;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
@@ -12,6 +12,7 @@ use hearth_client::{
     RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
 use hearth_proto::{Urgency, router, v1};
+use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
@@ -126,7 +127,7 @@ impl<M: BlockMemory> JobClient<M> {
 
     /// Closes the connections after the running jobs have ended.
     pub fn close(&self) {
-        *self.state() = None;
+        *self.state.lock() = None;
     }
 
     /// Whether the store is unavailable, so that every block is a miss.
@@ -148,7 +149,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// # Errors
     /// [`JobError::Closed`] and [`JobError::Gpu`].
     pub fn gpu(&self, ordinal: u32) -> Result<Gpu, JobError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let gpu = match self.current_state(&mut state)?.gpus.entry(ordinal) {
             Entry::Occupied(open) => open.get().clone(),
             Entry::Vacant(free) => free.insert(Gpu::open(ordinal, RING_BYTES_DEFAULT)?).clone(),
@@ -164,7 +165,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// [`JobError::Closed`], and [`JobError::Gpu`] in a process that was forked from the one that opened the GPU.
     pub fn attach(&self, gpu: &Gpu) -> Result<(), JobError> {
         gpu.check_process()?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let ProcessState { gpus, executor, .. } = self.current_state(&mut state)?;
         gpus.entry(gpu.ordinal()).or_insert_with(|| gpu.clone());
         let memory = executor.breaker.client().config().memory.clone();
@@ -179,7 +180,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// As [`JobClient::attach`].
     pub fn probe_gpu(&self, probe: &GpuProbe) -> Result<Option<Result<GpuPath, ProbeError>>, JobError> {
         self.attach(&probe.gpu)?;
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
         let (runtime, executor) = (*runtime, Arc::clone(executor));
         drop(state);
@@ -248,7 +249,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// # Errors
     /// [`JobError::Closed`].
     pub fn name_blocks(&self, names: v1::NameBlocksRequest) -> Result<(), JobError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let ProcessState { runtime, executor, name_permits, .. } = self.current_state(&mut state)?;
         if executor.breaker.admits()
             && let Ok(permit) = Arc::clone(name_permits).try_acquire_owned()
@@ -268,9 +269,9 @@ impl<M: BlockMemory> JobClient<M> {
     /// # Errors
     /// [`JobError::Closed`].
     pub fn report_bandwidth(&self, worker: router::ReportMeasurementsRequest) -> Result<(), JobError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         self.current_state(&mut state)?.start_reports(worker.clone());
-        *self.worker.lock().unwrap_or_else(PoisonError::into_inner) = Some(worker);
+        *self.worker.lock() = Some(worker);
         Ok(())
     }
 
@@ -311,7 +312,7 @@ impl<M: BlockMemory> JobClient<M> {
 
     /// Reserves the resources of the next job, or returns the reason why it is not executed.
     fn reserve_resources(&self) -> Result<Result<JobResources, MissReason>, JobError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let ProcessState { runtime, executor, job_permits, .. } = self.current_state(&mut state)?;
         Ok(match Arc::clone(job_permits).try_acquire_owned() {
             Err(_) => Err(MissReason::Overloaded),
@@ -323,7 +324,7 @@ impl<M: BlockMemory> JobClient<M> {
     /// Reads the breaker of this process, if there is one. A breaker from before a fork is not used, because
     /// the parent process may have held its lock during the fork.
     fn with_breaker<T>(&self, read: impl FnOnce(&StoreBreaker) -> T) -> Option<T> {
-        let state = self.state();
+        let state = self.state.lock();
         let current_state =
             state.as_ref().filter(|current_state| current_state.process_id == std::process::id());
         current_state.map(|current_state| read(&current_state.executor.breaker))
@@ -341,13 +342,9 @@ impl<M: BlockMemory> JobClient<M> {
                 memory: TransferMemory::default(),
                 ..self.config.clone()
             })?;
-            let worker = self.worker.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let worker = self.worker.lock().clone();
             worker.into_iter().for_each(|worker| current_state.start_reports(worker));
         }
         Ok(current_state)
-    }
-
-    fn state(&self) -> MutexGuard<'_, Option<ProcessState>> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

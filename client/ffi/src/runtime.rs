@@ -1,8 +1,8 @@
 //! The tokio runtime that executes jobs, shared by all clients of a process.
 
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use tokio::runtime::{Builder, Runtime};
 
 /// Limit of threads. They copy and checksum blocks, and four can handle two or three fast network links.
@@ -16,7 +16,7 @@ static PROCESS_RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None
 /// The lock cannot be held by another thread during a fork: Python code calls this function with the
 /// interpreter's lock, and forks with it too.
 pub(crate) fn runtime() -> io::Result<&'static Runtime> {
-    let mut current = PROCESS_RUNTIME.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut current = PROCESS_RUNTIME.lock();
     let process_id = std::process::id();
     if let Some((owner_id, runtime)) = *current
         && owner_id == process_id

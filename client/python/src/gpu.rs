@@ -2,13 +2,13 @@
 #![allow(unsafe_code)] // Trusts the engine's addresses and streams.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
     GpuPath, PageRun, PagedCache, ProcessCounters, RING_BYTES_DEFAULT, ScatterList, TransferMemory,
 };
 use hearth_proto::limits::STAGING_BYTES;
+use parking_lot::Mutex;
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
@@ -207,7 +207,7 @@ impl Snapshot {
 impl Snapshot {
     pub(crate) fn take(&self) -> Result<hearth_client::Snapshot, ClientError> {
         self.gpu.check_process()?;
-        let copy = self.copy.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let copy = self.copy.lock().take();
         copy.ok_or_else(|| {
             ClientError::Memory("a snapshot was used before, also by a call that was refused".into())
         })

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use hearth_fabric::TransportKind;
 use hearth_proto::Tier;
 use hearth_proto::limits::ROUTER_MEASURES_MAX;
 use hearth_proto::router;
+use parking_lot::Mutex;
 
 /// Finished transfers since the last report. When the log is full, the oldest are dropped.
 #[derive(Default)]
@@ -46,7 +46,7 @@ impl TransferLog {
 
     /// Returns the transfers that have finished since the last call.
     pub(crate) fn take(&self) -> Vec<router::TransferMeasure> {
-        self.finished.lock().unwrap_or_else(PoisonError::into_inner).drain(..).collect()
+        self.finished.lock().drain(..).collect()
     }
 }
 
@@ -62,7 +62,7 @@ impl Transfer<'_> {
 impl Drop for Transfer<'_> {
     fn drop(&mut self) {
         self.log.in_flight_bytes.fetch_sub(self.requested_bytes, Ordering::Relaxed);
-        let mut finished = self.log.finished.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut finished = self.log.finished.lock();
         for (tier, (bytes, at)) in std::mem::take(&mut self.tiers) {
             if finished.len() == ROUTER_MEASURES_MAX {
                 finished.pop_front();

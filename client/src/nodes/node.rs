@@ -1,6 +1,6 @@
 //! The client's state for one node: control channel, block connections and health.
 
-use std::sync::{Arc, Mutex, MutexGuard, Once, PoisonError, Weak};
+use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
@@ -10,6 +10,7 @@ use hearth_fabric::{
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{ClusterId, NodeId};
 use hearth_tls::Tls;
+use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
 
 use super::connections::{ConnectionLease, ConnectionPool, TransferSpec, TransportEndpoint};
@@ -43,15 +44,15 @@ impl ControlPeer {
     }
 
     pub(crate) fn admits(&self, now: Instant) -> bool {
-        lock(&self.breaker).admits(now)
+        self.breaker.lock().admits(now)
     }
 
     pub(crate) fn record_success(&self) {
-        lock(&self.breaker).record_success();
+        self.breaker.lock().record_success();
     }
 
     pub(crate) fn record_failure(&self) {
-        lock(&self.breaker).record_failure(Instant::now());
+        self.breaker.lock().record_failure(Instant::now());
     }
 
     /// Records that the node did not respond from `started` to `until`.
@@ -98,16 +99,16 @@ impl DataPeer {
 
     /// Locks the measurements of this node's transfers.
     pub(crate) fn speed(&self) -> MutexGuard<'_, NodeSpeed> {
-        lock(&self.speed)
+        self.speed.lock()
     }
 
     /// Updates the RDMA addresses that the node reports.
     pub(crate) fn set_rdma_addresses(&self, addresses: &str) {
-        lock(&self.rails).update_addresses(addresses);
+        self.rails.lock().update_addresses(addresses);
     }
 
     pub(crate) fn admits(&self, now: Instant) -> bool {
-        lock(&self.breaker).admits(now)
+        self.breaker.lock().admits(now)
     }
 
     /// Records the outcome of a call that ran from `started` to `until`.
@@ -127,19 +128,19 @@ impl DataPeer {
         until: Instant,
     ) {
         match (outcome, endpoint) {
-            (CallOutcome::Answered, _) => lock(&self.breaker).record_success(),
+            (CallOutcome::Answered, _) => self.breaker.lock().record_success(),
             (CallOutcome::Timeout, _) if !had_time_to_answer(started, until) => {}
             (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(address)) => {
-                lock(&self.rails).record_failure(address, Instant::now());
-                lock(&self.connections).remove_older(endpoint.kind(), started);
+                self.rails.lock().record_failure(address, Instant::now());
+                self.connections.lock().remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Timeout, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
-                lock(&self.breaker).record_failure(Instant::now());
-                lock(&self.connections).remove_older(endpoint.kind(), started);
+                self.breaker.lock().record_failure(Instant::now());
+                self.connections.lock().remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Disconnected, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
-                if !lock(&self.connections).has_open() {
-                    lock(&self.breaker).record_failure(Instant::now());
+                if !self.connections.lock().has_open() {
+                    self.breaker.lock().record_failure(Instant::now());
                 }
             }
         }
@@ -148,15 +149,15 @@ impl DataPeer {
     /// Records whether the blocks of a get arrived in time. `late` is one of its blocks if none did.
     pub(crate) fn record_lateness(&self, late: Option<LateBlock>) {
         match late {
-            Some(late) => lock(&self.late_blocks).record(late, Instant::now()),
-            None => lock(&self.late_blocks).clear(),
+            Some(late) => self.late_blocks.lock().record(late, Instant::now()),
+            None => self.late_blocks.lock().clear(),
         }
     }
 
     /// A block that arrived too late, if none has arrived in time since. While there is one, a response to a
     /// small request does not prove that the node delivers blocks.
     pub(crate) fn late_block(&self) -> Option<LateBlock> {
-        lock(&self.late_blocks).latest(Instant::now())
+        self.late_blocks.lock().latest(Instant::now())
     }
 
     /// Returns a connection for a call, and opens one if necessary; `None` if that fails by `deadline`. The
@@ -167,7 +168,7 @@ impl DataPeer {
         spec: TransferSpec,
         deadline: Instant,
     ) -> Option<ConnectionLease> {
-        let existing = lock(&self.connections).lease(spec);
+        let existing = self.connections.lock().lease(spec);
         let lease = match existing {
             Some(lease) => lease,
             None => self.first_connection(config, spec, deadline).await?,
@@ -184,23 +185,23 @@ impl DataPeer {
 
     /// Describes the transfer of a call. `locality` is evaluated only if the connection pool depends on it.
     pub(crate) fn transfer_spec(&self, bytes: u64, locality: impl FnOnce() -> Locality) -> TransferSpec {
-        let is_needed = lock(&self.connections).depends_on_locality();
+        let is_needed = self.connections.lock().depends_on_locality();
         TransferSpec { bytes, locality: if is_needed { locality() } else { Locality::default() } }
     }
 
     /// Whether calls use shared memory now.
     pub(crate) fn uses_shm(&self) -> bool {
-        lock(&self.connections).uses_shm()
+        self.connections.lock().uses_shm()
     }
 
     /// Whether calls use RDMA now.
     pub(crate) fn uses_rdma(&self) -> bool {
-        lock(&self.connections).uses_rdma()
+        self.connections.lock().uses_rdma()
     }
 
     /// Number of connections over which a call is distributed.
     pub(crate) fn stripes(&self, spec: TransferSpec) -> usize {
-        lock(&self.connections).stripes(spec)
+        self.connections.lock().stripes(spec)
     }
 
     /// Opens the first connection.
@@ -214,7 +215,7 @@ impl DataPeer {
         let deadline = deadline.min(started + CONNECT_TIMEOUT);
         let connect = async {
             let _guard = self.connecting.lock().await;
-            let existing = lock(&self.connections).lease(spec);
+            let existing = self.connections.lock().lease(spec);
             if existing.is_some() {
                 return existing;
             }
@@ -224,7 +225,7 @@ impl DataPeer {
             } else {
                 TransportEndpoint::Tcp
             };
-            Some(lock(&self.connections).replace(connection, endpoint).lease(spec.bytes))
+            Some(self.connections.lock().replace(connection, endpoint).lease(spec.bytes))
         };
         let lease = tokio::time::timeout_at(deadline.into(), connect).await.unwrap_or(None);
         if lease.is_none() {
@@ -259,7 +260,7 @@ impl DataPeer {
     /// Opens an extra connection in the background, and closes it after an idle period. No call waits for it,
     /// and a failure does not count against the node.
     fn add_connection(self: &Arc<Self>, config: &ClientConfig) {
-        let mut connections = lock(&self.connections);
+        let mut connections = self.connections.lock();
         if connections.begin_growth() {
             connections.extra_connections.spawn(keep_extra_connection(
                 Arc::downgrade(self),
@@ -272,7 +273,7 @@ impl DataPeer {
     /// Replaces the connections over the network if the node has a socket on this host by now. A node that starts opens its
     /// port first. No call waits for this.
     fn connect_shm(self: &Arc<Self>, config: &ClientConfig) {
-        let (mut checked_at, now) = (lock(&self.socket_checked_at), Instant::now());
+        let (mut checked_at, now) = (self.socket_checked_at.lock(), Instant::now());
         let Some(dir) = config.socket_dir.as_ref().filter(|_| now >= *checked_at + SOCKET_CHECK_INTERVAL)
         else {
             return;
@@ -285,7 +286,7 @@ impl DataPeer {
                 && let Some(connection) =
                     peer.check_node(Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await)
             {
-                lock(&peer.connections).replace(connection, TransportEndpoint::Shm);
+                peer.connections.lock().replace(connection, TransportEndpoint::Shm);
             }
         });
     }
@@ -299,8 +300,8 @@ impl DataPeer {
             return;
         }
         let due = {
-            let connections = lock(&self.connections);
-            lock(&self.rails).begin_connecting(Instant::now(), |address| connections.has_rail(address))
+            let connections = self.connections.lock();
+            self.rails.lock().begin_connecting(Instant::now(), |address| connections.has_rail(address))
         };
         for address in due {
             let Some(source) = config.rdma.source_address(&address) else { return };
@@ -309,11 +310,12 @@ impl DataPeer {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
                 match Connection::rdma(&address, source, options, deadline).await {
                     Ok(connection) if peer.is_peer_of(&connection) => {
-                        lock(&peer.connections)
+                        peer.connections
+                            .lock()
                             .replace(connection, TransportEndpoint::Rdma(Arc::clone(&address)));
                     }
                     other => {
-                        lock(&peer.rails).record_failure(&address, Instant::now());
+                        peer.rails.lock().record_failure(&address, Instant::now());
                         let error = other.err();
                         if let Some(ConnectError::NoRdma(error @ VerbsError::Registration { .. })) = &error {
                             static WARNED: Once = Once::new();
@@ -323,7 +325,7 @@ impl DataPeer {
                         tracing::debug!(%address, error, "cannot connect over RDMA; using TCP");
                     }
                 }
-                lock(&peer.rails).finish_connecting(&address);
+                peer.rails.lock().finish_connecting(&address);
             });
         }
     }
@@ -353,13 +355,13 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
         // A pause, so that a node at its connection limit is not asked by every call.
         tokio::time::sleep(config.idle_timeout).await;
     }
-    let Some(pooled) = peer.upgrade().and_then(|peer| lock(&peer.connections).finish_growth(connection))
+    let Some(pooled) = peer.upgrade().and_then(|peer| peer.connections.lock().finish_growth(connection))
     else {
         return;
     };
     loop {
         tokio::time::sleep(config.idle_timeout).await;
-        if !peer.upgrade().is_some_and(|peer| lock(&peer.connections).retain_if_used(&pooled)) {
+        if !peer.upgrade().is_some_and(|peer| peer.connections.lock().retain_if_used(&pooled)) {
             return;
         }
     }
@@ -372,10 +374,6 @@ pub(crate) fn connection_options(config: &ClientConfig) -> ConnectionOptions {
         memory: config.memory.clone(),
         ..ConnectionOptions::default()
     }
-}
-
-fn lock<T>(state: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -426,6 +424,6 @@ mod tests {
             started,
         );
         assert!(peer.admits(started), "the node is still reachable over TCP");
-        assert!(lock(&peer.rails).begin_connecting(Instant::now(), |_| false).is_empty(), "RDMA is paused");
+        assert!(peer.rails.lock().begin_connecting(Instant::now(), |_| false).is_empty(), "RDMA is paused");
     }
 }

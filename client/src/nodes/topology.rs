@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::io::ErrorKind;
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use hearth_pool::is_only_voter;
 use hearth_proto::limits::NODES_MAX;
 use hearth_proto::{ClusterId, Incarnation, NodeId, v1};
 use hearth_tls::Tls;
+use parking_lot::RwLock;
 
 use super::node::{ControlPeer, DataPeer};
 use super::speed::Distance;
@@ -95,7 +96,7 @@ impl Topology {
         found: ClusterId,
         is_detached: bool,
     ) -> ClusterId {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         if !is_detached
             && known.cluster.is_some_and(|cluster| cluster != found)
             && self.seeds.iter().any(|seed| seed.address == peer.address)
@@ -109,7 +110,7 @@ impl Topology {
     /// Updates the known nodes from a response, but skips a node if the client already knows a later registration of
     /// it. If a node's address has changed, the connections to the node are closed.
     pub(crate) fn update_nodes(&self, nodes: &[v1::Node]) {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         for node in nodes {
             let id = NodeId(node.node_id);
             let incarnation = Incarnation(node.incarnation);
@@ -152,7 +153,7 @@ impl Topology {
     /// Records the caller's own node, if the response came from the first seed.
     pub(crate) fn set_local_node(&self, answered_by: &ControlPeer, node: NodeId) {
         if self.seeds.first().is_some_and(|seed| seed.address == answered_by.address) {
-            let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+            let mut known = self.known.write();
             if known.local_node.replace(node) != Some(node) {
                 let advertised = known.nodes.get(&node).map(|node| &node.data_peer.address);
                 let is_on_host = advertised
@@ -166,7 +167,7 @@ impl Topology {
 
     /// Whether to refresh the list of nodes. Returns true to one caller per period, which must refresh it.
     pub(crate) fn begin_refresh(&self, now: Instant) -> bool {
-        let mut known = self.known.write().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.write();
         let age_max = REFRESH_AFTER.max(REFRESH_AFTER_PER_NODE * known.nodes.len() as u32);
         let is_due = known.refreshed_at.is_none_or(|at| now.duration_since(at) >= age_max);
         if is_due {
@@ -178,7 +179,7 @@ impl Topology {
     /// The nodes to ask, in this order: the substitute of a failover, the seeds, then other nodes that are up. In a large
     /// cluster each client has its own few others, so that the clients of a failed seed do not all turn to the same node.
     pub(crate) fn control_peers(&self) -> Vec<Arc<ControlPeer>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let mut others: Vec<&KnownNode> = known.nodes.values().filter(|node| node.is_up).collect();
         if others.len() > FALLBACK_NODES_MAX {
             others.select_nth_unstable_by_key(FALLBACK_NODES_MAX, |node| node.fallback_rank);
@@ -199,28 +200,28 @@ impl Topology {
     }
 
     pub(crate) fn failover(&self) -> Option<Failover> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).failover.clone()
+        self.known.read().failover.clone()
     }
 
     pub(crate) fn set_failover(&self, failover: Option<Failover>) {
-        self.known.write().unwrap_or_else(PoisonError::into_inner).failover = failover;
+        self.known.write().failover = failover;
     }
 
     /// Returns the gRPC services of a node that is known and up.
     pub(crate) fn control_peer(&self, node: NodeId) -> Option<Arc<ControlPeer>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         known.nodes.get(&node).filter(|node| node.is_up).and_then(|node| node.control_peer.clone())
     }
 
     /// Returns the block service of a node that is known and up.
     pub(crate) fn data_peer(&self, node: NodeId) -> Option<Arc<DataPeer>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         known.nodes.get(&node).filter(|node| node.is_up).map(|node| node.data_peer.clone())
     }
 
     /// The distance of a node. The client is in the zone of its local node.
     pub(crate) fn distance(&self, node: NodeId) -> Distance {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).distance(node)
+        self.known.read().distance(node)
     }
 
     /// Returns another number with each call.
@@ -230,7 +231,7 @@ impl Topology {
 
     /// The other hosts that deliver blocks much more slowly than the fastest host of their zone.
     pub(crate) fn slow_nodes(&self, now: Instant) -> Vec<u64> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let remote =
             known.nodes.iter().filter(|(id, node)| node.is_up && known.distance(**id) != Distance::OwnHost);
         let speeds = remote.map(|(id, node)| (id.0, node.description.zone.as_str(), *node.data_peer.speed()));
@@ -244,20 +245,20 @@ impl Topology {
 
     /// Whether a node is known to have a durable tier.
     pub(crate) fn has_disk(&self, node: NodeId) -> bool {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         known.nodes.get(&node).is_some_and(|node| node.description.nvme_capacity_bytes > 0)
     }
 
     /// Whether the cluster has other nodes to which a block could move.
     pub(crate) fn has_several_nodes(&self) -> bool {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).nodes.len() > 1
+        self.known.read().nodes.len() > 1
     }
 
     /// Returns the nodes for new blocks: the local node first, then the others, rotated by `spread`. Very
     /// small nodes follow the others, and so does a local node that exists only to vote. Draining nodes come
     /// last, even the local one.
     pub(crate) fn write_targets(&self, spread: u64) -> Vec<Arc<DataPeer>> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         let up_nodes = || known.nodes.values().filter(|node| node.is_up);
         let mut peers = Vec::new();
         let largest_bytes = up_nodes().map(KnownNode::capacity_bytes).max().unwrap_or_default();

@@ -2,10 +2,11 @@
 //! traffic.
 
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -64,7 +65,7 @@ impl FaultProxy {
                 if drops_new_traffic.load(Ordering::SeqCst) {
                     connection.drops_traffic.cancel();
                 }
-                connections.lock().expect("no test panics under a lock").push(connection.clone());
+                connections.lock().push(connection.clone());
                 changes.send_modify(|counts| (counts.made, counts.open) = (counts.made + 1, counts.open + 1));
                 let changes = changes.clone();
                 tokio::spawn(async move {
@@ -110,7 +111,7 @@ impl FaultProxy {
     }
 
     fn connection(&self, position: usize) -> Option<ProxiedConnection> {
-        self.connections.lock().expect("no test panics under a lock").get(position).cloned()
+        self.connections.lock().get(position).cloned()
     }
 }
 

@@ -10,8 +10,8 @@ mod late;
 mod removal;
 mod routing;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -23,6 +23,7 @@ use hearth_fabric::{BlockStatus, serve_tcp};
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CLIENT_RAMP_STEP_MS, CLIENT_RAMP_STEPS, DEADLINE_GRACE_MS};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::{AckLevel, BlockKey, ClusterId, Incarnation, NodeId, v1};
+use parking_lot::Mutex;
 use support::{CLUSTER, Fault, INCARNATION, MemoryService, TEST_TIMEOUT, in_time, key, payload};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -106,12 +107,12 @@ impl Directory for Router {
         if self.0.silent.load(Ordering::SeqCst) {
             return std::future::pending().await;
         }
-        let replicas = self.0.replicas.lock().expect("no test panics under a lock").clone();
+        let replicas = self.0.replicas.lock().clone();
         let block = v1::BlockReplicas { replicas };
         Ok(Response::new(v1::LookupBlocksResponse {
             blocks: vec![block; request.into_inner().keys.len()],
             node_id: 1,
-            nodes: self.0.nodes.lock().expect("no test panics under a lock").clone(),
+            nodes: self.0.nodes.lock().clone(),
             cluster_id: self.0.cluster.0.to_vec().into(),
             ..v1::LookupBlocksResponse::default()
         }))
@@ -126,7 +127,7 @@ impl Directory for Router {
         }
         Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.0.cluster.0.to_vec().into(),
-            nodes: self.0.nodes.lock().expect("no test panics under a lock").clone(),
+            nodes: self.0.nodes.lock().clone(),
             node_id: 1,
             ..v1::ListNodesResponse::default()
         }))
@@ -146,11 +147,11 @@ impl Router {
     }
 
     fn set_nodes(&self, nodes: Vec<v1::Node>) {
-        *self.0.nodes.lock().expect("no test panics under a lock") = nodes;
+        *self.0.nodes.lock() = nodes;
     }
 
     fn set_replicas(&self, replicas: Vec<v1::Replica>) {
-        *self.0.replicas.lock().expect("no test panics under a lock") = replicas;
+        *self.0.replicas.lock() = replicas;
     }
 }
 

@@ -50,7 +50,7 @@ async fn a_demotion_leaves_out_the_first_blocks() {
     store(&far, [3]);
     router.set_replicas(vec![near.replica(INCARNATION), far.replica(INCARNATION)]);
     assert_eq!(client.demote(&chain(5), 2, None).await, [Changed, Changed, NotStored]);
-    assert_eq!(*near.service.demoted.lock().unwrap(), [key(2), key(3)]);
-    assert_eq!(*far.service.demoted.lock().unwrap(), [key(3)]);
+    assert_eq!(*near.service.demoted.lock(), [key(2), key(3)]);
+    assert_eq!(*far.service.demoted.lock(), [key(3)]);
     assert_eq!((near.stored_blocks(5), client.demote(&chain(5), 5, None).await.len()), (4, 0));
 }

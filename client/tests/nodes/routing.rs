@@ -2,7 +2,7 @@
 //! refuse.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::Stream;
@@ -10,6 +10,7 @@ use hearth_client::{Client, ClientConfig, RouteError};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::{Classified, ErrorKind, router, v1};
+use parking_lot::Mutex;
 use router::router_server::{Router, RouterServer};
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
@@ -52,11 +53,11 @@ impl FakeRouter {
     }
 
     fn set_behavior(&self, behavior: Behavior) {
-        *self.0.behavior.lock().expect("no test panics under a lock") = behavior;
+        *self.0.behavior.lock() = behavior;
     }
 
     async fn respond<T>(&self, answer: T) -> Result<Response<T>, Status> {
-        let behavior = self.0.behavior.lock().expect("no test panics under a lock").clone();
+        let behavior = self.0.behavior.lock().clone();
         match behavior {
             Behavior::Answer => Ok(Response::new(answer)),
             Behavior::Silent => std::future::pending().await,
@@ -65,7 +66,7 @@ impl FakeRouter {
     }
 
     fn placed_requests(&self) -> Vec<String> {
-        self.0.placed_requests.lock().expect("no test panics under a lock").clone()
+        self.0.placed_requests.lock().clone()
     }
 
     fn lookup_response(&self) -> router::LookupPrefixResponse {
@@ -91,7 +92,7 @@ impl Router for FakeRouter {
         request: Request<router::PlacePromptRequest>,
     ) -> Result<Response<router::PlacePromptResponse>, Status> {
         let request_id = request.into_inner().request_id;
-        self.0.placed_requests.lock().expect("no test panics under a lock").push(request_id.clone());
+        self.0.placed_requests.lock().push(request_id.clone());
         let instance = self.0.name.into();
         self.respond(router::PlacePromptResponse {
             request_id,

@@ -1,10 +1,11 @@
 //! Sends pins and retentions to this node's store.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, RwLockReadGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_proto::{BlockId, GroupId, NamespaceId, Priority, Retention, v1};
+use parking_lot::RwLockReadGuard;
 use tokio::sync::Notify;
 
 use crate::environment::spawn_blocking;

@@ -1,12 +1,13 @@
 //! A node without a cluster: it answers the introductions of other nodes, and looks for a cluster.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1;
 use hearth_proto::v1::discovery_server::{Discovery, DiscoveryServer};
 use hearth_proto::{Classified, ErrorKind};
 use hearth_tls::Tls;
+use parking_lot::Mutex;
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
@@ -178,11 +179,11 @@ impl JoiningNode {
                 Answer::Failure(failure) => failures.push(failure),
             }
         }
-        self.lock().has_found_cluster = !members.is_empty();
+        self.0.formation.lock().has_found_cluster = !members.is_empty();
         if !members.is_empty() {
             return self.join_through(&members, failures.is_empty() && fresh.is_empty()).await;
         }
-        let calling_member = self.lock().calling_member();
+        let calling_member = self.0.formation.lock().calling_member();
         if let Some(member) = calling_member {
             return Ok(match self.join_through(std::slice::from_ref(&member), false).await? {
                 Round::Wait(reason) => {
@@ -191,7 +192,7 @@ impl JoiningNode {
                 round => round,
             });
         }
-        let (mut state, uuid) = (self.lock(), self.0.request.node_uuid.to_vec());
+        let (mut state, uuid) = (self.0.formation.lock(), self.0.request.node_uuid.to_vec());
         let own = FreshNode {
             holds: state.update_hold(&uuid, round, requests_hold),
             is_candidate: state.is_candidate,
@@ -239,13 +240,9 @@ impl JoiningNode {
             name: request.name.clone(),
             control_address: request.addresses.control.clone(),
             expected_nodes: *expected_nodes,
-            is_candidate: self.lock().is_candidate,
+            is_candidate: self.0.formation.lock().is_candidate,
             ..Default::default()
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FormationState> {
-        self.0.formation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -267,7 +264,7 @@ impl Discovery for JoiningNode {
         let node = Some(self.introduction());
         let is_member = !caller.cluster_id.is_empty()
             && self.0.request.expected_cluster.is_none_or(|expected| caller.cluster_id == expected.0[..]);
-        let mut state = self.lock();
+        let mut state = self.0.formation.lock();
         state.is_seed |= is_seed;
         if is_seed && is_member && !PlantedBug::CallingMembersIgnored.is_on() {
             state.calling_member = Some((caller.control_address, Instant::now()));

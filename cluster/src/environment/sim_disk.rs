@@ -4,7 +4,9 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 /// One change of the log or the votes.
 #[derive(Clone, Debug)]
@@ -111,7 +113,7 @@ impl SimDisk {
     }
 
     fn lock(&self) -> MutexGuard<'_, SimDiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Failure detector of the control leader: the time of each node's last heartbeat, and how long nodes have been down.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::{GroupId, Incarnation, NodeId};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
 use crate::config::HEARTBEAT_MS;
@@ -110,7 +110,7 @@ impl FailureDetector {
     }
 
     fn lock(&self) -> MutexGuard<'_, HeartbeatTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 
@@ -130,13 +130,13 @@ pub(crate) struct DownNodes(Mutex<FxHashMap<NodeId, Instant>>);
 impl DownNodes {
     /// Replaces the set of nodes that are down. Nodes that were in it before keep their start time.
     pub(crate) fn update(&self, down: impl Iterator<Item = NodeId>, now: Instant) {
-        let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.0.lock();
         let before = std::mem::take(&mut *since);
         since.extend(down.map(|node| (node, before.get(&node).copied().unwrap_or(now))));
     }
 
     pub(crate) fn down_for(&self, node: NodeId, now: Instant) -> Duration {
-        let since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = self.0.lock();
         since.get(&node).map_or(Duration::ZERO, |since| now.saturating_duration_since(*since))
     }
 }

@@ -2,13 +2,14 @@
 //!
 //! A storage node runs the groups too, without being a member: they are empty and idle until a leader adds the node.
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, PoisonError, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use hearth_proto::{Fingerprint, GroupId, NodeId};
+use parking_lot::RwLockReadGuard;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -216,8 +217,7 @@ impl LocalNode {
         &self,
         MetadataStorage { database, sync }: &MetadataStorage,
     ) -> Result<(), StartError> {
-        let left_groups =
-            std::mem::take(&mut *self.relay.left_groups.lock().unwrap_or_else(PoisonError::into_inner));
+        let left_groups = std::mem::take(&mut *self.relay.left_groups.lock());
         let Some(set) = self.current_set().filter(|_| self.is_storage_node()) else { return Ok(()) };
         for group in set.groups.iter().filter(|group| group.stopped().is_none()) {
             let left = left_groups.iter().find(|left| left.group_id == group.id().0);

@@ -1,10 +1,11 @@
 //! Time of a group, with which its leader stamps commands.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::NodeId;
+use parking_lot::Mutex;
 
 use super::types::Vote;
 use crate::environment::now_ms;
@@ -62,7 +63,7 @@ impl GroupTime {
         if PlantedBug::TimeGoesBack.is_on() {
             return now_ms();
         }
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let continued_ms = state.latest.map(|latest| continue_until(latest, now));
         let now_ms = continued_ms.unwrap_or_else(|| state.median_ms(now)).max(replicated_ms);
         if is_leader {
@@ -73,7 +74,7 @@ impl GroupTime {
 
     /// The time of the group, if this node has led it or followed its leader.
     pub(super) fn known_ms(&self, now: Instant) -> Option<u64> {
-        self.lock().latest.map(|latest| continue_until(latest, now))
+        self.0.lock().latest.map(|latest| continue_until(latest, now))
     }
 
     /// The latest stamp that an entry may have. `replicated_ms` is the time of the state. The machine's clock counts too,
@@ -87,7 +88,7 @@ impl GroupTime {
     /// Records the time that another member has sent; zero means that it sent none. An implausible time is ignored,
     /// because replicated time never goes back, and everything with a deadline would expire.
     pub(super) fn observe(&self, time_ms: u64, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let max_ms = state.plausible_ms_max(now);
         if time_ms > max_ms {
             tracing::warn!(time_ms, max_ms, "ignored the implausible time of another member");
@@ -99,7 +100,7 @@ impl GroupTime {
     /// Records the time in an append, which may still be refused. Adopts an implausible time that one leader reports
     /// consistently, because a node whose own time is wrong would otherwise refuse all entries (INV-RECOVER).
     pub(super) fn record_leader_time(&self, leader: Vote, time_ms: u64, now: Instant) {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         let doubted = state.doubted.take();
         if time_ms <= state.plausible_ms_max(now) {
             return;
@@ -119,12 +120,8 @@ impl GroupTime {
     /// Records the clock of a voter that has answered this candidate. Zero stands for none.
     pub(super) fn record_clock(&self, voter: NodeId, clock_ms: u64, now: Instant) {
         if clock_ms > 0 {
-            self.lock().clocks.insert(voter, (clock_ms, now));
+            self.0.lock().clocks.insert(voter, (clock_ms, now));
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, TimeState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

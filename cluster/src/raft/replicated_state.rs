@@ -1,7 +1,5 @@
 //! The applied state of a group, which the state machine changes and snapshots and readers share.
 
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
-
 use hearth_proto::v1::command::Body;
 use hearth_proto::{GroupId, NodeId, v1};
 
@@ -42,6 +40,8 @@ pub(crate) struct ReplicatedState {
     pub(crate) restored_index: u64,
     /// The last entry since then that may have changed a node or the members.
     nodes_changed_index: u64,
+    /// Whether a command is being applied. Another thread sees `true` only if applying the command panicked.
+    pub(super) is_applying: bool,
 }
 
 impl ReplicatedState {
@@ -53,6 +53,7 @@ impl ReplicatedState {
             required_version: 0,
             restored_index: 0,
             nodes_changed_index: 0,
+            is_applying: false,
         }
     }
 
@@ -117,14 +118,4 @@ impl ReplicatedState {
     pub(crate) fn applied_index(&self) -> u64 {
         self.applied.map_or(0, |applied| applied.index)
     }
-}
-
-/// Locks the state for reading. A poisoned lock is used anyway: the panic that poisoned it has already stopped the
-/// group.
-pub(super) fn read_state(replicated: &RwLock<ReplicatedState>) -> RwLockReadGuard<'_, ReplicatedState> {
-    replicated.read().unwrap_or_else(PoisonError::into_inner)
-}
-
-pub(super) fn write_state(replicated: &RwLock<ReplicatedState>) -> RwLockWriteGuard<'_, ReplicatedState> {
-    replicated.write().unwrap_or_else(PoisonError::into_inner)
 }

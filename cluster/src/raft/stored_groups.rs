@@ -3,17 +3,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
 use openraft::entry::RaftEntry;
 use openraft::impls::BasicNode;
 use openraft::{EntryPayload, Membership};
+use parking_lot::RwLock;
 use prost::Message;
 
 use super::group::GroupError;
 use super::log::{Database, Identity, LogStore, OpenError, WalSync};
-use super::replicated_state::{ReplicatedState, read_state};
+use super::replicated_state::ReplicatedState;
 use super::snapshot::SnapshotFolder;
 use super::state_machine::{ControlCopies, StateMachine};
 use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
@@ -63,7 +64,7 @@ impl StoredGroups {
         let control = StateMachine::open(GroupId::CONTROL, &database)
             .and_then(|machine| machine.apply_log(&groups[0].log).map(|()| machine.replicated()))
             .map_err(|source| GroupError::Store { group: GroupId::CONTROL, source })?;
-        if let State::Control(state) = &read_state(&control).state {
+        if let State::Control(state) = &control.read().state {
             for id in state.current_groups().into_iter().flat_map(|range| range.ids()) {
                 groups.push(open(id)?);
             }
@@ -83,7 +84,7 @@ impl StoredGroups {
 
     /// Calls `read` with the state of the control group after its whole log.
     pub(crate) fn with_control<T>(&self, read: impl FnOnce(&Control) -> T) -> T {
-        match &read_state(&self.control).state {
+        match &self.control.read().state {
             State::Control(control) => read(control),
             State::Directory(_) => unreachable!("this is the state of the control group"),
         }

@@ -5,8 +5,8 @@ use std::future::Future;
 use std::ops::ControlFlow;
 use std::path::Path;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use hearth_encryption::DataKey;
@@ -16,6 +16,7 @@ use hearth_proto::{
     BlockDelta, BlockId, BlockKey, ClusterEpoch, ClusterId, DirectoryGroups, GroupId, NamespaceId, NodeId,
     Tier, v1,
 };
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 use tokio::sync::Notify;
@@ -147,14 +148,14 @@ fn delta((id, tier): (BlockId, Tier), added: bool) -> BlockDelta {
 
 impl Source {
     pub(super) fn add(&self, id: BlockId, tier: Tier) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.blocks.insert((id, tier));
         state.queue.push_back(delta((id, tier), true));
         self.changed.notify_one();
     }
 
     pub(super) fn remove(&self, id: BlockId, tier: Tier) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.blocks.remove(&(id, tier));
         state.queue.push_back(delta((id, tier), false));
         self.changed.notify_one();
@@ -162,7 +163,7 @@ impl Source {
 
     /// Replaces one block by another, and loses the deltas of both as if the queue were full.
     pub(super) fn lose(&self, old: BlockId, tier: Tier, new: BlockId) {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         state.blocks.remove(&(old, tier));
         state.blocks.insert((new, tier));
         state.queue.clear();
@@ -173,12 +174,12 @@ impl Source {
 
 impl BlockSource for Source {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        let state: Vec<_> = self.state.lock().unwrap().blocks.iter().copied().collect();
+        let state: Vec<_> = self.state.lock().blocks.iter().copied().collect();
         state.into_iter().try_for_each(|entry| visit(delta(entry, true)))
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let mut state = self.state.lock().unwrap();
+        let mut state = self.state.lock();
         if std::mem::take(&mut state.overflowed) {
             state.queue.clear();
             return DeltaStatus::Overflowed;
@@ -192,7 +193,7 @@ impl BlockSource for Source {
         Box::pin(async {
             loop {
                 {
-                    let state = self.state.lock().unwrap();
+                    let state = self.state.lock();
                     if state.overflowed || !state.queue.is_empty() {
                         return;
                     }

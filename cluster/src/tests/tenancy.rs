@@ -1,11 +1,12 @@
 //! Claims, pins and retentions among real members.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::{BlockId, GroupId, NamespaceId, NodeId, Priority, Retention, Tier, v1};
+use parking_lot::Mutex;
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, in_time, join, key, leader_of, sees,
@@ -211,11 +212,11 @@ struct RecordingTarget {
 
 impl RetentionTarget for RecordingTarget {
     fn pinned_blocks(&self) -> Vec<BlockId> {
-        self.pins.lock().unwrap().keys().copied().collect()
+        self.pins.lock().keys().copied().collect()
     }
 
     fn pin(&self, id: &BlockId, duration: Option<Duration>, _: u64) {
-        let mut pins = self.pins.lock().unwrap();
+        let mut pins = self.pins.lock();
         match duration {
             Some(duration) => pins.insert(*id, duration),
             None => pins.remove(id),
@@ -223,7 +224,7 @@ impl RetentionTarget for RecordingTarget {
     }
 
     fn set_retention(&self, id: &BlockId, retention: Retention) {
-        self.retentions.lock().unwrap().insert(*id, retention);
+        self.retentions.lock().insert(*id, retention);
     }
 
     fn apply_capacity(&self) -> bool {
@@ -289,7 +290,7 @@ fn pins_and_retentions_reach_every_store() {
         cluster.set_retention(DEFAULT, &[key(5)], retention, Instant::now() + LIMIT).await.unwrap();
     });
     for target in &targets {
-        eventually("the retention", || target.retentions.lock().unwrap().get(&block(5)) == Some(&retention));
+        eventually("the retention", || target.retentions.lock().get(&block(5)) == Some(&retention));
         // The short pin expires by replicated time. Blocks of the other pin stay pinned.
         eventually("the end of the short pin", || has_pins(target, &[1, 2]));
     }
@@ -305,7 +306,7 @@ fn pins_and_retentions_reach_every_store() {
     members[gone].start(2, true);
     let again = attach_target(&members[gone]);
     eventually("all of it again", || {
-        has_pins(&again, &[1, 2]) && again.retentions.lock().unwrap().contains_key(&block(5))
+        has_pins(&again, &[1, 2]) && again.retentions.lock().contains_key(&block(5))
     });
     members[left].block_on(async |cluster| {
         let deadline = Instant::now() + LIMIT;
@@ -315,9 +316,9 @@ fn pins_and_retentions_reach_every_store() {
     eventually("the end of all pins", || again.pinned_blocks().is_empty());
     assert_eq!(members[left].cluster().pins(DEFAULT).pinned_bytes, 0);
     // A block that is stored later gets its retention then.
-    again.retentions.lock().unwrap().clear();
+    again.retentions.lock().clear();
     members[gone].cluster().blocks_stored(&[block(5), block(6)]);
-    eventually("the retention of the new block", || again.retentions.lock().unwrap().keys().eq([&block(5)]));
+    eventually("the retention of the new block", || again.retentions.lock().keys().eq([&block(5)]));
 }
 
 #[test]
@@ -333,18 +334,17 @@ fn a_storage_node_receives_pins_and_retentions_across_a_change_of_groups() {
         let retention = Retention { priority: Priority::new(90).unwrap(), duration_ms: Some(600_000) };
         cluster.set_retention(DEFAULT, &[1, 2, 3].map(key), retention, Instant::now() + LIMIT).await.unwrap();
     });
-    eventually("the retention", || target.retentions.lock().unwrap().keys().eq([&block(1)]));
+    eventually("the retention", || target.retentions.lock().keys().eq([&block(1)]));
     let resize = v1::ResizeDirectoryRequest { groups: 2, ..Default::default() };
     storage.block_on(async |cluster| cluster.resize_directory(resize, Instant::now() + LIMIT).await).unwrap();
     eventually("the new groups", || storage.cluster().directory_groups().count() == 2);
     storage.source.add(block(2), Tier::Nvme);
-    eventually("the retention of a new block", || target.retentions.lock().unwrap().contains_key(&block(2)));
+    eventually("the retention of a new block", || target.retentions.lock().contains_key(&block(2)));
     storage.kill();
     storage.start(2, true);
     let target = attach_target(&storage);
     eventually("the pin and the retentions after a restart", || {
-        target.pinned_blocks() == [block(1)]
-            && target.retentions.lock().unwrap().keys().eq(&[1, 2].map(block))
+        target.pinned_blocks() == [block(1)] && target.retentions.lock().keys().eq(&[1, 2].map(block))
     });
 }
 

@@ -30,8 +30,10 @@ mod role;
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+
+use parking_lot::{Mutex, RwLock};
 
 pub use client_stream::{ClientStream, NodeCertificate};
 #[cfg(feature = "sim")]
@@ -163,7 +165,7 @@ impl Tls {
     /// Handshakes and connections to nodes do this too. A process that may have none calls it regularly.
     pub fn refresh(&self) {
         // Another thread is already checking the files.
-        let Ok(mut last) = self.0.files.try_lock() else { return };
+        let Some(mut last) = self.0.files.try_lock() else { return };
         if last.checked_at.elapsed() < CHECK_INTERVAL {
             return;
         }
@@ -187,7 +189,7 @@ impl Tls {
         match TlsIdentity::new(dir, &last.files) {
             Ok(identity) => {
                 let role = identity.role.name();
-                *self.0.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(identity);
+                *self.0.current.write() = Arc::new(identity);
                 self.0.changes.send_replace(());
                 match self.problem() {
                     None => tracing::info!(dir = %dir.display(), role, "uses the renewed certificates"),
@@ -203,7 +205,7 @@ impl Tls {
     }
 
     fn current(&self) -> Arc<TlsIdentity> {
-        Arc::clone(&self.0.current.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.0.current.read())
     }
 
     fn changes(&self) -> watch::Receiver<()> {

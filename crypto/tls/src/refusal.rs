@@ -4,9 +4,9 @@ use std::collections::HashMap;
 use std::error::Error;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustls::{AlertDescription, CertificateError};
 
 use crate::Tls;
@@ -45,7 +45,7 @@ impl RefusalWarnings {
     /// Logs a warning about the connection with `peer`, unless there is a recent one with the same text.
     pub(crate) fn warn(&self, refusal: CertificateRefusal, peer: Option<SocketAddr>) {
         let peer = peer.map(tracing::field::display);
-        let mut warned = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned = self.0.lock();
         if warned.get(&refusal).is_some_and(|at| at.elapsed() < WARNING_INTERVAL) {
             return;
         }

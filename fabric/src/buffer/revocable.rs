@@ -4,8 +4,10 @@
 use std::ops::Range;
 use std::ptr::NonNull;
 use std::slice;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::gpu::{Gpu, GpuError, GpuTarget, ScatterList};
 
@@ -102,7 +104,7 @@ impl Drop for EngineBuf {
 impl EngineHostMemory {
     fn state(&self) -> MutexGuard<'_, WriteState> {
         // A panic can leave a block half written, which its checksum detects.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

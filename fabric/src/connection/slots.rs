@@ -10,11 +10,12 @@ use std::cmp::Reverse;
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFuture};
 
@@ -143,7 +144,7 @@ impl ConnectionSlots {
             owner => owner,
         };
         let now_us = self.now_us();
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         if peers.count >= self.connections_max {
             let evicted = match peers.anonymous > self.connections_max / ANONYMOUS_DIVISOR {
                 true => peers.oldest_anonymous(),
@@ -157,7 +158,7 @@ impl ConnectionSlots {
 
     /// Number of connections.
     pub fn len(&self) -> usize {
-        self.peers().count
+        self.peers.lock().count
     }
 
     /// Whether there is no connection.
@@ -167,7 +168,7 @@ impl ConnectionSlots {
 
     /// Evicts the candidates whose requests occupy most memory, as long as `is_short` holds.
     fn evict_greediest(&self, is_short: impl Fn() -> bool, is_candidate: impl Fn(&SlotState) -> bool) {
-        let mut peers = self.peers();
+        let mut peers = self.peers.lock();
         while is_short() {
             let holders = || {
                 let states =
@@ -249,7 +250,7 @@ impl ConnectionSlots {
         let claim = |at_us: u64| (now_us >= at_us + SEARCH_INTERVAL_US).then_some(now_us);
         self.searched_at_us.fetch_update(Ordering::Relaxed, Ordering::Relaxed, claim).ok()?;
         let is_slow = |other: &SlotState| self.elapsed_since(&other.receiving_since_us) > slow;
-        let peer_bytes = self.peers().by_owner.get(&state.owner).map(|peer| {
+        let peer_bytes = self.peers.lock().by_owner.get(&state.owner).map(|peer| {
             peer.queue.iter().filter(|(_, other)| !is_slow(other)).map(|(_, other)| other.held()).sum()
         })?;
         self.evict_greediest(
@@ -269,10 +270,6 @@ impl ConnectionSlots {
 
     fn now_us(&self) -> u64 {
         u64::try_from(self.created_at.elapsed().as_micros()).unwrap_or(u64::MAX)
-    }
-
-    fn peers(&self) -> MutexGuard<'_, PeerTable> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -393,7 +390,7 @@ impl ConnectionSlot {
     /// Counts the connection for another owner, once it is known.
     pub fn set_owner(&mut self, owner: ConnectionOwner) {
         let now_us = self.slots.now_us();
-        let mut peers = self.slots.peers();
+        let mut peers = self.slots.peers.lock();
         // An eviction in this moment concerns the old place, and must end the connection.
         if !self.state.evicted.is_cancelled() {
             peers.close(&self.state);
@@ -404,7 +401,7 @@ impl ConnectionSlot {
     /// Records a request of a peer that has authenticated, or that does not need to. Only the first call takes a lock.
     pub fn confirm(&self) {
         if self.state.is_anonymous() {
-            self.slots.peers().confirm(&self.state);
+            self.slots.peers.lock().confirm(&self.state);
         }
     }
 
@@ -513,7 +510,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.slots.peers().close(&self.state);
+        self.slots.peers.lock().close(&self.state);
     }
 }
 

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hearth_proto::limits::SECTOR_BYTES;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Start and end of the free ranges. Adjacent ranges are merged.
@@ -43,12 +44,12 @@ impl RangePool {
     }
 
     pub(crate) fn free_bytes(&self) -> usize {
-        self.free().iter().map(|(start, end)| end - start).sum()
+        self.free.lock().iter().map(|(start, end)| end - start).sum()
     }
 
     /// Allocates `len` bytes; `None` if no free range is long enough.
     pub(crate) fn try_take(self: &Arc<Self>, len: usize) -> Option<PoolRange> {
-        let (start, end) = take_from(&mut self.free(), len)?;
+        let (start, end) = take_from(&mut self.free.lock(), len)?;
         Some(PoolRange { pool: Arc::clone(self), start, end })
     }
 
@@ -77,15 +78,11 @@ impl RangePool {
     }
 
     fn try_take_all(self: &Arc<Self>, lens: &[usize]) -> Option<Vec<PoolRange>> {
-        let mut free = self.free();
+        let mut free = self.free.lock();
         let mut left = free.clone();
         let taken: Vec<_> = lens.iter().map(|len| take_from(&mut left, *len)).collect::<Option<_>>()?;
         *free = left;
         Some(taken.into_iter().map(|(start, end)| PoolRange { pool: Arc::clone(self), start, end }).collect())
-    }
-
-    fn free(&self) -> MutexGuard<'_, FreeRanges> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -108,7 +105,7 @@ impl PoolRange {
 
 impl Drop for PoolRange {
     fn drop(&mut self) {
-        let mut free = self.pool.free();
+        let mut free = self.pool.free.lock();
         let before = free.range(..self.start).next_back().filter(|(_, end)| **end == self.start);
         let start = before.map_or(self.start, |(start, _)| *start);
         let end = free.remove(&self.end).unwrap_or(self.end);
@@ -166,7 +163,7 @@ mod tests {
                 }
             }
             taken.clear();
-            prop_assert_eq!(&*pool.free(), &FreeRanges::from([(0, LEN)]));
+            prop_assert_eq!(&*pool.free.lock(), &FreeRanges::from([(0, LEN)]));
         }
     }
 }

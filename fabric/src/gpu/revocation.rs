@@ -1,7 +1,8 @@
 //! Permission for a GPU to write to an engine's memory, until the engine revokes it.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Condvar, Mutex};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::block_in_place;
 
@@ -31,7 +32,7 @@ impl WritePermission {
 
     /// Admits a copy; `None` if the permission was revoked.
     pub(super) fn begin_copy(self: &Arc<Self>) -> Option<InFlightCopy> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.is_revoked {
             return None;
         }
@@ -44,30 +45,23 @@ impl WritePermission {
         if self.process_id != std::process::id() {
             return;
         }
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_revoked = true;
         if state.in_flight == 0 || PlantedBug::RevocationBeforeKernel.is_on() {
             return;
         }
         drop(state);
-        let wait = || {
-            let done = self.done.wait_while(self.state(), |state| state.in_flight > 0);
-            drop(done.unwrap_or_else(PoisonError::into_inner));
-        };
+        let wait = || self.done.wait_while(&mut self.state.lock(), |state| state.in_flight > 0);
         // On a runtime with several threads, the other tasks of this thread continue meanwhile.
         let has_others =
             Handle::try_current().is_ok_and(|runtime| runtime.runtime_flavor() == RuntimeFlavor::MultiThread);
         if has_others { block_in_place(wait) } else { wait() }
     }
-
-    fn state(&self) -> MutexGuard<'_, PermissionState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for InFlightCopy {
     fn drop(&mut self) {
-        self.0.state().in_flight -= 1;
+        self.0.state.lock().in_flight -= 1;
         self.0.done.notify_all();
     }
 }

@@ -1,9 +1,10 @@
 //! Saves: a kernel gathers the pages of a block and computes its checksum, and the copy engine writes it to staging memory.
 #![allow(unsafe_code)] // Guarantees that memory stays valid while a device uses it.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::memory::ScatterList;
@@ -95,7 +96,7 @@ impl Saver {
             return snapshots;
         }
         let stream = engine_stream.unwrap_or(&self.downloads);
-        let waiter = self.waiter.lock().unwrap_or_else(PoisonError::into_inner);
+        let waiter = self.waiter.lock();
         let submitted = self.submit(&mut saves, stream);
         waiter.complete_after(&[&self.uploads, stream, &self.downloads], submitted, |completed| {
             for SubmittedSave { staged, launch, slot, copied, .. } in saves {

@@ -6,10 +6,11 @@
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_proto::limits::{CONNECTION_BLOCKS_IN_FLIGHT_MAX, RDMA_MESSAGES};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use super::credit::{SIGNALS, SendCredits};
@@ -135,15 +136,9 @@ impl RdmaChannel {
         transfer: impl FnOnce(&QueuePair) -> Result<PostOutcome, T>,
     ) -> Result<(), T> {
         if transfer(&self.pair)?.0.is_err() {
-            self.state().failure.get_or_insert(ChannelError::Driver);
+            self.state.lock().failure.get_or_insert(ChannelError::Driver);
         }
         Ok(())
-    }
-
-    fn state(&self) -> MutexGuard<'_, ChannelState> {
-        // A poisoned lock is safe to use, because each change of the state is complete before any call that could
-        // panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Serves the halves until either end has closed the connection and the device has released all memory.
@@ -160,7 +155,7 @@ impl RdmaChannel {
 
     /// Makes both halves return the end of the stream, or the failure.
     fn close(&self, failure: Option<ChannelError>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         (state.ended, state.closed) = (true, true);
         if let Some(failure) = failure {
             tracing::debug!(error = &failure as &dyn std::error::Error, "fabric: an RDMA connection failed");
@@ -176,7 +171,7 @@ impl RdmaChannel {
             while self.take_completions()? {
                 tokio::task::coop::consume_budget().await;
             }
-            if self.state().halves == 0 {
+            if self.state.lock().halves == 0 {
                 self.finish_sending(false).await;
                 return Ok(());
             }
@@ -231,7 +226,7 @@ impl RdmaChannel {
         match work {
             WorkRequest::Transfer(transfer) => transfer.end(result.map(|_| ())),
             WorkRequest::Send(message) => {
-                self.state().free.push(message);
+                self.state.lock().free.push(message);
                 self.writable.notify_one();
             }
             WorkRequest::Receive(message) => {
@@ -245,7 +240,7 @@ impl RdmaChannel {
     }
 
     fn handle_message(&self, message: Message, immediate: u32) -> Result<(), ChannelError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.ended |= state.credit.receive(immediate).map_err(|_| ChannelError::Rules)?;
         if message.as_slice().is_empty() {
             self.pair.receive(message).map_err(|_| ChannelError::Driver)?;
@@ -261,7 +256,7 @@ impl RdmaChannel {
     }
 
     pub(crate) fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let mut count = 0;
         for piece in buffers {
             let mut filled = 0;
@@ -306,14 +301,14 @@ impl RdmaChannel {
     }
 
     pub(crate) async fn readable(&self) -> io::Result<()> {
-        while !self.state().is_readable() {
+        while !self.state.lock().is_readable() {
             self.readable.notified().await;
         }
         Ok(())
     }
 
     pub(crate) fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         match state.failure {
             Some(failure) => return Err(failure.into()),
             None if state.closed => return Err(io::ErrorKind::BrokenPipe.into()),
@@ -331,7 +326,7 @@ impl RdmaChannel {
     }
 
     pub(crate) async fn writable(&self) -> io::Result<()> {
-        while !self.state().is_writable() {
+        while !self.state.lock().is_writable() {
             self.writable.notified().await;
         }
         Ok(())
@@ -339,7 +334,7 @@ impl RdmaChannel {
 
     /// Notifies the peer of the end of the stream, and records that the writing half was dropped.
     pub(crate) fn end_output(&self) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if !state.closed && state.failure.is_none() {
             let end = state.credit.end();
             // If the signal cannot be sent, the peer detects the end of the connection instead.
@@ -351,7 +346,7 @@ impl RdmaChannel {
 
     /// Records that a half was dropped.
     pub(crate) fn end_half(&self) {
-        self.state().halves -= 1;
+        self.state.lock().halves -= 1;
         self.half_dropped.notify_one();
     }
 }

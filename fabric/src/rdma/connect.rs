@@ -3,13 +3,14 @@
 use std::io;
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::future::OptionFuture;
 use hearth_proto::ClusterId;
 use hearth_proto::frame::{Goodbye, GoodbyeReason};
 use hearth_proto::limits::RDMA_RESOLVE_MS_MAX;
+use parking_lot::Mutex;
 
 use super::channel::RdmaChannel;
 use super::handshake::{Handshake, decode_refusal, encode_refusal};
@@ -135,7 +136,7 @@ impl RdmaListener {
     /// As for [`RdmaListener::bind`]. It continues to listen at its other addresses.
     pub fn add(&mut self, address: SocketAddr) -> Result<(), VerbsError> {
         let id = self.listen(address)?;
-        self.state().listeners.push((address, Some(id)));
+        self.state.lock().listeners.push((address, Some(id)));
         Ok(())
     }
 
@@ -146,17 +147,17 @@ impl RdmaListener {
     /// [`VerbsError`]: no device has the address, or it cannot register the arena.
     pub fn register_arena(&self, address: SocketAddr, arena: Range<usize>) -> Result<(), VerbsError> {
         let domain = ProtectionDomain::at(address)?;
-        if !self.state().domains.iter().any(|known| known.has_device_of(&domain)) {
+        if !self.state.lock().domains.iter().any(|known| known.has_device_of(&domain)) {
             domain.set_arena(arena, Access::Write);
             domain.register_arena()?;
-            self.state().domains.push(domain);
+            self.state.lock().domains.push(domain);
         }
         Ok(())
     }
 
     /// Returns the addresses where it listens, or will listen again.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
-        let addresses: Vec<_> = self.state().listeners.iter().map(|(address, _)| *address).collect();
+        let addresses: Vec<_> = self.state.lock().listeners.iter().map(|(address, _)| *address).collect();
         addresses.into_iter()
     }
 
@@ -165,7 +166,7 @@ impl RdmaListener {
     /// *Cancel safety*: a request is removed only when it is returned.
     pub(crate) async fn next(&self) -> Result<ConnectionRequest, VerbsError> {
         loop {
-            let retry_at = self.state().retry_at;
+            let retry_at = self.state.lock().retry_at;
             let retry = OptionFuture::from(retry_at.map(|moment| tokio::time::sleep_until(moment.into())));
             tokio::select! {
                 event = self.events.next() => match event? {
@@ -184,7 +185,7 @@ impl RdmaListener {
         id: &Arc<CmId>,
         initialize: impl FnOnce(&ProtectionDomain),
     ) -> Result<Arc<ProtectionDomain>, VerbsError> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if let Some(domain) = state.domains.iter().find(|domain| domain.is_of(id)) {
             return Ok(Arc::clone(domain));
         }
@@ -192,12 +193,6 @@ impl RdmaListener {
         initialize(&domain);
         state.domains.push(Arc::clone(&domain));
         Ok(domain)
-    }
-
-    fn state(&self) -> MutexGuard<'_, ListenerState> {
-        // A poisoned lock is safe to use, because each change of the state is complete before any call that could
-        // panic.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn listen(&self, address: SocketAddr) -> Result<CmId, VerbsError> {
@@ -208,7 +203,7 @@ impl RdmaListener {
 
     /// Releases a removed device, by the id that listened there. Connections release it themselves.
     fn remove_device(&self, removed: CmIdKey) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let lost = state.listeners.iter_mut().find_map(|(address, id)| {
             let id = id.take_if(|id| id.key() == removed)?;
             Some((*address, id))
@@ -223,7 +218,7 @@ impl RdmaListener {
     /// Listens again at the addresses of removed devices that are back.
     fn retry_listening(&self) {
         close_removed_devices();
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for (address, id) in state.listeners.iter_mut().filter(|(_, id)| id.is_none()) {
             match self.listen(*address) {
                 Ok(listening) => {

@@ -4,9 +4,10 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::AsFd;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use hearth_proto::frame::RemoteMemory;
+use parking_lot::RwLock;
 
 use crate::drivers::verbs::{Access, MemoryRegion, ProtectionDomain, VerbsError};
 use crate::gpu::{Gpu, Ring, RingSlot};
@@ -53,7 +54,7 @@ impl RegisteredDevice {
             (ring.region.address, ring.region.len, dmabuf.as_ref().ok().map(AsFd::as_fd));
         // SAFETY: `register_gpu` needs allocated memory, which is kept with the region. The descriptor refers to it.
         match unsafe { MemoryRegion::register_gpu(&self.domain, address, len, fd) } {
-            Ok(region) => self.rings.write().unwrap_or_else(PoisonError::into_inner).push((region, ring)),
+            Ok(region) => self.rings.write().push((region, ring)),
             Err(error) => {
                 let device = self.domain.device_name();
                 let export = dmabuf.err().map_or_else(String::new, |error| format!(", and {error}"));
@@ -71,7 +72,7 @@ impl RegisteredDevice {
 
     /// Returns the ring of a GPU if nodes are to write there.
     pub(super) fn ring_of<'a>(&self, gpu: &'a Gpu) -> Option<&'a Arc<Ring>> {
-        let (ring, rings) = (gpu.remote_ring(), self.rings.read().unwrap_or_else(PoisonError::into_inner));
+        let (ring, rings) = (gpu.remote_ring(), self.rings.read());
         let is_registered = rings.iter().any(|(_, known)| Arc::ptr_eq(known, ring));
         (is_registered && gpu.paths().gpudirect_problem().is_none()).then_some(ring)
     }
@@ -88,7 +89,7 @@ impl RegisteredDevice {
 
     /// Returns what a node needs to write to a slot of a ring.
     pub(super) fn remote_slot(&self, slot: &RingSlot) -> Option<RemoteMemory> {
-        let rings = self.rings.read().unwrap_or_else(PoisonError::into_inner);
+        let rings = self.rings.read();
         rings.iter().find(|(_, ring)| slot.is_in(ring)).map(|(region, _)| region.remote(slot.address()))
     }
 }

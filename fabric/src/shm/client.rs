@@ -2,10 +2,11 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_proto::frame::LeasedBlock;
+use parking_lot::{Mutex, RwLock};
 use rustix::fs::fstat;
 
 use super::lease::{LeaseReturns, LeasedBytes};
@@ -18,7 +19,7 @@ pub(crate) struct ArenaMappings(Mutex<Vec<(u64, Weak<Mapping>)>>);
 impl ArenaMappings {
     /// Returns the mapping of the arena that a node has sent.
     pub(crate) fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
-        let (inode, mut mappings) = (fstat(arena)?.st_ino, self.lock());
+        let (inode, mut mappings) = (fstat(arena)?.st_ino, self.0.lock());
         mappings.retain(|(_, mapping)| mapping.strong_count() > 0);
         let known = mappings.iter().find(|(known, _)| *known == inode);
         if let Some(mapping) = known.and_then(|(_, mapping)| mapping.upgrade()) {
@@ -30,11 +31,7 @@ impl ArenaMappings {
     }
 
     pub(crate) fn all(&self) -> Vec<Weak<Mapping>> {
-        self.lock().iter().map(|(_, mapping)| Weak::clone(mapping)).collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Vec<(u64, Weak<Mapping>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().iter().map(|(_, mapping)| Weak::clone(mapping)).collect()
     }
 }
 
@@ -59,7 +56,7 @@ impl ShmClient {
     ) -> Option<LeasedBytes> {
         let expires_at = deadline + Duration::from_millis(u64::from(leased.hold_ms));
         let offset = usize::try_from(leased.offset).ok()?;
-        let arena = self.arena.read().unwrap_or_else(PoisonError::into_inner);
+        let arena = self.arena.read();
         LeasedBytes::new(
             arena.as_ref()?,
             offset,
@@ -72,6 +69,6 @@ impl ShmClient {
 
     /// Ends the connection's use of the arena, and returns the mapping to the first caller.
     pub(crate) fn close(&self) -> Option<Arc<Mapping>> {
-        self.arena.write().unwrap_or_else(PoisonError::into_inner).take()
+        self.arena.write().take()
     }
 }

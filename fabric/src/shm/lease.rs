@@ -1,11 +1,12 @@
 //! Leases on blocks that a client reads in a node's memory, and how they are returned.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use hearth_proto::frame::{Body, ReturnLeases};
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use parking_lot::Mutex;
 
 use super::mapping::Mapping;
 
@@ -103,18 +104,18 @@ impl LeaseReturns {
     }
 
     pub(crate) fn push(&self, lease_id: u64) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.lease_ids.push(lease_id);
         self.notify(&mut queue);
     }
 
     /// Holds leases back until [`LeaseReturns::release`].
     pub(crate) fn hold(&self) {
-        self.queue().is_held = true;
+        self.queue.lock().is_held = true;
     }
 
     pub(crate) fn release(&self) {
-        let mut queue = self.queue();
+        let mut queue = self.queue.lock();
         queue.is_held = false;
         self.notify(&mut queue);
     }
@@ -129,7 +130,7 @@ impl LeaseReturns {
     /// Removes all leases and returns the frames that return them to the node.
     pub(crate) fn take_frames(&self) -> Vec<u8> {
         let lease_ids = {
-            let mut queue = self.queue();
+            let mut queue = self.queue.lock();
             queue.is_notified = false;
             std::mem::take(&mut queue.lease_ids)
         };
@@ -138,9 +139,5 @@ impl LeaseReturns {
             Body::ReturnLeases(ReturnLeases { lease_ids: lease_ids.to_vec() }).encode(0, 0, &mut frames);
         }
         frames
-    }
-
-    fn queue(&self) -> MutexGuard<'_, ReturnQueue> {
-        self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

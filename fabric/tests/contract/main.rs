@@ -221,7 +221,7 @@ async fn requests_with_a_trace_have_one_summary() {
     drop(cancelled);
     // Its answer follows the cancellation.
     get_all(&fixture.connection, get_items([1], 100), test_deadline()).await;
-    let summaries = fixture.service.summaries.lock().expect("no test panics under a lock");
+    let summaries = fixture.service.summaries.lock();
     assert!(summaries.iter().all(|summary| summary.trace.parent == TRACE));
     let counts: Vec<_> = summaries
         .iter()

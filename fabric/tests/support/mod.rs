@@ -6,7 +6,7 @@ mod arena;
 use std::collections::HashMap;
 use std::future::Future;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, LazyLock, Mutex};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -18,6 +18,7 @@ use hearth_fabric::{
 use hearth_proto::{
     AckLevel, BlockKey, ClusterId, Generation, Incarnation, NamespaceId, NodeId, Tier, Urgency,
 };
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -188,7 +189,7 @@ impl MemoryService {
     }
 
     pub fn info(&self, change: impl FnOnce(&mut PeerInfo)) {
-        change(&mut self.info.lock().expect("no test panics under a lock"));
+        change(&mut self.info.lock());
     }
 
     pub fn store(&self, key: BlockKey, bytes: impl Into<Bytes>) {
@@ -196,11 +197,11 @@ impl MemoryService {
         let crc32 = crc32fast::hash(&bytes);
         let generation = Generation(self.generation.fetch_add(1, Ordering::Relaxed));
         let stored = StoredBlock { bytes, crc32, generation };
-        self.blocks.lock().expect("no test panics under a lock").insert((NamespaceId::DEFAULT, key), stored);
+        self.blocks.lock().insert((NamespaceId::DEFAULT, key), stored);
     }
 
     pub fn fault(&self, key: BlockKey, fault: Fault) {
-        self.faults.lock().expect("no test panics under a lock").insert(key, fault);
+        self.faults.lock().insert(key, fault);
     }
 
     pub fn holds(&self, key: BlockKey) -> bool {
@@ -208,15 +209,15 @@ impl MemoryService {
     }
 
     pub fn holds_of(&self, namespace: NamespaceId, key: BlockKey) -> bool {
-        self.blocks.lock().expect("no test panics under a lock").contains_key(&(namespace, key))
+        self.blocks.lock().contains_key(&(namespace, key))
     }
 
     pub fn urgency_of(&self, key: BlockKey) -> Option<Urgency> {
-        self.urgencies.lock().expect("no test panics under a lock").get(&key).copied()
+        self.urgencies.lock().get(&key).copied()
     }
 
     fn fault_of(&self, key: BlockKey) -> Option<Fault> {
-        self.faults.lock().expect("no test panics under a lock").get(&key).cloned()
+        self.faults.lock().get(&key).cloned()
     }
 
     async fn apply_fault(&self, fault: Option<&Fault>) -> Result<(), BlockStatus> {
@@ -241,7 +242,7 @@ impl BlockService for MemoryService {
     }
 
     fn peer_info(&self) -> PeerInfo {
-        *self.info.lock().expect("no test panics under a lock")
+        *self.info.lock()
     }
 
     async fn get(
@@ -250,17 +251,11 @@ impl BlockService for MemoryService {
         GetRequest { key, urgency }: GetRequest,
         _deadline: Instant,
     ) -> Result<GetHit<Lease>, BlockStatus> {
-        self.urgencies.lock().expect("no test panics under a lock").insert(key, urgency);
+        self.urgencies.lock().insert(key, urgency);
         let guard = self.leased.acquire();
         let fault = self.fault_of(key);
         self.apply_fault(fault.as_ref()).await?;
-        let stored = self
-            .blocks
-            .lock()
-            .expect("no test panics under a lock")
-            .get(&(namespace, key))
-            .cloned()
-            .ok_or(BlockStatus::Miss)?;
+        let stored = self.blocks.lock().get(&(namespace, key)).cloned().ok_or(BlockStatus::Miss)?;
         let wrong_crc = matches!(fault, Some(Fault::WrongCrc));
         let zero_generation = matches!(fault, Some(Fault::ZeroGeneration));
         Ok(GetHit {
@@ -300,7 +295,7 @@ impl BlockService for MemoryService {
             return Err(BlockStatus::Corrupt);
         }
         self.copies.fetch_add(usize::from(request.is_copy), Ordering::SeqCst);
-        let mut blocks = self.blocks.lock().expect("no test panics under a lock");
+        let mut blocks = self.blocks.lock();
         if let Some(stored) = blocks.get(&(namespace, request.key)) {
             return Ok(PutAck { generation: stored.generation, existed: true });
         }
@@ -311,25 +306,24 @@ impl BlockService for MemoryService {
     }
 
     fn contains(&self, namespace: NamespaceId, key: BlockKey) -> TierBits {
-        let is_stored =
-            self.blocks.lock().expect("no test panics under a lock").contains_key(&(namespace, key));
+        let is_stored = self.blocks.lock().contains_key(&(namespace, key));
         if is_stored { TierBits::NONE.with(Tier::Host) } else { TierBits::NONE }
     }
 
     fn record_request(&self, _: NamespaceId, summary: &RequestSummary) {
-        self.summaries.lock().expect("no test panics under a lock").push(*summary);
+        self.summaries.lock().push(*summary);
     }
 
     fn demote(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus {
         let is_stored = !self.contains(namespace, key).is_empty();
         if is_stored {
-            self.demoted.lock().expect("no test panics under a lock").push(key);
+            self.demoted.lock().push(key);
         }
         if is_stored { BlockStatus::Ok } else { BlockStatus::Miss }
     }
 
     async fn remove(&self, namespace: NamespaceId, key: BlockKey) -> BlockStatus {
-        match self.blocks.lock().expect("no test panics under a lock").remove(&(namespace, key)) {
+        match self.blocks.lock().remove(&(namespace, key)) {
             Some(_) => BlockStatus::Ok,
             None => BlockStatus::Miss,
         }

@@ -10,12 +10,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::http::HeaderValue;
 use hearth_client::Client;
 use hearth_tls::Tls;
+use parking_lot::{Mutex, RwLock};
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -112,25 +113,24 @@ impl Fleet {
 
     /// Returns a model or an adapter by its name in requests.
     pub fn model(&self, name: &str) -> Option<Arc<ServedModel>> {
-        self.models.read().unwrap_or_else(PoisonError::into_inner).get(name).cloned()
+        self.models.read().get(name).cloned()
     }
 
     /// The names of all models, in alphabetical order.
     pub fn names(&self) -> Vec<String> {
-        let mut names: Vec<_> =
-            self.models.read().unwrap_or_else(PoisonError::into_inner).keys().cloned().collect();
+        let mut names: Vec<_> = self.models.read().keys().cloned().collect();
         names.sort_unstable();
         names
     }
 
     /// Copies the numbers of engines and of requests into the exporter.
     pub fn refresh_metrics(&self) {
-        let engines = self.engines.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let engines = self.engines.lock().clone();
         let up = engines.iter().filter(|engine| engine.is_available()).count();
         metrics::gauge!("hearth_gateway_engines", "state" => "up").set(up as f64);
         metrics::gauge!("hearth_gateway_engines", "state" => "down").set((engines.len() - up) as f64);
         let (mut running, mut waiting) = (0, 0);
-        for placement in self.placements.lock().unwrap_or_else(PoisonError::into_inner).values() {
+        for placement in self.placements.lock().values() {
             let counts = placement.request_counts();
             (running, waiting) = (running + counts.0, waiting + counts.1);
         }
@@ -177,8 +177,7 @@ impl Fleet {
                     (engine, removed.drop_guard())
                 });
             }
-            *self.engines.lock().unwrap_or_else(PoisonError::into_inner) =
-                followed.values().map(|(engine, _)| Arc::clone(engine)).collect();
+            *self.engines.lock() = followed.values().map(|(engine, _)| Arc::clone(engine)).collect();
             tokio::select! {
                 changed = settings.changed() => if changed.is_err() { return },
                 () = tokio::time::sleep(INTERVAL) => {}
@@ -202,8 +201,8 @@ impl Fleet {
     /// Makes an engine serve exactly these models. Models without an engine are removed.
     fn assign(&self, engine: &Arc<Engine>, served: &[EngineServing], requests_max: usize) {
         // The lock makes changes of several engines wait for each other.
-        let mut models = self.models.write().unwrap_or_else(PoisonError::into_inner);
-        let mut placements = self.placements.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut models = self.models.write();
+        let mut placements = self.placements.lock();
         let names: BTreeSet<String> =
             models.keys().chain(served.iter().map(|new| &new.name)).cloned().collect();
         for name in names {

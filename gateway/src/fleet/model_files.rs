@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use anyhow::anyhow;
+use parking_lot::Mutex;
 
 use crate::model::{Model, find_folder};
 
@@ -51,17 +52,13 @@ impl ModelFiles {
         let modified =
             |file: &str| folder.join(file).metadata().and_then(|metadata| metadata.modified()).ok();
         let version = (folder.clone(), FILES.map(modified));
-        if let Some(model) = self.models().get(&version) {
+        if let Some(model) = self.read.lock().get(&version) {
             return Ok(Arc::clone(model));
         }
         let model = Arc::new(tokio::task::spawn_blocking(move || Model::load(&folder)).await??);
-        let mut models = self.models();
+        let mut models = self.read.lock();
         models.retain(|_, model| Arc::strong_count(model) > 1);
         // The model may have been loaded for another engine meanwhile. The first copy stays.
         Ok(Arc::clone(models.entry(version).or_insert(model)))
-    }
-
-    fn models(&self) -> std::sync::MutexGuard<'_, HashMap<Version, Arc<Model>>> {
-        self.read.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,9 +1,9 @@
 //! The access log, which has one line for each request of a client.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
 use axum::http::{HeaderValue, Request};
+use parking_lot::{Mutex, MutexGuard};
 
 use crate::protocols::{Usage, new_id};
 
@@ -55,7 +55,7 @@ impl AccessRecord {
 
     /// Returns the details, to change them.
     pub fn details(&self) -> MutexGuard<'_, AccessDetails> {
-        self.details.lock().unwrap_or_else(PoisonError::into_inner)
+        self.details.lock()
     }
 }
 

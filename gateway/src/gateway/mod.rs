@@ -10,12 +10,13 @@ mod prediction;
 mod prepare;
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{TraceId, TraceParent, current_trace, new_trace, with_trace};
 use hearth_server::telemetry::parent_context;
 use opentelemetry::trace::TraceContextExt;
+use parking_lot::{Mutex, RwLock};
 use serde_json::Value;
 use tokio::sync::Semaphore;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
@@ -72,12 +73,12 @@ impl Gateway {
 
     /// The current settings.
     pub fn policy(&self) -> Arc<Policy> {
-        Arc::clone(&self.policy.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&self.policy.read())
     }
 
     /// Replaces the settings. Running requests keep theirs.
     pub fn set_policy(&self, policy: Policy) {
-        *self.policy.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(policy);
+        *self.policy.write() = Arc::new(policy);
     }
 
     /// The models that a tenant's engines serve, in alphabetical order.

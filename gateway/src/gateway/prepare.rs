@@ -44,7 +44,7 @@ impl Gateway {
         let request = GenerateRequest::parse(protocol, body, &self.policy().passed_fields)?;
         metrics::counter!("hearth_gateway_ignored_fields_total").increment(request.ignored.len() as u64);
         for field in request.ignored.iter().take(IGNORED_FIELDS_MAX) {
-            let mut logged = self.ignored_fields.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            let mut logged = self.ignored_fields.lock();
             let field = format!("{field:.100}");
             if logged.len() < IGNORED_FIELDS_MAX && logged.insert(field.clone()) {
                 tracing::warn!(

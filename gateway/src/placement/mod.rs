@@ -7,8 +7,8 @@
 mod prefills;
 mod queue;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
@@ -17,6 +17,7 @@ use hearth_router::admission::{EngineCapacity, TenantShare};
 use hearth_router::catalog::hashes::local_hashes;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
+use parking_lot::RwLock;
 
 use crate::engines::{Engine, EngineRank, is_called};
 use crate::protocols::hints::{EngineChoice, RequestHints};
@@ -139,27 +140,27 @@ impl Placement {
             engine_tokens: mean_tokens.map(|tokens| tokens.saturating_mul(count as u64)),
             store_tokens,
         });
-        *self.engines.write().unwrap_or_else(PoisonError::into_inner) = engines;
+        *self.engines.write() = engines;
     }
 
     /// Lets new requests wait in the queue of `owner`. Earlier ones stay in their queue.
     pub fn use_queue_of(&self, owner: &Self) {
-        *self.queue.write().unwrap_or_else(PoisonError::into_inner) = owner.own_queue.clone();
+        *self.queue.write() = owner.own_queue.clone();
     }
 
     /// Changes how long a request waits for the router. Tests lengthen it, so that a busy machine changes no placement.
     #[doc(hidden)]
     pub fn set_router_timeout(&self, timeout: Duration) {
-        *self.router_timeout.write().unwrap_or_else(PoisonError::into_inner) = timeout;
+        *self.router_timeout.write() = timeout;
     }
 
     fn router_timeout(&self) -> Duration {
-        *self.router_timeout.read().unwrap_or_else(PoisonError::into_inner)
+        *self.router_timeout.read()
     }
 
     /// Returns the engines that serve the model.
     pub fn engines(&self) -> Vec<Arc<Engine>> {
-        self.engines.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.engines.read().clone()
     }
 
     /// Whether one of the `allowed` engines serves the model. An empty list allows all.
@@ -197,7 +198,7 @@ impl Placement {
             let places = count.saturating_mul(self.engine_requests.load(Ordering::Relaxed));
             share.running_max = share.running_max.min(places);
         }
-        let queue = self.queue.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let queue = self.queue.read().clone();
         queue.enter(tenant, share, &self.adapter, request, self.needs_memory(request, &engines)).await
     }
 

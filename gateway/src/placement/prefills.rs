@@ -5,11 +5,12 @@
 
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
+use parking_lot::Mutex;
 use rustc_hash::FxBuildHasher;
 use tokio_util::sync::CancellationToken;
 
@@ -112,7 +113,7 @@ impl Prefill {
         let end = Instant::now() + WAIT_MAX;
         loop {
             let (other, has_plan, wait) = {
-                let mut running = self.prefills.running.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut running = self.prefills.running.lock();
                 let waits = running.iter().filter_map(|other| {
                     let plan = other.plan.get();
                     Some((other, plan.is_some(), other.time_to_share(plan, &self.prefill)?))
@@ -131,7 +132,7 @@ impl Prefill {
             let event = if has_plan { &other.done } else { &other.planned };
             let _timed_out = tokio::time::timeout(wait, event.cancelled()).await;
             if has_plan && other.followers.fetch_add(1, Ordering::Relaxed) < FOLLOWERS_MAX {
-                self.followed.clone_from(&other.rank.lock().unwrap_or_else(PoisonError::into_inner));
+                self.followed.clone_from(&other.rank.lock());
                 let is_computed = other.is_computed.load(Ordering::Relaxed);
                 self.followed_tokens = if is_computed { other.common_tokens(&self.prefill) } else { 0 };
             }
@@ -149,7 +150,7 @@ impl Prefill {
 
     /// Reports the rank that computes the prompt.
     pub(super) fn set_rank(&self, rank: &EngineRank) {
-        *self.prefill.rank.lock().unwrap_or_else(PoisonError::into_inner) = Some(rank.clone());
+        *self.prefill.rank.lock() = Some(rank.clone());
     }
 
     /// Records the router's plan for the prompt, if the router has answered.
@@ -182,7 +183,7 @@ impl Drop for Prefill {
     fn drop(&mut self) {
         self.prefill.done.cancel();
         self.prefill.planned.cancel();
-        let mut running = self.prefills.running.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut running = self.prefills.running.lock();
         running.retain(|other| !Arc::ptr_eq(other, &self.prefill));
     }
 }

@@ -5,11 +5,12 @@ mod prefix;
 mod stored;
 mod tool_order;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
+use parking_lot::{Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::protocols::GenerateRequest;
@@ -169,7 +170,7 @@ impl Sessions {
 
 impl SharedSession {
     fn lock(&self) -> MutexGuard<'_, Session> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

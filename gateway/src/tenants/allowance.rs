@@ -1,7 +1,8 @@
 //! Limits per minute.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 const MINUTE: Duration = Duration::from_secs(60);
 const ROUNDING: f64 = 1e-6;
@@ -26,7 +27,7 @@ impl Allowance {
 
     fn take_at(&self, amount: usize, per_minute: u32, now: Instant) -> Result<(), Duration> {
         let limit = f64::from(per_minute);
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.left.lock();
         let (before, at) = left.unwrap_or((limit, now));
         let grown = now.saturating_duration_since(at).as_secs_f64() / MINUTE.as_secs_f64() * limit;
         let available = (before + grown).min(limit);
@@ -39,7 +40,7 @@ impl Allowance {
 
     /// Takes an amount that was used already.
     pub(super) fn charge(&self, amount: usize) {
-        if let Some((left, _)) = self.left.lock().unwrap_or_else(PoisonError::into_inner).as_mut() {
+        if let Some((left, _)) = self.left.lock().as_mut() {
             *left -= amount as f64;
         }
     }

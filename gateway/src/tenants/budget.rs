@@ -5,9 +5,10 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, Hash, RandomState};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 /// Tokens are counted in chunks of this size, which limits the entries.
@@ -82,7 +83,7 @@ impl RetentionBudgets {
             Some(*digest)
         });
         let digests: Vec<u64> = chain.take(longest.div_ceil(CHUNK_TOKENS)).collect();
-        let (mut table, now) = (self.table.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         if table.chunks.len() + digests.len() > table.chunks.capacity() {
             table.sweep(now);
         }
@@ -108,7 +109,7 @@ impl RetentionBudgets {
 
     /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
     pub fn renew(&self, retention: &Retention) {
-        let (mut table, now) = (self.table.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut table, now) = (self.table.lock(), Instant::now());
         for prefix in &retention.prefixes {
             for digest in &retention.digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)] {
                 table
@@ -190,7 +191,7 @@ mod tests {
             let tokens: Vec<u32> = chunks.iter().flat_map(|token| [*token; CHUNK_TOKENS]).collect();
             let prefix =
                 RetainedPrefix { tokens: tokens.len(), duration: Duration::from_secs(seconds), is_marked };
-            budgets.table.lock().expect("no panic").next_sweep = None;
+            budgets.table.lock().next_sweep = None;
             let admitted = budgets.admit([tenant, "m"], 5 * CHUNK_TOKENS, "", &tokens, vec![prefix]).prefixes;
             assert_eq!(!admitted.is_empty(), is_admitted, "{reason}");
         }

@@ -1,10 +1,11 @@
 //! The memory of a tenant in the gateway. Each tenant has its own, so none can displace the sessions of another or make its
 //! requests fail (INV-TENANT).
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::protocols::{ApiError, ErrorKind};

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
-use std::sync::Mutex;
 
 use axum::body::Body;
 use axum::http::HeaderMap;
@@ -11,6 +10,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_server::Node;
 use hearth_server::config::{self, Config};
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -56,7 +56,7 @@ impl RawEngines {
                 let rank =
                     headers.get("x-data-parallel-rank").map(|rank| rank.to_str().expect("text").into());
                 let request = Received { engine, rank, body };
-                received.lock().expect("no request panicked").push(request.clone());
+                received.lock().push(request.clone());
                 answer(request)
             };
             let url = listen(
@@ -71,7 +71,7 @@ impl RawEngines {
     }
 
     fn received(&self) -> Vec<Received> {
-        self.received.lock().expect("no request panicked").clone()
+        self.received.lock().clone()
     }
 
     fn last(&self) -> Received {

@@ -5,8 +5,8 @@
 //! only one system message, it moves all system messages to the front. Answers have the format of Hermes, which it parses.
 
 use std::path::Path;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use axum::extract::{DefaultBodyLimit, State};
@@ -17,6 +17,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use futures::StreamExt;
 use hearth_gateway::model::{ChatInput, Model};
+use parking_lot::Mutex;
 use serde_json::{Map, Value, json};
 
 /// The name of the model.
@@ -146,7 +147,7 @@ impl ScriptedEngine {
 
     /// The requests so far.
     pub(crate) fn requests(&self) -> Vec<ScriptedRequest> {
-        self.prompts.lock().expect("no request panicked").clone()
+        self.prompts.lock().clone()
     }
 }
 
@@ -247,7 +248,7 @@ async fn complete(
     let (prompt_tokens, is_streamed) = (tokens.len(), body["stream"] == true);
     let (is_structured, is_chat) = (body["response_format"].is_object(), body.get("messages").is_some());
     let cached = {
-        let mut requests = engine.prompts.lock().expect("no request panicked");
+        let mut requests = engine.prompts.lock();
         let common =
             |other: &ScriptedRequest| other.tokens.iter().zip(&tokens).take_while(|(a, b)| a == b).count();
         let cached = requests.iter().map(common).max().unwrap_or_default();

@@ -40,7 +40,7 @@ mod peers;
 mod usage;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
@@ -54,6 +54,7 @@ use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::Fleet;
 use hearth_server_common::run_blocking;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -221,7 +222,7 @@ impl Routing {
     }
 
     fn fleet(&self) -> MutexGuard<'_, Fleet> {
-        self.0.fleet.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.fleet.lock()
     }
 
     fn clock(&self) -> Clock {

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::router::{
@@ -111,7 +111,7 @@ impl Routing {
             ..SessionUsage::default()
         };
         let (id, now_ms) = (session_id(partition, &request.session), self.now_ms());
-        let mut tables = self.usage();
+        let mut tables = self.0.usage.lock();
         let row = tables.sessions.count(id, 1, now_ms, new_session);
         // The least recently used session is replaced first.
         row.rank = now_ms;
@@ -134,7 +134,7 @@ impl Routing {
         let blocks = miss.map_or(usize::MAX, |miss| miss.block as usize);
         let is_sampled = RandomState::new().hash_one(now_ms).is_multiple_of(weight);
         let prefix = is_sampled.then(|| last_block(chain, partition, blocks)).flatten();
-        let mut tables = self.usage();
+        let mut tables = self.0.usage.lock();
         if let Some((hash, blocks)) = prefix {
             let tokens = blocks as u64 * u64::from(partition.block_size());
             let new_prefix =
@@ -164,7 +164,7 @@ impl Routing {
                 disconnected_workers.push(DisconnectedWorker { instance, endpoint, error });
             }
         }
-        let (now_ms, tables) = (self.now_ms(), self.usage());
+        let (now_ms, tables) = (self.now_ms(), self.0.usage.lock());
         UsageReport {
             now_ms,
             prefixes: tables.prefixes.top(now_ms, |row| row.requests),
@@ -178,7 +178,7 @@ impl Routing {
     /// Drops the examples whose lifetime has ended, so that no prompt stays in memory for long.
     pub fn expire_miss_examples(&self) {
         let now_ms = self.now_ms();
-        self.usage().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
+        self.0.usage.lock().examples.retain(|_, example| now_ms < example.at_ms + ROW_LIFETIME_MS);
     }
 
     /// Answers `ExplainMiss` for the chain of the latest miss with this reason.
@@ -190,14 +190,10 @@ impl Routing {
         reason: MissReason,
         deadline: Instant,
     ) -> Result<ExplainMissResponse, String> {
-        let chain = self.usage().examples.get(&reason).and_then(|example| example.chain.clone());
+        let chain = self.0.usage.lock().examples.get(&reason).and_then(|example| example.chain.clone());
         let chain = chain.ok_or("the prompt of this miss is too old or too long; use `hearth explain`")?;
         let read = move || Ok(ExplainMissRequest { chain: Some(Chain::clone(&chain)) });
         self.explain(read, deadline).await.map_err(|error| error.to_string())
-    }
-
-    fn usage(&self) -> MutexGuard<'_, UsageTables> {
-        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -41,7 +41,7 @@ pub use self::query::{
 pub use self::reports::{AppliedBlocks, ChangeError, StoredBlocks};
 pub use self::worker::StateLoss;
 use crate::events::EVENT_BLOCKS_MAX;
-use crate::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use crate::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Maximum number of partitions in one router.
 const PARTITIONS_MAX: usize = 1_024;
@@ -238,11 +238,11 @@ impl Catalog {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Vec<Arc<Partition>>> {
-        self.partitions.read().unwrap_or_else(PoisonError::into_inner)
+        self.partitions.read()
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, Vec<Arc<Partition>>> {
-        self.partitions.write().unwrap_or_else(PoisonError::into_inner)
+        self.partitions.write()
     }
 }
 

@@ -3,8 +3,8 @@
 //! A negative answer saves the table lookup. False positives are possible, false negatives are not.
 
 use super::table::KeyedHash;
+use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{Mutex, PoisonError};
 
 const COUNTERS: usize = 1 << 16;
 const WORDS: usize = COUNTERS / u64::BITS as usize;
@@ -45,7 +45,7 @@ impl RunFilter {
     }
 
     fn update(&self, keyed: KeyedHash, change: impl Fn(u8) -> u8) {
-        let mut counters = self.counters.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counters = self.counters.lock();
         for at in keyed.filter_positions() {
             let (word, bit) = bit_position(at);
             let count = &mut counters[usize::from(at)];

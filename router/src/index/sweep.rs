@@ -5,7 +5,7 @@
 
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicUsize, Ordering};
-use crate::sync::{PoisonError, RwLock, RwLockReadGuard};
+use crate::sync::{RwLock, RwLockReadGuard};
 
 use super::Member;
 use super::runs::{HeldInterval, MemberSet};
@@ -36,7 +36,7 @@ pub(super) struct ActiveSweeps<'a>(RwLockReadGuard<'a, Vec<Sweep>>);
 
 impl Sweeps {
     pub(super) fn active(&self) -> ActiveSweeps<'_> {
-        ActiveSweeps(self.0.read().unwrap_or_else(PoisonError::into_inner))
+        ActiveSweeps(self.0.read())
     }
 
     /// Registers a sweep, so that writers apply its operation to the blocks that they move.
@@ -54,7 +54,7 @@ impl Sweeps {
     }
 
     fn update<T>(&self, change: impl FnOnce(&mut Vec<Sweep>) -> T) -> T {
-        change(&mut self.0.write().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.write())
     }
 }
 

@@ -9,7 +9,7 @@ use crate::epoch::{OwnedWords, SharedWords};
 use crate::keyed_hash::keyed_hash;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use crate::sync::{Mutex, MutexGuard, PoisonError};
+use crate::sync::{Mutex, MutexGuard};
 
 const SHARDS: usize = 256;
 /// Number of locks for writers. There are only a few, because taking a lock costs as much as inserting two blocks.
@@ -292,7 +292,7 @@ impl BlockTable {
 
 impl LockGroup {
     fn lock(&self) -> MutexGuard<'_, [ShardCounts; SHARDS / LOCK_GROUPS]> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

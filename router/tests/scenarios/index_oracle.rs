@@ -1,8 +1,7 @@
 //! Bounds for the blocks that members can hold while threads change them.
 
-use std::sync::{Mutex, PoisonError};
-
 use hearth_router::{Member, PrefixIndex, PrefixMatches};
+use parking_lot::Mutex;
 
 pub(super) const MEMBERS: usize = 4;
 
@@ -101,10 +100,10 @@ impl CheckedIndex {
     }
 
     fn check(&self, chain: &[u8], is_whole: bool) {
-        let begin = self.history().len() - 1;
+        let begin = self.history.lock().len() - 1;
         let mut matches = PrefixMatches::new(MEMBERS);
         self.index.find(&hashes(chain), &mut matches);
-        let history = self.history();
+        let history = self.history.lock();
         for member in 0..MEMBERS {
             let rows = || history[begin..].iter().map(|sets| sets[member]);
             let least = rows().fold(u64::MAX, |set, held| set & held.certain);
@@ -151,16 +150,12 @@ impl CheckedIndex {
     }
 
     fn current(&self) -> HeldSets {
-        *self.history().last().expect("the history starts with an entry")
+        *self.history.lock().last().expect("the history starts with an entry")
     }
 
     fn record(&self, member: u16, change: impl FnOnce(&mut BlockBounds)) {
         let mut sets = self.current();
         change(&mut sets[usize::from(member)]);
-        self.history().push(sets);
-    }
-
-    fn history(&self) -> std::sync::MutexGuard<'_, Vec<HeldSets>> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+        self.history.lock().push(sets);
     }
 }

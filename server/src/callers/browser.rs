@@ -4,12 +4,13 @@
 //! requests there, and if its own name resolves to the address of the node (DNS rebinding), it can also read the answers.
 
 use std::net::IpAddr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use parking_lot::RwLock;
 
 use super::HttpPeer;
 
@@ -34,7 +35,7 @@ impl OwnHosts {
     /// Accepts these names instead of the previous ones.
     pub fn set(&self, names: impl IntoIterator<Item = String>) {
         let names = names.into_iter().map(|name| name.to_ascii_lowercase()).collect();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = names;
+        *self.0.write() = names;
     }
 
     fn contains(&self, host: &str) -> bool {
@@ -44,7 +45,7 @@ impl OwnHosts {
         is_address
             || !host.contains('.')
             || PRIVATE_SUFFIXES.iter().any(|suffix| host.ends_with(suffix))
-            || self.0.read().unwrap_or_else(PoisonError::into_inner).contains(&host)
+            || self.0.read().contains(&host)
     }
 
     /// Returns why a request may come from a web page.

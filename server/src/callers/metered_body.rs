@@ -1,7 +1,7 @@
 //! Bodies whose memory counts for their connection.
 
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -10,6 +10,7 @@ use axum::body::{Body, Bytes};
 use hearth_fabric::{ConnectionSlot, HeldBytes};
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Sleep, sleep};
 use tonic::Status;
 
@@ -68,7 +69,7 @@ impl RequestMemory {
     }
 
     fn body(&self) -> MutexGuard<'_, HeldBytes> {
-        self.body.lock().unwrap_or_else(PoisonError::into_inner)
+        self.body.lock()
     }
 }
 

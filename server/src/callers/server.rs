@@ -5,7 +5,7 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::net::SocketAddr;
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -19,6 +19,7 @@ use hearth_tls::{CertificateRole, PeerCertificate, Tls};
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, MissedTickBehavior};
@@ -338,7 +339,7 @@ async fn take_turns(State(turns): State<Arc<CallTurns>>, request: Request, next:
 }
 
 fn lock(headers: &Mutex<NextHeaders>) -> MutexGuard<'_, NextHeaders> {
-    headers.lock().unwrap_or_else(PoisonError::into_inner)
+    headers.lock()
 }
 
 #[cfg(test)]

@@ -2,13 +2,14 @@
 //! are open and while they close.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
 use hearth_server_common::MemoryBudget;
 use hearth_store::Store;
 use metrics::gauge;
+use parking_lot::Mutex;
 
 use crate::replication::ReplicationCounters;
 use crate::replication::pool::Pool;
@@ -44,7 +45,7 @@ impl NodeHealth {
 
     /// Records what a node without a cluster waits for.
     pub(crate) fn set_waiting(&self, reason: String) {
-        *self.waiting.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
+        *self.waiting.lock() = Some(reason);
     }
 
     /// Records that the node is stopping.
@@ -58,7 +59,7 @@ impl NodeHealth {
             return Some("stopping".into());
         }
         let Some((cluster, _)) = self.parts.get() else {
-            let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let waiting = self.waiting.lock().clone();
             let opening = || "opening the block store and the metadata plane".into();
             return Some(waiting.unwrap_or_else(opening));
         };

@@ -4,7 +4,7 @@
 mod console;
 mod health;
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
@@ -17,6 +17,7 @@ use axum::{Json, Router};
 use hearth_router_service::Routing;
 use hearth_server_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -64,7 +65,7 @@ struct MetricsText {
 
 impl RenderedMetrics {
     fn render(&self, render: impl FnOnce() -> String) -> MetricsText {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if let Some((_, text)) = last.as_ref().filter(|(at, _)| at.elapsed() < METRICS_INTERVAL) {
             return text.clone();
         }

@@ -1,12 +1,12 @@
 //! Log of the latest published event batches, addressed by sequence number.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use hearth_proto::limits::EVENT_BUFFER_BYTES_MAX;
 use hearth_router::events::BatchWriter;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::PUBLISHED_BATCH_BYTES;
@@ -76,7 +76,7 @@ impl BatchLog {
         // llm-d reads the node and the model from a topic of this form.
         let topic = format!("kv@{}@{model}", self.node).into();
         let published = PublishedBatch { topic, payload: batch.finish(now_s()).into() };
-        let mut retained = self.lock();
+        let mut retained = self.retained.lock();
         retained.bytes += published.bytes();
         retained.batches.push_back(published);
         while retained.bytes > PUBLISHED_BYTES_MAX
@@ -92,7 +92,7 @@ impl BatchLog {
     }
 
     pub(super) fn find(&self, seq: u64) -> BatchLookup {
-        let retained = self.lock();
+        let retained = self.retained.lock();
         let Some(at) = seq.checked_sub(retained.first_seq) else { return BatchLookup::Expired };
         match usize::try_from(at).ok().and_then(|at| retained.batches.get(at)) {
             Some(batch) => BatchLookup::Batch(batch.clone()),
@@ -102,16 +102,12 @@ impl BatchLog {
     }
 
     pub(super) fn newest_seq(&self) -> u64 {
-        self.lock().newest_seq()
+        self.retained.lock().newest_seq()
     }
 
     /// Returns a receiver that is notified of each batch.
     pub(super) fn watch(&self) -> watch::Receiver<u64> {
         self.newest_seq.subscribe()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, RetainedBatches> {
-        self.retained.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

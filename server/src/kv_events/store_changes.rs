@@ -1,8 +1,7 @@
 //! Queue of store changes for the publisher.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use hearth_proto::BlockDelta;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Largest number of queued changes. If there are more, the publisher compares all names with the store.
@@ -28,7 +27,7 @@ impl StoreChanges {
         if deltas.is_empty() {
             return;
         }
-        let mut pending = self.lock();
+        let mut pending = self.pending.lock();
         if pending.deltas.len() + deltas.len() > STORE_CHANGES_MAX {
             *pending = PendingChanges { deltas: Vec::new(), has_lost: true };
         } else {
@@ -40,7 +39,7 @@ impl StoreChanges {
 
     pub(super) fn mark_incomplete(&self) {
         // The comparison with the store includes all earlier changes, so drop them.
-        *self.lock() = PendingChanges { deltas: Vec::new(), has_lost: true };
+        *self.pending.lock() = PendingChanges { deltas: Vec::new(), has_lost: true };
         self.arrived.notify_one();
     }
 
@@ -50,16 +49,12 @@ impl StoreChanges {
     pub(super) async fn next(&self) -> PendingChanges {
         loop {
             {
-                let mut pending = self.lock();
+                let mut pending = self.pending.lock();
                 if pending.has_lost || !pending.deltas.is_empty() {
                     return std::mem::take(&mut *pending);
                 }
             }
             self.arrived.notified().await;
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PendingChanges> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,7 +2,8 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 /// The password that clients must send. Changes of its file apply without a restart.
 pub(crate) struct Password {
@@ -29,13 +30,13 @@ impl Password {
     /// Compares digests, in a time that does not depend on the password.
     pub(super) fn matches(&self, given: &[u8]) -> bool {
         let given = blake3::hash(given);
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).digest == given
+        self.current.lock().digest == given
     }
 
     /// Uses the password in the file if it has changed, and logs that.
     pub(super) fn refresh(&self) {
         let read = read_digest(&self.path);
-        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.current.lock();
         let was_unreadable = std::mem::replace(&mut current.is_unreadable, read.is_err());
         match read {
             Ok(digest) if digest != current.digest => {

@@ -3,9 +3,9 @@
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hearth_proto::{BlockDelta, BlockId, Tier};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashSet;
 use tokio::sync::Notify;
 
@@ -129,7 +129,7 @@ impl NewBlocks {
     }
 
     fn lock(&self) -> MutexGuard<'_, NewBlocksState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 

@@ -1,7 +1,7 @@
 //! Prefetch: brings blocks to memory or to another node before an engine requests them.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::{StreamExt, stream};
@@ -10,6 +10,7 @@ use hearth_fabric::BlockStatus;
 use hearth_proto::v1::PrefetchOutcome;
 use hearth_proto::{BlockId, NamespaceId, NodeId, Tier, v1};
 use hearth_store::{GetOutcome, LocalTier, Store};
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 use super::copy::send_copy;
@@ -139,7 +140,7 @@ impl PrefetchPermits {
 
     async fn acquire(&self, namespace: NamespaceId) -> Option<(OwnedSemaphorePermit, SemaphorePermit<'_>)> {
         let own = {
-            let mut namespaces = self.namespaces.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut namespaces = self.namespaces.lock();
             let new = || Arc::new(Semaphore::new(NAMESPACE_IN_FLIGHT_MAX));
             Arc::clone(namespaces.entry(namespace).or_insert_with(new))
         };

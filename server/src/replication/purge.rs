@@ -4,13 +4,14 @@
 //! cannot replace it, because blocks outlive a node's identity and can return from a backup.
 
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, Member, PurgePlan};
 use hearth_fabric::BlockStatus;
 use hearth_proto::{BlockId, NamespaceId, v1};
 use hearth_store::{EraseError, Store};
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
@@ -82,7 +83,7 @@ impl Purger {
     /// Refuses a block that must not be stored now. Open connections of a tenant outlive its namespace, and an
     /// unfinished purge would remove a block after its put was acknowledged (INV-ACK).
     pub(crate) fn check_put(&self, id: &BlockId, is_copy: bool) -> Result<(), BlockStatus> {
-        let known = self.known.read().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.read();
         if known.is_namespace_deleted(id)
             || is_copy && known.position_of(id).is_some_and(|at| self.is_recent(&known.purges[at]))
         {
@@ -93,7 +94,7 @@ impl Purger {
 
     /// What the node does for its unfinished purges, or what it waits for.
     pub(crate) fn progress(&self) -> String {
-        self.progress.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.progress.lock().clone()
     }
 
     /// Never returns. New purges free their space at once, even while an earlier one waits for a drive.
@@ -108,7 +109,7 @@ impl Purger {
             if let Some(all) = self.cluster.purge_plan(known_id).and_then(|_| self.cluster.purge_plan(0)) {
                 known_id = all.purges.last().map_or(0, |last| last.id);
                 let mut plan = all.clone();
-                *self.known.write().unwrap_or_else(PoisonError::into_inner) = all;
+                *self.known.write() = all;
                 plan.purges.retain(|purge| purge.id > removed_id);
                 plan.purges.iter_mut().for_each(|purge| purge.blocks = 0);
                 if let Some(is_recent) = plan.purges.last().map(|last| self.is_recent(last)) {
@@ -117,7 +118,7 @@ impl Purger {
                         tokio::time::sleep(SETTLE_TIME).await;
                         plan = self.remove(plan).await;
                     }
-                    self.unreported.lock().unwrap_or_else(PoisonError::into_inner).extend(plan.purges);
+                    self.unreported.lock().extend(plan.purges);
                     self.save(move |mark| mark.removed_id = known_id).await;
                 }
             }
@@ -157,12 +158,7 @@ impl Purger {
             }
             reported_id = self.mark.borrow().erased_id;
             let is_done = |purge: &mut v1::Purge| purge.id <= reported_id;
-            let removed: Vec<_> = self
-                .unreported
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .extract_if(.., is_done)
-                .collect();
+            let removed: Vec<_> = self.unreported.lock().extract_if(.., is_done).collect();
             while let Err(error) = self
                 .cluster
                 .report_purges(reported_id, removed.clone(), Instant::now() + REPORT_TIMEOUT)
@@ -238,6 +234,6 @@ impl Purger {
     }
 
     fn set_progress(&self, text: String) {
-        *self.progress.lock().unwrap_or_else(PoisonError::into_inner) = text;
+        *self.progress.lock() = text;
     }
 }

@@ -4,7 +4,7 @@
 //! spans when it is full, so no request waits for the collector (INV-HARMLESS).
 
 use std::cell::Cell;
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant, SystemTime};
 
 use axum::http::Uri;
@@ -18,6 +18,7 @@ use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{
     IdGenerator, RandomIdGenerator, SdkTracer, SdkTracerProvider, Span, SpanData, SpanExporter,
 };
+use parking_lot::{Mutex, MutexGuard};
 
 /// Shortest time between two warnings about the collector.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -159,7 +160,7 @@ struct CollectorHealth {
 }
 
 fn health() -> MutexGuard<'static, CollectorHealth> {
-    HEALTH.lock().unwrap_or_else(PoisonError::into_inner)
+    HEALTH.lock()
 }
 
 impl SpanExporter for ReportingExporter {

@@ -1,9 +1,10 @@
 //! The limit for repeated log events (INV-BOUND): a token bucket for each statement in the source code.
 
 use std::collections::HashMap;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tracing::Metadata;
 use tracing::callsite::Identifier;
 use tracing::level_filters::LevelFilter;
@@ -30,12 +31,7 @@ pub(super) fn admit(event: &Metadata<'_>) -> Option<u64> {
     if event.target() == ACCESS_TARGET || LevelFilter::current() >= LevelFilter::DEBUG {
         return Some(0);
     }
-    STATEMENTS
-        .lock()
-        .unwrap_or_else(PoisonError::into_inner)
-        .entry(event.callsite())
-        .or_default()
-        .admit(Instant::now())
+    STATEMENTS.lock().entry(event.callsite()).or_default().admit(Instant::now())
 }
 
 impl StatementLimit {

@@ -3,8 +3,8 @@
 use std::fmt::{self, Write as _};
 use std::io::{self, IsTerminal, Write};
 use std::str::FromStr;
-use std::sync::{Mutex, PoisonError};
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::fmt::MakeWriter;
@@ -49,12 +49,12 @@ pub struct LogLevelError(String);
 impl LogLevel {
     /// Returns the level of this process, if it logs.
     pub fn current() -> Option<Self> {
-        LEVEL.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(|(level, _)| level.clone())
+        LEVEL.lock().as_ref().map(|(level, _)| level.clone())
     }
 
     /// Makes this the level of the process, if it logs.
     pub fn apply(&self) {
-        if let Some((current, handle)) = &mut *LEVEL.lock().unwrap_or_else(PoisonError::into_inner) {
+        if let Some((current, handle)) = &mut *LEVEL.lock() {
             // Logged before the change, because the new level may hide this message.
             tracing::info!(from = %current, to = %self, "changing the log level");
             if handle.reload(self.targets.clone()).is_ok() {
@@ -111,7 +111,7 @@ impl TryFrom<String> for LogLevel {
 /// Returns the layer that writes events to stderr.
 pub(super) fn layer(format: LogFormat, level: &LogLevel) -> impl Layer<Registry> + use<> {
     let (filter, handle) = reload::Layer::new(level.targets.clone());
-    *LEVEL.lock().unwrap_or_else(PoisonError::into_inner) = Some((level.clone(), handle));
+    *LEVEL.lock() = Some((level.clone(), handle));
     let log = tracing_subscriber::fmt::layer()
         .with_writer(LogWriter { format, suppressed: Some(0) })
         // Otherwise the layer would report a failed write by writing to stderr, and panic if that write fails too, as

@@ -18,8 +18,9 @@ mod wait_queue;
 use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
-use std::sync::Mutex;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 pub(crate) use block::HostBlock;
 pub use block::Lease;
@@ -34,7 +35,7 @@ use space::{SpaceMap, record_sectors};
 use wait_queue::{WaitQueue, WaitQueues};
 
 use crate::error::OpenError;
-use crate::sync::{Clock, lock};
+use crate::sync::Clock;
 
 /// Extents that each NUMA node gets at least. No slot spans two ranges, so smaller ones would waste much of the arena.
 const RANGE_EXTENTS_MIN: usize = 2;
@@ -102,7 +103,7 @@ impl Arena {
     pub(crate) fn allocate(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
         let stripe = self.local_stripe();
-        let sector = lock(&self.space).allocate_preferring(stripe, sectors)?;
+        let sector = self.space.lock().allocate_preferring(stripe, sectors)?;
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
@@ -110,7 +111,7 @@ impl Arena {
     /// evicting blocks for it is worthwhile.
     pub(crate) fn needs_local_space(&self, sectors: u32) -> bool {
         self.local_stripe().is_some_and(|stripe| {
-            let space = lock(&self.space);
+            let space = self.space.lock();
             let free_bytes = self.len_bytes() - space.used_bytes();
             !space.has_space_on(stripe, sectors) && free_bytes < self.len_bytes() / LOCALITY_FREE_DIVISOR
         })
@@ -125,7 +126,7 @@ impl Arena {
     /// have left that range.
     pub(crate) fn allocate_reserved(self: &Arc<Self>, payload_len: usize) -> Option<SlotMut> {
         let sectors = record_sectors(payload_len);
-        let sector = lock(&self.space).allocate_reserved(sectors)?;
+        let sector = self.space.lock().allocate_reserved(sectors)?;
         Some(self.slot_at(sector, sectors, payload_len))
     }
 
@@ -215,7 +216,7 @@ impl Arena {
     }
 
     fn release(&self, sector: u64) {
-        lock(&self.space).release(sector, None);
+        self.space.lock().release(sector, None);
         self.notify_waiters();
     }
 }
@@ -230,7 +231,7 @@ struct SlotWaiter<'a> {
 impl Drop for SlotWaiter<'_> {
     fn drop(&mut self) {
         let last = self.arena.wait_queues.leave(self.sectors, &self.queue);
-        if last && lock(&self.arena.space).end_reservation_for(self.sectors) {
+        if last && self.arena.space.lock().end_reservation_for(self.sectors) {
             self.arena.notify_waiters();
         }
     }
@@ -249,14 +250,14 @@ mod tests {
         let arena = Arena::new(2 << 20, 1 << 20).unwrap();
         let slot = arena.allocate(10_000).unwrap();
         let other = arena.allocate(100).unwrap();
-        assert_eq!(lock(arena.space()).used_bytes(), 4 * 4_096);
+        assert_eq!(arena.space().lock().used_bytes(), 4 * 4_096);
         drop(slot);
         let block = Arc::new(HostBlock::new(other.into_slot(), hearth_proto::Generation(1), 0));
         let lease = Lease::new(&block, hearth_proto::Tier::Host);
         drop(block);
-        assert_eq!(lock(arena.space()).used_bytes(), 4_096);
+        assert_eq!(arena.space().lock().used_bytes(), 4_096);
         drop(lease);
-        assert_eq!(lock(arena.space()).used_bytes(), 0);
+        assert_eq!(arena.space().lock().used_bytes(), 0);
     }
 
     #[tokio::test]

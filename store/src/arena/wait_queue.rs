@@ -5,12 +5,11 @@
 //! waiters.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-
-use crate::sync::lock;
 
 #[derive(Default)]
 pub(super) struct WaitQueues {
@@ -31,19 +30,19 @@ pub(super) struct WaitQueue {
 impl WaitQueues {
     /// True if a call waits for a slot of `sectors` sectors.
     pub(super) fn has_waiters(&self, sectors: u32) -> bool {
-        self.queue_count.load(Ordering::SeqCst) > 0 && lock(&self.queues).contains_key(&sectors)
+        self.queue_count.load(Ordering::SeqCst) > 0 && self.queues.lock().contains_key(&sectors)
     }
 
     /// Notifies the first waiter of each queue.
     pub(super) fn notify_waiters(&self) {
         if self.queue_count.load(Ordering::SeqCst) > 0 {
-            lock(&self.queues).values().for_each(|queue| queue.space_freed.notify_one());
+            self.queues.lock().values().for_each(|queue| queue.space_freed.notify_one());
         }
     }
 
     /// Adds a waiter to the end of a queue.
     pub(super) fn join(&self, sectors: u32) -> Arc<WaitQueue> {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let queue = Arc::clone(queues.entry(sectors).or_insert_with(|| Arc::new(WaitQueue::new())));
         queue.waiter_count.fetch_add(1, Ordering::SeqCst);
         self.queue_count.store(queues.len(), Ordering::SeqCst);
@@ -52,7 +51,7 @@ impl WaitQueues {
 
     /// Removes a waiter from any position in a queue. Returns true if it was the last one.
     pub(super) fn leave(&self, sectors: u32, queue: &WaitQueue) -> bool {
-        let mut queues = lock(&self.queues);
+        let mut queues = self.queues.lock();
         let last = queue.waiter_count.fetch_sub(1, Ordering::SeqCst) == 1;
         if last {
             queues.remove(&sectors);

@@ -5,7 +5,9 @@ mod eviction_history;
 mod table;
 
 use std::ops::ControlFlow;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
+
+use parking_lot::{Mutex, MutexGuard};
 
 pub use entry::LocalTier;
 pub(crate) use entry::{BlockVersion, IndexEntry, NewBlock, NvmeReplica, SECTORS_MAX};
@@ -19,7 +21,6 @@ use tokio::sync::{oneshot, watch};
 use crate::arena::{HostBlock, prefetch};
 use crate::error::PutError;
 use crate::eviction::EntryHandle;
-use crate::sync::lock;
 
 /// Number of shards of the index. There are many, so that each shard is small and takes little time to grow.
 pub(crate) const SHARDS: usize = 256;
@@ -115,12 +116,12 @@ impl Index {
     }
 
     pub(crate) fn shard(&self, id: &BlockId) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[self.seed.hash(id) as usize % SHARDS])
+        self.shards[self.seed.hash(id) as usize % SHARDS].lock()
     }
 
     /// The shard of an entry.
     pub(crate) fn shard_of(&self, handle: EntryHandle) -> MutexGuard<'_, Shard> {
-        lock(&self.shards[handle.shard()])
+        self.shards[handle.shard()].lock()
     }
 
     /// A hash of a block's key. Callers cannot predict it.
@@ -130,7 +131,7 @@ impl Index {
 
     /// The shard of an entry, unless another thread has locked it.
     pub(crate) fn try_shard_of(&self, handle: EntryHandle) -> Option<MutexGuard<'_, Shard>> {
-        self.shards[handle.shard()].try_lock().ok()
+        self.shards[handle.shard()].try_lock()
     }
 
     /// [`Index::shard_of`] or [`Index::try_shard_of`].

@@ -6,16 +6,16 @@
 //! turn.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 
 use hearth_proto::limits::SECTOR_BYTES;
+use parking_lot::{Mutex, MutexGuard, RwLock};
 
 use super::device::{CompletionCallback, Device, Request};
 use super::format::ExtentLocation;
 use super::growth::{GROWTH_RETRY_MS, GrowthBackoff, GrowthError, lengthen};
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 
 /// One slab of a volume: a file or a device.
 pub(crate) struct VolumeSlab {
@@ -112,17 +112,17 @@ impl Volume {
 
     /// The stripes of the extents, by their numbers; `None` for missing extents. Each slab is one stripe.
     pub(crate) fn stripes(&self) -> Vec<Option<u16>> {
-        self.locations().iter().map(|location| location.map(SlabExtent::stripe)).collect()
+        self.locations.read().iter().map(|location| location.map(SlabExtent::stripe)).collect()
     }
 
     /// The stripe of an extent that is not missing.
     pub(crate) fn stripe_of(&self, extent: u32) -> u16 {
-        self.locations()[extent as usize].expect("the extent is not missing").stripe()
+        self.locations.read()[extent as usize].expect("the extent is not missing").stripe()
     }
 
     /// True if an extent begins on its slab where the previous one ends.
     pub(crate) fn continues(&self, extent: u32) -> bool {
-        let locations = self.locations();
+        let locations = self.locations.read();
         let location_of = |extent: u32| locations.get(extent as usize).copied().flatten();
         let before = extent.checked_sub(1).and_then(location_of);
         let is_next =
@@ -155,14 +155,14 @@ impl Volume {
 
     /// The place of an extent; `None` if it is missing.
     pub(crate) fn location_of(&self, extent: u32) -> Option<ExtentLocation> {
-        let location = self.locations().get(extent as usize).copied().flatten()?;
+        let location = self.locations.read().get(extent as usize).copied().flatten()?;
         Some(ExtentLocation { slab: self.slabs[location.slab].number, local: location.local })
     }
 
     /// The slab of a sector, and the offset there.
     pub(crate) fn locate(&self, sector: u64) -> (usize, u64) {
         let at = sector * SECTOR_BYTES as u64;
-        let location = self.locations()[(at / self.extent_bytes) as usize];
+        let location = self.locations.read()[(at / self.extent_bytes) as usize];
         let location = location.expect("the extent of an allocated sector is not missing");
         let base = self.slabs[location.slab].data_offset + u64::from(location.local) * self.extent_bytes;
         (location.slab, base + at % self.extent_bytes)
@@ -186,7 +186,7 @@ impl Volume {
     /// The extents of each slab that has more than its maximum, with the number of the surplus.
     pub(crate) fn surplus(&self) -> Vec<(Vec<u32>, usize)> {
         let mut extents = vec![Vec::new(); self.slabs.len()];
-        for (extent, location) in (0..).zip(self.locations().iter()) {
+        for (extent, location) in (0..).zip(self.locations.read().iter()) {
             location.iter().for_each(|location| extents[location.slab].push(extent));
         }
         let beyond = |(slab, extents): (&SlabState, Vec<u32>)| {
@@ -222,9 +222,9 @@ impl Volume {
         }
         match self.slabs[slab].grow(self.extent_bytes) {
             Ok(local) => {
-                let mut locations = self.locations.write().unwrap_or_else(PoisonError::into_inner);
+                let mut locations = self.locations.write();
                 let location = Some(SlabExtent { slab, local });
-                if let Some(extent) = lock(&self.cut_off).remove(&(slab, local))
+                if let Some(extent) = self.cut_off.lock().remove(&(slab, local))
                     && !PlantedBug::ExtentNumberedTwice.is_on()
                 {
                     locations[extent as usize] = location;
@@ -253,10 +253,6 @@ impl Volume {
             );
         }
     }
-
-    fn locations(&self) -> std::sync::RwLockReadGuard<'_, Vec<Option<SlabExtent>>> {
-        self.locations.read().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl SlabState {
@@ -280,7 +276,7 @@ impl SlabState {
     }
 
     fn growth(&self) -> MutexGuard<'_, SlabGrowth> {
-        lock(&self.growth)
+        self.growth.lock()
     }
 
     fn may_grow(&self, now_us: u64) -> bool {

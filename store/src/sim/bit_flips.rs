@@ -11,7 +11,6 @@ use super::workload::{CallKind, payload_len};
 use super::world::{SimulationOptions, World};
 use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{BlockEntry, FOOTER_BYTES, Footer};
-use crate::sync::lock;
 
 /// Flips before the set of blocks is replaced.
 const FLIPS_PER_SET: u64 = 2_000;
@@ -75,9 +74,9 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(),
         world.run_calls()?;
     }
     world.close()?;
-    let images: Vec<_> = world.medium.disks.iter().map(|disk| lock(disk).image()).collect();
-    let blocks = lock(&world.medium.disk_index).blocks.clone();
-    let extents = lock(&world.medium.disk_index).extents.clone();
+    let images: Vec<_> = world.medium.disks.iter().map(|disk| disk.lock().image()).collect();
+    let blocks = world.medium.disk_index.lock().blocks.clone();
+    let extents = world.medium.disk_index.lock().extents.clone();
     while flips.total() < until {
         let regions: Vec<_> = blocks.values().map(|entry| flip(world, entry)).collect();
         world.open()?;
@@ -103,9 +102,9 @@ fn flip_until(world: &mut World, flips: &mut BitFlips, until: u64) -> Result<(),
         }
         world.crash_with(|lens| lens.end, |_| (), |_, _| CrashEffect::Lose)?;
         for (disk, image) in world.medium.disks.iter().zip(&images) {
-            lock(disk).restore_image(image);
+            disk.lock().restore_image(image);
         }
-        let mut disk_index = lock(&world.medium.disk_index);
+        let mut disk_index = world.medium.disk_index.lock();
         disk_index.blocks.clone_from(&blocks);
         disk_index.extents.clone_from(&extents);
         drop(disk_index);
@@ -125,7 +124,7 @@ enum FlippedRegion {
 /// Flips one bit in the record of an entry.
 fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
     let location =
-        lock(&world.medium.disk_index).location_of(entry).expect("the store was closed without a crash");
+        world.medium.disk_index.lock().location_of(entry).expect("the store was closed without a crash");
     let at = match world.rng.below(4) {
         // Footers and last sectors are chosen more often, because they are a small part of a record and would rarely be
         // hit otherwise.
@@ -134,7 +133,7 @@ fn flip(world: &mut World, entry: &BlockEntry) -> FlippedRegion {
         _ => world.rng.index(location.len),
     };
     let bit = world.rng.below(8) as u8;
-    let mut disk = lock(&world.medium.disks[location.slab]);
+    let mut disk = world.medium.disks[location.slab].lock();
     let record = disk.durable(location.offset, location.len).unwrap_or_default();
     let footer = record.last_chunk().and_then(|footer| Footer::decode(footer).ok());
     let stored_len = footer.map_or(0, |footer| footer.stored_len as usize);

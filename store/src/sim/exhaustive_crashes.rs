@@ -6,7 +6,6 @@ use super::disk::faults::Faults;
 use super::oracle::history::BrokenInvariant;
 use super::run::{SimulationOutcome, Violation, watch};
 use super::world::{SimulationOptions, World};
-use crate::sync::lock;
 
 /// Number of calls in a history.
 const CALLS: u32 = 24;
@@ -56,7 +55,7 @@ pub fn explore_crashes(seed: u64) -> Result<CrashCoverage, Box<Violation>> {
         begin(world)?;
         while world.step()? {}
         completions = world.completions;
-        commits = lock(&world.medium.disk_index).commits;
+        commits = world.medium.disk_index.lock().commits;
         Ok(())
     })?;
     let halves = [false, true];
@@ -84,7 +83,7 @@ fn crash_at(seed: u64, boundary: Boundary, effects: u64) -> Result<u64, Box<Viol
     let mut volatile = 0;
     let played = play(seed, |world| {
         if let Boundary::Commit(power_failure) = boundary {
-            lock(&world.medium.disk_index).power_failure = Some(power_failure);
+            world.medium.disk_index.lock().power_failure = Some(power_failure);
         }
         begin(world)?;
         let until = match boundary {
@@ -92,7 +91,7 @@ fn crash_at(seed: u64, boundary: Boundary, effects: u64) -> Result<u64, Box<Viol
             Boundary::Commit(_) => u64::MAX,
         };
         while world.completions < until && !world.power_failed() && world.step()? {}
-        lock(&world.medium.disk_index).power_failure = None;
+        world.medium.disk_index.lock().power_failure = None;
         let mut rest = effects;
         world.crash_with(
             |lens| if effects.is_multiple_of(2) { lens.end } else { lens.start },

@@ -6,10 +6,10 @@
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Classified, ErrorKind};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Store;
@@ -17,7 +17,6 @@ use crate::arena::space::{ScrubStep, SpaceMap};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica};
 use crate::nvme::device::SlabFile;
 use crate::nvme::drive::{Drive, DriveFault};
-use crate::sync::lock;
 use crate::tiers::nvme::write::WriterMessage;
 
 /// Free sectors that are unavailable at a time: 1 MiB of the arena and 32 MiB of a drive. Puts evict blocks instead.
@@ -89,7 +88,7 @@ impl Store {
     /// Begins to erase all space that holds no block. [`Scrub::run`] does the work.
     pub fn begin_scrub(&self) -> Scrub {
         let extents = |space: &Mutex<SpaceMap>| {
-            let space = lock(space);
+            let space = space.lock();
             (0..space.count()).map(|extent| space.sectors_of(extent)).collect::<Vec<_>>()
         };
         let drives = self
@@ -126,7 +125,7 @@ impl Scrub {
             scrub(&nvme.space, &mut self.drives, DRIVE_STEP_SECTORS, &mut advance, |sectors| {
                 let (slab, offset) = nvme.volume.locate(sectors.start);
                 let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of([&sectors])));
-                lock(&nvme.space).release(sectors.start, None);
+                nvme.space.lock().release(sectors.start, None);
                 erased.map_err(|error| failure = Some(error)).is_ok()
             });
             let finish = |drive: &Drive| {
@@ -157,7 +156,7 @@ fn scrub(
     while let Some(Range { mut start, end }) = ranges.pop() {
         let mut done_bytes = 0;
         while start < end {
-            let (step, step_end) = lock(space).begin_scrub(start..end, step_sectors);
+            let (step, step_end) = space.lock().begin_scrub(start..end, step_sectors);
             if step == ScrubStep::Skip || step == ScrubStep::Erase && erase(start..step_end) {
                 done_bytes += bytes_of([&(start..step_end)]);
             } else {

@@ -18,7 +18,6 @@ use crate::nvme::device::{ReadCompletion, Request};
 use crate::nvme::format::Footer;
 use crate::nvme::format::codec::{self, Codec};
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::{Core, NvmeTier};
 
 /// The result of a get.
@@ -281,7 +280,7 @@ pub(crate) async fn read_record(
     };
     // A compressed record is shorter than the slot that was reserved for its payload. If another record is there by now,
     // this one is gone.
-    let found = lock(&nvme.space).record_at(record.sector);
+    let found = nvme.space.lock().record_at(record.sector);
     let Some(found) = found.filter(|found| found.sectors <= slot.slot().sectors()) else {
         return Ok(is_indexed(core, record).then(|| drop_record(core, nvme, record, MissReason::Corrupt)));
     };

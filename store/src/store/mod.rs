@@ -13,9 +13,11 @@ mod tests;
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, Range};
 use std::os::fd::BorrowedFd;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 pub use config::{NvmeConfig, SlabConfig, StoreConfig};
 pub use erase::{EraseError, Scrub};
@@ -33,7 +35,6 @@ use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, Reser
 use crate::eviction::NamespaceLimits;
 use crate::index::{EvictionRecord, NvmeReplica};
 use crate::nvme::drive::{Drive, DriveFault};
-use crate::sync::lock;
 use crate::tiers::deltas::DeltaStatus;
 use crate::tiers::nvme::write::abandon_waiting_writes;
 use crate::tiers::stats::StoreStats;
@@ -117,7 +118,7 @@ impl Store {
         let close = self.inner.close();
         tokio::pin!(close);
         if let Some(nvme) = &core.nvme {
-            lock(&nvme.write_queue).prepare_shutdown();
+            nvme.write_queue.lock().prepare_shutdown();
         }
         while let Some(nvme) = &core.nvme {
             let next = deadline.min(Instant::now() + PROGRESS_INTERVAL);
@@ -125,7 +126,7 @@ impl Store {
                 () = &mut close => return,
                 () = tokio::time::sleep_until(next.into()) => {}
             }
-            let blocks = lock(&nvme.pending_writes).len();
+            let blocks = nvme.pending_writes.lock().len();
             if Instant::now() < deadline {
                 tracing::info!(blocks, "writing blocks to disk before the shutdown");
                 continue;
@@ -431,7 +432,7 @@ impl Inner {
     async fn close(&self) {
         self.core.closed.store(true, Ordering::SeqCst);
         self.core.arena.notify_waiters();
-        let threads = lock(&self.threads).take();
+        let threads = self.threads.lock().take();
         if let Some(threads) = threads {
             // Joining blocks until the last write is durable.
             let stopped = tokio::task::spawn_blocking(move || threads.stop()).await;
@@ -445,7 +446,7 @@ impl Inner {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.core.closed.store(true, Ordering::SeqCst);
-        if let Some(threads) = lock(&self.threads).take() {
+        if let Some(threads) = self.threads.lock().take() {
             threads.stop();
         }
     }

@@ -10,7 +10,6 @@ use hearth_proto::{BlockId, Generation, NamespaceId, v1};
 use super::{Store, put};
 use crate::eviction::{EntryHandle, EvictionGoal, Tick};
 use crate::index::{EvictionReason, IndexEntry, NvmeReplica};
-use crate::sync::lock;
 use crate::tiers::Core;
 use crate::tiers::victims::{HostCandidates, NvmeCandidates};
 
@@ -62,9 +61,9 @@ impl Store {
         if let Some(nvme) = &core.nvme {
             capacity_bytes = nvme.volume.capacity_bytes();
             // Writes that have begun have their slots.
-            let in_flight_bytes = lock(&nvme.write_queue).in_flight_bytes();
-            waiting_bytes = lock(&nvme.pending_writes).record_bytes().saturating_sub(in_flight_bytes);
-            let preallocated_bytes = lock(&nvme.preallocated).sectors() * SECTOR_BYTES as u64;
+            let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
+            waiting_bytes = nvme.pending_writes.lock().record_bytes().saturating_sub(in_flight_bytes);
+            let preallocated_bytes = nvme.preallocated.lock().sectors() * SECTOR_BYTES as u64;
             preallocating_bytes =
                 nvme.preallocation_limits.bytes_of(capacity_bytes).saturating_sub(preallocated_bytes);
         }
@@ -106,8 +105,8 @@ impl Store {
             ControlFlow::Continue(())
         };
         match &core.nvme {
-            Some(nvme) => lock(&nvme.evictor).preview(now_us, &NvmeCandidates { core, nvme, now_us }, visit),
-            None => lock(&core.host_evictor).preview(now_us, &HostCandidates { core, now_us }, visit),
+            Some(nvme) => nvme.evictor.lock().preview(now_us, &NvmeCandidates { core, nvme, now_us }, visit),
+            None => core.host_evictor.lock().preview(now_us, &HostCandidates { core, now_us }, visit),
         }
         coldest
     }
@@ -117,9 +116,9 @@ impl Store {
         let (core, now_us) = (&**self.core(), self.core().clock.now_us());
         match &core.nvme {
             Some(nvme) => {
-                lock(&nvme.evictor).namespace_space(id, now_us, &NvmeCandidates { core, nvme, now_us })
+                nvme.evictor.lock().namespace_space(id, now_us, &NvmeCandidates { core, nvme, now_us })
             }
-            None => lock(&core.host_evictor).namespace_space(id, now_us, &HostCandidates { core, now_us }),
+            None => core.host_evictor.lock().namespace_space(id, now_us, &HostCandidates { core, now_us }),
         }
     }
 
@@ -165,6 +164,6 @@ impl Core {
     }
 
     fn last_tier_used_bytes(&self) -> u64 {
-        lock(self.nvme.as_ref().map_or(self.arena.space(), |nvme| &nvme.space)).used_bytes()
+        self.nvme.as_ref().map_or(self.arena.space(), |nvme| &nvme.space).lock().used_bytes()
     }
 }

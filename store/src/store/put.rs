@@ -13,7 +13,6 @@ use crate::eviction::{BlockRetention, QueuePosition, Segment, is_worth_writing};
 use crate::index::{BlockVersion, DurabilityResult, LocalTier, NewBlock, NvmeReplica, Shard};
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{Footer, RecordTag};
-use crate::sync::lock;
 use crate::tiers::nvme::write::{WriteJob, submit_write};
 use crate::tiers::{Core, NvmeTier};
 
@@ -307,7 +306,7 @@ impl Shard {
         }
         let waits = durable && entry.nvme() == NvmeReplica::Pending;
         if let Some(nvme) = core.nvme.as_ref().filter(|_| waits) {
-            lock(&nvme.write_queue).expedite(version.generation);
+            nvme.write_queue.lock().expedite(version.generation);
         }
         let write = self.host(handle).filter(|_| write).map(Arc::clone);
         let wait = waits.then(|| self.add_durability_waiter(&request.id));

@@ -16,7 +16,6 @@ use crate::arena::Lease;
 use crate::error::GetError;
 use crate::eviction::{BlockRetention, EvictionGoal};
 use crate::index::{EvictionReason, IndexEntry, LocalTier, NvmeReplica};
-use crate::sync::lock;
 use crate::tiers::Core;
 
 /// A leased block with the metadata that another node needs to store it.
@@ -84,7 +83,7 @@ pub(super) async fn read_copy(
 /// Removes a block from the arena at once if it is durable on NVMe and not leased. Returns true if it was
 /// removed.
 pub(super) fn evict_from_arena(core: &Core, id: &BlockId) -> bool {
-    let mut evictor = lock(&core.host_evictor);
+    let mut evictor = core.host_evictor.lock();
     let shard = core.index.shard(id);
     let Some(handle) = shard.find(id) else { return false };
     let is_stored = matches!(shard.entry(handle).nvme(), NvmeReplica::Stored(_));

@@ -1,9 +1,8 @@
 //! The queue into the durability thread.
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, PoisonError};
 
-use super::lock;
+use parking_lot::{Condvar, Mutex};
 
 /// A queue into one thread.
 ///
@@ -41,7 +40,7 @@ impl<T> Mailbox<T> {
 
     /// Queues a message; returns it if the mailbox is closed.
     pub(crate) fn send(&self, message: T) -> Result<(), T> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.closed {
             return Err(message);
         }
@@ -55,7 +54,7 @@ impl<T> Mailbox<T> {
     /// Queues a message that can wait until another one wakes the reader, or until many are queued. It is
     /// dropped if the mailbox is closed.
     pub(crate) fn send_deferred(&self, message: T) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.closed {
             return;
         }
@@ -68,16 +67,16 @@ impl<T> Mailbox<T> {
 
     /// Sets whether every message wakes the reader, or only those that cannot wait.
     pub(crate) fn set_wakes_always(&self, wakes_always: bool) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.wakes_always = wakes_always;
         state.urgent |= wakes_always && !state.messages.is_empty();
     }
 
     /// Waits for a message that cannot wait, and moves all messages to `into`.
     pub(crate) fn receive_all(&self, into: &mut VecDeque<T>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         while !state.urgent {
-            state = self.arrived.wait(state).unwrap_or_else(PoisonError::into_inner);
+            self.arrived.wait(&mut state);
         }
         state.urgent = false;
         into.append(&mut state.messages);
@@ -85,14 +84,14 @@ impl<T> Mailbox<T> {
 
     /// Moves all messages to `into`. Never waits.
     pub(crate) fn take_all(&self, into: &mut VecDeque<T>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.urgent = false;
         into.append(&mut state.messages);
     }
 
     /// Moves the messages for which `is_wanted` is true to `into`; the others keep their order. Never waits.
     pub(crate) fn take_where(&self, is_wanted: impl Fn(&T) -> bool, into: &mut VecDeque<T>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let messages = std::mem::take(&mut state.messages);
         let (mut wanted, others) = messages.into_iter().partition(is_wanted);
         state.messages = others;
@@ -101,12 +100,12 @@ impl<T> Mailbox<T> {
 
     #[cfg(feature = "sim")]
     pub(crate) fn is_empty(&self) -> bool {
-        lock(&self.state).messages.is_empty()
+        self.state.lock().messages.is_empty()
     }
 
     /// Refuses further messages and returns those that were not read.
     pub(crate) fn close(&self) -> VecDeque<T> {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.closed = true;
         std::mem::take(&mut state.messages)
     }

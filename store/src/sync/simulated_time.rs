@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use super::lock;
+use parking_lot::Mutex;
 
 /// Wall-clock time at the moment zero of a simulation.
 const EPOCH_MS: u64 = 1_700_000_000_000;
@@ -32,11 +32,11 @@ impl SimulatedTime {
     }
 
     pub(crate) fn now(&self) -> Instant {
-        self.origin + Duration::from_micros(lock(&self.state).now_us)
+        self.origin + Duration::from_micros(self.state.lock().now_us)
     }
 
     pub(crate) fn now_us(&self) -> u64 {
-        lock(&self.state).now_us
+        self.state.lock().now_us
     }
 
     pub(super) fn unix_ms(&self) -> u64 {
@@ -56,13 +56,13 @@ impl SimulatedTime {
 
     /// Time at which the next wait ends, if there is one.
     pub(crate) fn next_alarm_us(&self) -> Option<u64> {
-        lock(&self.state).waiting.first_key_value().map(|((at_us, _), _)| *at_us)
+        self.state.lock().waiting.first_key_value().map(|((at_us, _), _)| *at_us)
     }
 
     /// Advances the time and wakes the waits that have ended.
     pub(crate) fn advance_to(&self, now_us: u64) {
         let due = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             state.now_us = state.now_us.max(now_us);
             let next_us = state.now_us + 1;
             let later = state.waiting.split_off(&(next_us, 0));
@@ -81,7 +81,7 @@ struct Alarm<'a> {
 impl Alarm<'_> {
     fn poll(&mut self, deadline: Instant, cx: &mut Context<'_>) -> Poll<()> {
         let deadline_us = deadline.saturating_duration_since(self.time.origin).as_micros() as u64;
-        let mut state = lock(&self.time.state);
+        let mut state = self.time.state.lock();
         if deadline_us <= state.now_us {
             return Poll::Ready(());
         }
@@ -98,7 +98,7 @@ impl Alarm<'_> {
 impl Drop for Alarm<'_> {
     fn drop(&mut self) {
         if let Some(key) = self.key {
-            lock(&self.time.state).waiting.remove(&key);
+            self.time.state.lock().waiting.remove(&key);
         }
     }
 }

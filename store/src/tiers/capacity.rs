@@ -7,7 +7,6 @@ use super::victims::NvmeCandidates;
 use super::{Core, NvmeTier};
 use crate::error::CapacityError;
 use crate::eviction::{BlockValue, EntryHandle, EvictionGoal};
-use crate::sync::lock;
 use crate::tiers::evictor::EvictableBlocks;
 
 impl Core {
@@ -18,7 +17,7 @@ impl Core {
         let (mut evicted, mut missing) = (0, 0);
         for (extents, surplus) in nvme.volume.surplus() {
             let in_service =
-                extents.iter().filter(|extent| lock(&nvme.space).is_in_service(**extent)).count();
+                extents.iter().filter(|extent| nvme.space.lock().is_in_service(**extent)).count();
             let surplus = surplus.saturating_sub(extents.len() - in_service);
             if surplus == 0 {
                 continue;
@@ -44,11 +43,11 @@ impl Core {
     fn rank_extents(&self, nvme: &NvmeTier, extents: &[u32]) -> Vec<u32> {
         let blocks = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
         let mut ranked: BTreeMap<(Option<(bool, BlockValue)>, u32), u32> = BTreeMap::new();
-        for extent in extents.iter().copied().filter(|extent| lock(&nvme.space).is_in_service(*extent)) {
-            let records: Vec<_> = lock(&nvme.space).records_in(extent).collect();
+        for extent in extents.iter().copied().filter(|extent| nvme.space.lock().is_in_service(*extent)) {
+            let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
             let owners = records.iter().filter_map(|record| record.owner).map(EntryHandle::from_bits);
             let values: Option<Vec<_>> = owners
-                .map(|owner| blocks.value(owner, true).map(|value| lock(&nvme.evictor).rank(value)))
+                .map(|owner| blocks.value(owner, true).map(|value| nvme.evictor.lock().rank(value)))
                 .collect();
             if let Some(values) = values {
                 ranked.insert((values.into_iter().max(), extent), extent);
@@ -60,9 +59,9 @@ impl Core {
     /// Evicts the blocks of an extent, which gets no new ones. Returns their number.
     fn withdraw_extent(&self, nvme: &NvmeTier, extent: u32) -> u64 {
         let blocks = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
-        let mut evictor = lock(&nvme.evictor);
-        lock(&nvme.space).withdraw(extent);
-        let records: Vec<_> = lock(&nvme.space).records_in(extent).collect();
+        let mut evictor = nvme.evictor.lock();
+        nvme.space.lock().withdraw(extent);
+        let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
         let owners = records.into_iter().filter_map(|record| record.owner).map(EntryHandle::from_bits);
         let evicted =
             owners.filter(|owner| blocks.evict(&mut evictor, *owner, EvictionGoal::Capacity)).count();

@@ -4,12 +4,10 @@
 //! changes.
 
 use std::collections::VecDeque;
-use std::sync::Mutex;
 
 use hearth_proto::BlockDelta;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
-
-use crate::sync::lock;
 
 /// Maximum number of queued deltas. After an overflow the caller reports the whole inventory.
 const DELTA_QUEUE_MAX: usize = 262_144;
@@ -47,7 +45,7 @@ impl DeltaQueue {
     }
 
     pub(crate) fn push(&self, delta: BlockDelta) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if state.overflowed {
             // The inventory that the caller reads after the overflow includes this change.
             return;
@@ -64,7 +62,7 @@ impl DeltaQueue {
     }
 
     pub(crate) fn take(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if std::mem::take(&mut state.overflowed) {
             return DeltaStatus::Overflowed;
         }
@@ -77,7 +75,7 @@ impl DeltaQueue {
     pub(crate) async fn ready(&self) {
         loop {
             {
-                let state = lock(&self.state);
+                let state = self.state.lock();
                 if state.overflowed || !state.queue.is_empty() {
                     return;
                 }

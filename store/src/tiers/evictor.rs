@@ -6,16 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-use std::sync::Mutex;
 
 use hearth_proto::{NamespaceId, v1};
+use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
 use crate::eviction::{
     BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, LirsPolicy, NamespaceLimits,
     QueuedBlock, Tick,
 };
-use crate::sync::lock;
 
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
 /// limit bounds how long other calls wait: evicting a block takes about a microsecond.
@@ -241,7 +240,7 @@ impl Evictor {
         let mut may_clear_window = true;
         for _ in 0..EVICTIONS_MAX {
             let (has_space, is_scattered) = {
-                let space = lock(space);
+                let space = space.lock();
                 (space.has_space(sectors), space.is_scattered(sectors))
             };
             if has_space {
@@ -257,7 +256,7 @@ impl Evictor {
             // The block may be in use by now. Then the next one is tried.
             blocks.evict(self, next, EvictionGoal::Space);
         }
-        lock(space).has_space(sectors) || may_clear_window && self.clear_window(space, sectors, blocks)
+        space.lock().has_space(sectors) || may_clear_window && self.clear_window(space, sectors, blocks)
     }
 
     /// Evicts up to [`EVICTIONS_MAX`] blocks in their order while `is_needed` returns true.
@@ -281,7 +280,7 @@ impl Evictor {
         let value = |owner: Option<u32>| {
             blocks.value(EntryHandle::from_bits(owner?), false).map(|value| self.rank(value))
         };
-        let window = lock(space).cheapest_window(sectors, value);
+        let window = space.lock().cheapest_window(sectors, value);
         window.is_some_and(|window| {
             let mut owners = window.owners.into_iter().map(EntryHandle::from_bits);
             owners.all(|owner| blocks.evict(self, owner, EvictionGoal::Window))

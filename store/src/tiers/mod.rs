@@ -20,12 +20,13 @@ pub(crate) mod stats;
 pub(crate) mod victims;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
 use deltas::DeltaQueue;
 use evictor::Evictor;
 use hearth_proto::{BlockDelta, BlockId, Generation};
 pub(crate) use nvme::{GenerationAllocator, NvmeTier};
+use parking_lot::Mutex;
 use pins::Pins;
 use stats::StoreCounters;
 

@@ -6,10 +6,10 @@
 use std::cell::{Ref, RefCell};
 use std::num::NonZeroU32;
 use std::ops::ControlFlow;
-use std::sync::Mutex;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Retention, v1};
+use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
 use crate::eviction::lirs::Segment;
@@ -18,7 +18,7 @@ use crate::eviction::{
     LirsPolicy, PriorityLevel, QueuePosition, QueuedBlock, Tick,
 };
 use crate::index::{IndexEntry, LocalTier, NewBlock, NvmeReplica};
-use crate::sync::{Clock, lock};
+use crate::sync::Clock;
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 use crate::tiers::victims::{block_value, candidate_state};
 
@@ -67,7 +67,7 @@ impl TierModel {
 
     /// Number of blocks in the tier.
     pub fn len(&self) -> usize {
-        (lock(&self.space).used_bytes() / SECTOR_BYTES as u64) as usize
+        (self.space.lock().used_bytes() / SECTOR_BYTES as u64) as usize
     }
 
     /// True if the tier has no blocks.
@@ -119,7 +119,7 @@ impl TierModel {
         entry.refresh_priority(LocalTier::Nvme, now_us);
         self.evictor.insert(EntryHandle::from_bits(block), &entry.queued(LocalTier::Nvme, queue_position));
         self.policy.record_insertion(hash(block));
-        lock(&self.space).set_owner(sector, Some(block));
+        self.space.lock().set_owner(sector, Some(block));
         let mut entries = self.entries.borrow_mut();
         if entries.len() <= block as usize {
             entries.resize_with(block as usize + 1, || None);
@@ -129,12 +129,12 @@ impl TierModel {
 
     fn allocate(&mut self, now_us: u64) -> u64 {
         let tier = ModelTier { space: &self.space, policy: &self.policy, entries: &self.entries };
-        if !lock(&self.space).has_space(SECTORS) {
+        if !self.space.lock().has_space(SECTORS) {
             let is_freed = self.evictor.free_space(&self.space, SECTORS, now_us, &tier);
             assert!(is_freed, "no block here is in use");
             self.evictions += 1;
         }
-        lock(&self.space).allocate(SECTORS).expect("a block was evicted")
+        self.space.lock().allocate(SECTORS).expect("a block was evicted")
     }
 
     /// Records a use of a block, if it is in the tier.
@@ -249,7 +249,7 @@ impl EvictableBlocks for ModelTier<'_> {
         evictor.remove(block, &entry.queued(LocalTier::Nvme, entry.queue_position()));
         self.policy.record_removal(hash(block.to_bits()));
         let NvmeReplica::Stored(sector) = entry.nvme() else { unreachable!("every block here has a record") };
-        lock(self.space).release(sector, None);
+        self.space.lock().release(sector, None);
         true
     }
 }

@@ -12,7 +12,6 @@ use hearth_proto::{BlockId, NamespaceId};
 use super::Core;
 use crate::error::PinError;
 use crate::index::NvmeReplica;
-use crate::sync::lock;
 
 /// Maximum part of a tier that may be pinned, in thousandths.
 const PINNED_PERMILLE_MAX: u64 = 500;
@@ -124,10 +123,10 @@ impl Core {
     pub(crate) fn expire_pins(&self, now_us: u64) {
         loop {
             // The pins are not locked while the block moves, because that takes other locks.
-            let expired = lock(&self.pins).first_expired(now_us);
+            let expired = self.pins.lock().first_expired(now_us);
             let Some(id) = expired else { return };
             let ended = self.update_and_requeue(&id, |entry| {
-                let mut pins = lock(&self.pins);
+                let mut pins = self.pins.lock();
                 let ends = pins.is_expired(&id, now_us);
                 if ends {
                     pins.remove(&id);
@@ -136,7 +135,7 @@ impl Core {
                 ends
             });
             if ended.is_none() && self.index.shard(&id).find(&id).is_none() {
-                lock(&self.pins).remove(&id);
+                self.pins.lock().remove(&id);
             }
         }
     }
@@ -163,7 +162,7 @@ impl Core {
                 NvmeReplica::Pending => PinnedBytes { host: block_bytes, nvme: block_bytes },
                 NvmeReplica::Stored(_) => PinnedBytes { host: 0, nvme: block_bytes },
             };
-            outcome = lock(&self.pins).insert(*id, Pin { until_us, bytes }, limit, quota_bytes);
+            outcome = self.pins.lock().insert(*id, Pin { until_us, bytes }, limit, quota_bytes);
             if outcome.is_ok() {
                 entry.set_pinned(true);
             }
@@ -174,13 +173,13 @@ impl Core {
 
     /// The pinned blocks, in no order. Some of the pins may have ended a moment ago.
     pub(crate) fn pinned(&self) -> Vec<BlockId> {
-        lock(&self.pins).by_id.keys().copied().collect()
+        self.pins.lock().by_id.keys().copied().collect()
     }
 
     /// Ends a pin. Returns false if there was none.
     pub(crate) fn unpin(&self, id: &BlockId) -> bool {
         let unpinned = self.update_and_requeue(id, |entry| {
-            let removed = lock(&self.pins).remove(id);
+            let removed = self.pins.lock().remove(id);
             entry.set_pinned(false);
             removed
         });

@@ -8,7 +8,6 @@ use super::{Core, NvmeTier, REUSE_HINT};
 use crate::error::PutError;
 use crate::eviction::EntryHandle;
 use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
-use crate::sync::lock;
 
 impl Core {
     /// Removes a block from every tier and waits until the removal is durable, or until the index on disk has
@@ -39,8 +38,8 @@ impl Core {
         reason: EvictionReason,
         may_remove: impl FnOnce(&IndexEntry) -> bool,
     ) -> Option<(BlockVersion, NvmeReplica)> {
-        let mut host_evictor = lock(&self.host_evictor);
-        let mut nvme_evictor = self.nvme.as_ref().map(|nvme| lock(&nvme.evictor));
+        let mut host_evictor = self.host_evictor.lock();
+        let mut nvme_evictor = self.nvme.as_ref().map(|nvme| nvme.evictor.lock());
         let mut shard = self.index.shard(id);
         let handle = shard.find(id).filter(|handle| may_remove(shard.entry(*handle)))?;
         let entry = shard.entry_mut(handle);
@@ -58,13 +57,13 @@ impl Core {
         };
         shard.entry_mut(handle).set_nvme(NvmeReplica::Absent);
         shard.complete_waiters(id, &Err(PutError::Removed));
-        lock(&self.pins).remove(id);
+        self.pins.lock().remove(id);
         let tier = if detached.is_some() { Tier::Nvme } else { Tier::Host };
         shard.remove_and_record(handle, tier, reason, self.clock.unix_ms());
         drop(shard);
         if let (NvmeReplica::Pending, Some(nvme)) = (replica, &self.nvme) {
             // A write that still waits would keep the memory.
-            let cancelled = lock(&nvme.write_queue).cancel(version.generation);
+            let cancelled = nvme.write_queue.lock().cancel(version.generation);
             cancelled.into_iter().for_each(|job| job.end(nvme));
         }
         // The queues are locked, so no thread has used the handle since its entry was removed.
@@ -80,7 +79,7 @@ impl Core {
 
     /// Takes the extents out of service that contain a record. Returns false if [`Core::fail_extent`] does.
     pub(crate) fn fail_extents_of(&self, nvme: &NvmeTier, sector: u64) -> bool {
-        let mut extents = lock(&nvme.space).extents_of_record(sector);
+        let mut extents = nvme.space.lock().extents_of_record(sector);
         extents.all(|extent| self.fail_extent(nvme, extent))
     }
 
@@ -90,7 +89,7 @@ impl Core {
     /// recorded. A closed store allocates no slots, and the next run verifies every record that it reads.
     pub(crate) fn fail_extent(&self, nvme: &NvmeTier, extent: u32) -> bool {
         {
-            let mut space = lock(&nvme.space);
+            let mut space = nvme.space.lock();
             if space.is_failed(extent) {
                 return true;
             }
@@ -112,8 +111,8 @@ impl Core {
 
     /// Removes the NVMe replicas in an extent that is out of service.
     pub(crate) fn empty_extent(&self, nvme: &NvmeTier, extent: u32) {
-        let mut evictor = lock(&nvme.evictor);
-        let records: Vec<_> = lock(&nvme.space).records_in(extent).collect();
+        let mut evictor = nvme.evictor.lock();
+        let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
         for handle in records.into_iter().filter_map(|record| record.owner).map(EntryHandle::from_bits) {
             let shard = self.index.shard_of(handle);
             let entry = shard.entry(handle);

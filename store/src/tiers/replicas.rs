@@ -1,9 +1,10 @@
 //! Adds replicas to a tier and removes them: in the index, the eviction queues and the slots.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 
 use hearth_proto::{BlockId, NamespaceId, Retention, Tier};
+use parking_lot::MutexGuard;
 
 use super::nvme::write::WriterMessage;
 use super::victims::{HostCandidates, NvmeCandidates};
@@ -16,7 +17,6 @@ use crate::eviction::{
 use crate::index::{
     BlockVersion, DurabilityResult, EvictionReason, IndexEntry, LocalTier, NvmeReplica, Shard,
 };
-use crate::sync::lock;
 use crate::tiers::evictor::Evictor;
 
 /// Limit of lost parts that wait for the next put. The other parts of further ones age like any unused block.
@@ -34,7 +34,7 @@ impl Core {
     /// Makes a block of the arena a candidate for eviction, if the index still names it.
     pub(crate) fn enqueue_host(&self, id: &BlockId, block: &Arc<HostBlock>) {
         self.demote_incomplete_segments();
-        let mut evictor = lock(&self.host_evictor);
+        let mut evictor = self.host_evictor.lock();
         let mut shard = self.index.shard(id);
         let Some(handle) = shard.find(id) else { return };
         let is_named = shard.host(handle).is_some_and(|host| Arc::ptr_eq(host, block));
@@ -51,7 +51,7 @@ impl Core {
         entry.refresh_priority(LocalTier::Host, self.clock.now_us());
         let slot = block.slot();
         evictor.insert(handle, &entry.queued(LocalTier::Host, block.queue_position()));
-        lock(self.arena.space()).set_owner(slot.sector(), Some(handle.to_bits()));
+        self.arena.space().lock().set_owner(slot.sector(), Some(handle.to_bits()));
         drop(shard);
         if self.nvme.is_none() {
             let now_us = self.clock.now_us();
@@ -65,7 +65,7 @@ impl Core {
     /// there are no others. Until this is called, only blocks are evicted that are on NVMe or need not be written.
     pub(crate) fn enqueue_waiting_writes(&self, now_us: u64) -> bool {
         let Some(nvme) = &self.nvme else { return false };
-        let candidates = lock(&nvme.write_queue).take_candidates(now_us);
+        let candidates = nvme.write_queue.lock().take_candidates(now_us);
         candidates.iter().for_each(|(id, block)| self.enqueue_host(id, block));
         !candidates.is_empty()
     }
@@ -78,7 +78,7 @@ impl Core {
             // A write that has begun needs the memory, and a put may wait for it.
             NvmeReplica::Pending => {
                 let is_waiting =
-                    |nvme: &NvmeTier| lock(&nvme.write_queue).is_evictable(entry.generation(), now_us);
+                    |nvme: &NvmeTier| nvme.write_queue.lock().is_evictable(entry.generation(), now_us);
                 !entry.is_pinned()
                     && !shard.is_awaited(&entry.id())
                     && self.nvme.as_ref().is_some_and(is_waiting)
@@ -105,7 +105,7 @@ impl Core {
         if entry.nvme() == NvmeReplica::Pending {
             let nvme = self.nvme.as_ref()?;
             // `None` if the write has begun meanwhile.
-            cancelled = Some((nvme, lock(&nvme.write_queue).cancel(entry.generation())?));
+            cancelled = Some((nvme, nvme.write_queue.lock().cancel(entry.generation())?));
             let entry = shard.entry_mut(handle);
             entry.set_nvme(NvmeReplica::Absent);
             let id = entry.id();
@@ -153,16 +153,16 @@ impl Core {
     ) {
         if block.set_queued(false) {
             evictor.remove(handle, queued);
-            lock(self.arena.space()).set_owner(block.slot().sector(), None);
+            self.arena.space().lock().set_owner(block.slot().sector(), None);
         }
     }
 
     /// Makes a durable record the NVMe replica of its block. Returns false if the index no longer expects it
     /// or its extent has failed; the caller then still owns the slot.
     pub(crate) fn publish_nvme(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) -> bool {
-        let mut evictor = lock(&nvme.evictor);
+        let mut evictor = nvme.evictor.lock();
         let mut shard = self.index.shard(&version.id);
-        if lock(&nvme.space).is_out_of_service(sector) {
+        if nvme.space.lock().is_out_of_service(sector) {
             return false;
         }
         let Some(entry) =
@@ -173,7 +173,7 @@ impl Core {
         entry.set_nvme(NvmeReplica::Stored(sector));
         let payload_len = entry.payload_len();
         if entry.is_pinned() {
-            lock(&self.pins).leave_arena(&version.id);
+            self.pins.lock().leave_arena(&version.id);
         }
         self.report_delta(&version.id, LocalTier::Nvme, true, payload_len);
         shard.complete_waiters(&version.id, &Ok(()));
@@ -197,7 +197,7 @@ impl Core {
         let NvmeReplica::Stored(sector) = entry.nvme() else { return };
         entry.refresh_priority(LocalTier::Nvme, self.clock.now_us());
         evictor.insert(handle, &entry.queued(LocalTier::Nvme, entry.queue_position()));
-        lock(&nvme.space).set_owner(sector, Some(handle.to_bits()));
+        nvme.space.lock().set_owner(sector, Some(handle.to_bits()));
     }
 
     /// Changes the retention of a block in every tier and across restarts. Returns false if no tier holds the
@@ -249,15 +249,15 @@ impl Core {
                         (limits.quota_bytes.map(scale), scale(limits.floor_bytes));
                     (*namespace, NamespaceLimits { quota_bytes, floor_bytes })
                 });
-                lock(&self.host_evictor).set_limits(&host_limits.collect());
-                lock(&nvme.evictor).set_limits(limits);
+                self.host_evictor.lock().set_limits(&host_limits.collect());
+                nvme.evictor.lock().set_limits(limits);
                 // Other calls can evict blocks in between.
-                while lock(&nvme.evictor).enforce_quotas(now_us, &blocks) {}
+                while nvme.evictor.lock().enforce_quotas(now_us, &blocks) {}
             }
             None => {
                 let blocks = HostCandidates { core: self, now_us };
-                lock(&self.host_evictor).set_limits(limits);
-                while lock(&self.host_evictor).enforce_quotas(now_us, &blocks) {}
+                self.host_evictor.lock().set_limits(limits);
+                while self.host_evictor.lock().enforce_quotas(now_us, &blocks) {}
             }
         }
         self.arena.notify_waiters();
@@ -282,7 +282,7 @@ impl Core {
         let is_stored = |id: &BlockId| self.index.shard(id).find(id).is_some();
         let (mut examined, mut undecided) = (0, Vec::new());
         while examined < DEMOTED_PARTS_MAX {
-            let Some(lost) = lock(&self.lost_parts).pop() else { break };
+            let Some(lost) = self.lost_parts.lock().pop() else { break };
             examined += 1;
             let is_elsewhere = self
                 .remote_replicas
@@ -301,7 +301,7 @@ impl Core {
             }
         }
         if !undecided.is_empty() {
-            lock(&self.lost_parts).extend(undecided);
+            self.lost_parts.lock().extend(undecided);
         }
     }
 
@@ -321,8 +321,8 @@ impl Core {
         id: &BlockId,
         change: impl FnOnce(&mut IndexEntry, Option<&HostBlock>) -> bool,
     ) -> Option<NvmeReplica> {
-        let mut host_evictor = lock(&self.host_evictor);
-        let mut nvme_evictor = self.nvme.as_ref().map(|nvme| lock(&nvme.evictor));
+        let mut host_evictor = self.host_evictor.lock();
+        let mut nvme_evictor = self.nvme.as_ref().map(|nvme| nvme.evictor.lock());
         let mut shard = self.index.shard(id);
         let handle = shard.find(id)?;
         let now_us = self.clock.now_us();
@@ -385,7 +385,7 @@ impl Core {
         sector: u64,
         reason: EvictionReason,
     ) -> bool {
-        let mut evictor = lock(&nvme.evictor);
+        let mut evictor = nvme.evictor.lock();
         let mut shard = self.index.shard(&version.id);
         let stored =
             shard.entry_of_version(version).is_some_and(|entry| entry.nvme() == NvmeReplica::Stored(sector));
@@ -438,7 +438,7 @@ impl Core {
         detached: &DetachedReplica,
     ) {
         evictor.remove(handle, &detached.queued);
-        lock(&nvme.space).set_owner(detached.sector, None);
+        nvme.space.lock().set_owner(detached.sector, None);
     }
 
     /// Removes an index entry without replicas. Its last replica was in `tier`.
@@ -446,12 +446,12 @@ impl Core {
         let entry = shard.entry(handle);
         if entry.is_empty() {
             if entry.is_pinned() {
-                lock(&self.pins).remove(&entry.id());
+                self.pins.lock().remove(&entry.id());
             }
             // The other parts of a demoted part are demoted already, or have been stored again since.
             let is_demoted = entry.queue_position().after_use(entry.used_at).segment == Segment::Demoted;
             if !is_demoted && entry.id().key.other_parts().next().is_some() {
-                let mut lost_parts = lock(&self.lost_parts);
+                let mut lost_parts = self.lost_parts.lock();
                 if lost_parts.len() < LOST_PARTS_MAX {
                     lost_parts.push(entry.id());
                 }
@@ -467,6 +467,6 @@ impl Core {
         // slot.
         let _ =
             nvme.mailbox.send(WriterMessage::Delete { version: *version, sector: Some(sector), done: None });
-        lock(&nvme.space).release(sector, Some(version.generation));
+        nvme.space.lock().release(sector, Some(version.generation));
     }
 }

@@ -13,7 +13,6 @@ use crate::arena::space::record_sectors;
 use crate::error::ReserveError;
 use crate::eviction::{EntryHandle, EvictionGoal};
 use crate::index::{LocalTier, NvmeReplica};
-use crate::sync::lock;
 use crate::tiers::evictor::Evictor;
 
 /// How often a call evicts blocks and loses the space to another call, before it waits in the queue.
@@ -48,9 +47,9 @@ impl Core {
             }
         };
         let next_retry_at = || {
-            let pin_ends_us = lock(&self.pins).next_expiry_us();
+            let pin_ends_us = self.pins.lock().next_expiry_us();
             let evictable_us =
-                self.nvme.as_ref().and_then(|nvme| lock(&nvme.write_queue).evictable_from_us());
+                self.nvme.as_ref().and_then(|nvme| nvme.write_queue.lock().evictable_from_us());
             // If the time has passed, the next write that ends notifies this call.
             let evictable_us = evictable_us.filter(|at_us| *at_us > self.clock.now_us());
             let next_us = pin_ends_us.into_iter().chain(evictable_us).min();
@@ -77,7 +76,7 @@ impl Core {
         let needs_local_space = || self.arena.needs_local_space(sectors);
         if self.nvme.is_some() && needs_local_space() {
             let now_us = self.clock.now_us();
-            lock(&self.host_evictor).evict_while(
+            self.host_evictor.lock().evict_while(
                 now_us,
                 &HostCandidates { core: self, now_us },
                 needs_local_space,
@@ -90,7 +89,7 @@ impl Core {
             let now_us = self.clock.now_us();
             self.expire_pins(now_us);
             let blocks = HostCandidates { core: self, now_us };
-            let is_freed = lock(&self.host_evictor).free_space(self.arena.space(), sectors, now_us, &blocks);
+            let is_freed = self.host_evictor.lock().free_space(self.arena.space(), sectors, now_us, &blocks);
             if !is_freed && !self.enqueue_waiting_writes(now_us) {
                 return None;
             }
@@ -101,7 +100,7 @@ impl Core {
     /// Continues to drain a window for a slot of `sectors`. Returns the slot once the window is empty. The caller waits in
     /// the queue for this length, and the reservation ends with that queue.
     fn drain_window_for(&self, payload_len: usize, sectors: u32) -> Option<SlotMut> {
-        let mut evictor = lock(&self.host_evictor);
+        let mut evictor = self.host_evictor.lock();
         let now_us = self.clock.now_us();
         for block in self.reserve_window(&evictor, sectors)? {
             // A block that is being written leaves with a later attempt. Leased slots become free with the last lease.
@@ -124,7 +123,7 @@ impl Core {
             let position = shard.host(block)?.queue_position();
             may_go.then(|| (false, Some(evictor.rank(block_value(entry, LocalTier::Host, position)))))
         };
-        let mut space = lock(self.arena.space());
+        let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {
             let window = space.cheapest_window(sectors, value)?;
             space.reserve(window.start, sectors);

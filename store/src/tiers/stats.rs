@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use hearth_proto::limits::SECTOR_BYTES;
 
 use super::Core;
-use crate::sync::lock;
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -129,14 +128,14 @@ impl Core {
         let counters = &self.counters;
         let (nvme_capacity_bytes, nvme_used_bytes, failed_extents) =
             self.nvme.as_ref().map_or((0, 0, 0), |nvme| {
-                let preallocated = lock(&nvme.preallocated);
-                let space = lock(&nvme.space);
+                let preallocated = nvme.preallocated.lock();
+                let space = nvme.space.lock();
                 let used_bytes = space.used_bytes() - preallocated.sectors() * SECTOR_BYTES as u64;
                 (nvme.volume.capacity_bytes(), used_bytes, space.failed_count() as u64)
             });
-        let pending_writes = self.nvme.as_ref().map_or(0, |nvme| lock(&nvme.pending_writes).len() as u64);
+        let pending_writes = self.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len() as u64);
         // The space map is unlocked again before the shards are locked, as the lock order requires.
-        let host_used_bytes = lock(self.arena.space()).used_bytes();
+        let host_used_bytes = self.arena.space().lock().used_bytes();
         let index_bytes = self.index.memory_bytes();
         let gets_host = self.index.shards().map(|shard| shard.gets_host).sum();
         StoreStats {
@@ -161,7 +160,7 @@ impl Core {
             nvme_written_bytes: counters.nvme_written_bytes.value(),
             nvme_written_payload_bytes: counters.nvme_written_payload_bytes.value(),
             nvme_payload_bytes: counters.nvme_payload_bytes.value(),
-            pinned_bytes: lock(&self.pins).bytes(),
+            pinned_bytes: self.pins.lock().bytes(),
             nvme_rejected_blocks: counters.nvme_rejected_blocks.value(),
             conflicts: counters.conflicts.value(),
             index_bytes,

@@ -12,7 +12,6 @@ use crate::eviction::{
 };
 use crate::index::{BlockVersion, EvictionReason, IndexEntry, LocalTier, NvmeReplica};
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::evictor::{EvictableBlocks, Evictor};
 
 /// The blocks of the arena. Evicted blocks keep their replicas on NVMe.
@@ -90,7 +89,7 @@ impl EvictableBlocks for HostCandidates<'_> {
         if host.is_leased() {
             // Only with a planted bug: the slot is released now, and must not be released again with the
             // lease.
-            lock(core.arena.space()).release(host.slot().sector(), None);
+            core.arena.space().lock().release(host.slot().sector(), None);
             std::mem::forget(Arc::clone(&host));
         }
         true

@@ -9,7 +9,6 @@ use super::batch::Batch;
 use crate::error::PutError;
 use crate::nvme::format::PreallocatedSlot;
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::NvmeTier;
 use crate::tiers::nvme::write::WriterMessage;
 
@@ -29,7 +28,7 @@ impl Writer {
         if self.committing.is_some() || !self.may_commit && !self.next_batch.has_waiters() {
             return;
         }
-        let is_quiet = self.stopping || lock(&nvme.pending_writes).len() == 0;
+        let is_quiet = self.stopping || nvme.pending_writes.lock().len() == 0;
         let is_due = self.next_batch.is_urgent()
             || self.next_batch.is_worth_a_commit(is_quiet)
             || self.stopping && !self.next_batch.is_empty();
@@ -65,9 +64,9 @@ impl Writer {
         if !PlantedBug::WriteBeforePreallocation.is_on() {
             self.add_preallocated(nvme, &batch.preallocated);
         }
-        let failed = |slot: &PreallocatedSlot| lock(&nvme.space).is_out_of_service(slot.sector);
+        let failed = |slot: &PreallocatedSlot| nvme.space.lock().is_out_of_service(slot.sector);
         if batch.preallocated.iter().any(failed) {
-            let failed = lock(&nvme.preallocated).take_slots(failed);
+            let failed = nvme.preallocated.lock().take_slots(failed);
             self.release_preallocated(nvme, failed);
         }
         for record in batch.records {
@@ -91,7 +90,7 @@ impl Writer {
         }
         for slot in std::mem::take(&mut batch.preallocated) {
             batch.cancel_preallocation(slot.sector);
-            lock(&nvme.space).release(slot.sector, None);
+            nvme.space.lock().release(slot.sector, None);
         }
         for record in std::mem::take(&mut batch.records) {
             // The index may contain the entries although it refused the commit. They are deleted because their slots
@@ -109,10 +108,10 @@ impl Writer {
         if self.stopping
             && !self.may_commit
             && self.committing.is_none()
-            && lock(&nvme.pending_writes).len() == 0
+            && nvme.pending_writes.lock().len() == 0
         {
             let given_up = std::mem::take(&mut self.next_batch);
-            given_up.preallocated.iter().for_each(|slot| lock(&nvme.space).release(slot.sector, None));
+            given_up.preallocated.iter().for_each(|slot| nvme.space.lock().release(slot.sector, None));
         }
     }
 }

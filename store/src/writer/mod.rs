@@ -31,7 +31,6 @@ use crate::nvme::disk_index::DiskIndexChanges;
 use crate::nvme::format::PreallocatedSlot;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::nvme::write::{
     PublishedRecord, RecordWrite, WriteJob, WriterMessage, start_waiting_writes,
 };
@@ -107,13 +106,13 @@ impl Writer {
         let is_idle = self.next_batch.is_empty() && self.committing.is_none() && !self.discarding;
         self.stopping
             && is_idle
-            && self.core.nvme.as_ref().is_none_or(|nvme| lock(&nvme.pending_writes).len() == 0)
+            && self.core.nvme.as_ref().is_none_or(|nvme| nvme.pending_writes.lock().len() == 0)
     }
 
     /// Describes the work that prevents the thread from ending.
     #[cfg(feature = "sim")]
     pub(crate) fn describe_pending_work(&self) -> String {
-        let writes = self.core.nvme.as_ref().map_or(0, |nvme| lock(&nvme.pending_writes).len());
+        let writes = self.core.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len());
         let commits = self.committing.is_some() || !self.next_batch.is_empty();
         let (backlog, discards) = (self.backlog.len(), self.discarding);
         format!("{writes} writes, {backlog} without a slot, commits {commits}, discards {discards}")
@@ -128,7 +127,7 @@ impl Writer {
             self.handle(nvme, message);
         }
         if self.stopping {
-            let idle = lock(&nvme.preallocated).take_slots(|_| true);
+            let idle = nvme.preallocated.lock().take_slots(|_| true);
             self.release_preallocated(nvme, idle);
         }
         self.start_writes(nvme);
@@ -176,7 +175,7 @@ impl Writer {
                 self.discarding = false;
                 self.discard_refused |=
                     result.is_err_and(|error| error.kind() != io::ErrorKind::NotConnected);
-                lock(&nvme.space).end_discard(extent);
+                nvme.space.lock().end_discard(extent);
             }
             WriterMessage::Delete { done, .. } if PlantedBug::RemoveNotLogged.is_on() => {
                 let _ = done.map(|done| done.send(()));
@@ -208,7 +207,7 @@ impl Writer {
             }
             WriterMessage::ReleasePreallocated => {
                 self.encoder.erase();
-                let slots = lock(&nvme.preallocated).take_slots(|_| true);
+                let slots = nvme.preallocated.lock().take_slots(|_| true);
                 self.release_preallocated(nvme, slots);
             }
             WriterMessage::PreallocationLow(sectors) => drop(self.sizes_to_preallocate.insert(sectors)),
@@ -216,7 +215,7 @@ impl Writer {
                 self.next_batch.generations = Some(nvme.generations.next_until());
             }
             WriterMessage::Flush(done) => {
-                self.flushes.push((lock(&nvme.pending_writes).next_number(), done));
+                self.flushes.push((nvme.pending_writes.lock().next_number(), done));
             }
             WriterMessage::Stop => self.stopping = true,
         }
@@ -225,7 +224,7 @@ impl Writer {
     fn remove_drive(&mut self, nvme: &NvmeTier, slab: usize) {
         nvme.volume.set_online(slab, false);
         for extent in nvme.volume.extents_of(slab) {
-            lock(&nvme.space).mark_absent(extent);
+            nvme.space.lock().mark_absent(extent);
             self.core.empty_extent(nvme, extent);
         }
         self.release_slots_out_of_service(nvme);
@@ -233,7 +232,7 @@ impl Writer {
 
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
         for extent in nvme.volume.extents_of(slab) {
-            let mut space = lock(&nvme.space);
+            let mut space = nvme.space.lock();
             if is_new && space.is_failed(extent) {
                 space.reuse_failed(extent);
                 self.next_batch.set_extent(nvme.extent_entry(extent, false));
@@ -246,8 +245,8 @@ impl Writer {
     }
 
     fn release_slots_out_of_service(&mut self, nvme: &NvmeTier) {
-        let is_out = |slot: &PreallocatedSlot| lock(&nvme.space).is_out_of_service(slot.sector);
-        let slots = lock(&nvme.preallocated).take_slots(is_out);
+        let is_out = |slot: &PreallocatedSlot| nvme.space.lock().is_out_of_service(slot.sector);
+        let slots = nvme.preallocated.lock().take_slots(is_out);
         self.release_preallocated(nvme, slots);
     }
 
@@ -266,7 +265,7 @@ impl Writer {
             let record = job.record(encode);
             let sectors = record.slot().record_sectors();
             let preallocated = nvme.take_preallocated(sectors, version.generation);
-            if preallocated.is_none() && lock(&nvme.preallocated).record_miss(sectors) {
+            if preallocated.is_none() && nvme.preallocated.lock().record_miss(sectors) {
                 self.sizes_to_preallocate.insert(sectors);
             }
             let sector =
@@ -274,7 +273,7 @@ impl Writer {
             let Some(sector) = sector else {
                 // Blocks that are being written can be evicted soon, and extents that are being discarded
                 // become free. Preallocated slots can be released after their commit.
-                let others = lock(&nvme.write_queue).in_flight() > self.backlog.len() + 1;
+                let others = nvme.write_queue.lock().in_flight() > self.backlog.len() + 1;
                 let commits = self.committing.is_some() || !self.next_batch.preallocated.is_empty();
                 if others || commits || self.discarding {
                     self.backlog.push_front(job);
@@ -294,7 +293,7 @@ impl Writer {
         // If it was durable at `sector`, a write in flight belongs to a later replica and is not affected.
         let pending = match sector {
             Some(_) => Vec::new(),
-            None => lock(&nvme.pending_writes).preallocated_sectors_of(&version),
+            None => nvme.pending_writes.lock().preallocated_sectors_of(&version),
         };
         for sector in sector.into_iter().chain(pending) {
             if self.indexed_preallocations.get(&sector).is_some_and(|from| *from <= version.generation) {
@@ -322,11 +321,11 @@ impl Writer {
     /// Discards the old contents of one free extent, unless a discard is in flight. While blocks wait to be written,
     /// extents are discarded only if the tier is shrinking.
     fn start_discard(&mut self, nvme: &NvmeTier) {
-        let busy = !self.is_shrinking && lock(&nvme.pending_writes).len() > 0;
+        let busy = !self.is_shrinking && nvme.pending_writes.lock().len() > 0;
         if busy || self.discarding || self.discard_refused || self.stopping {
             return;
         }
-        let Some(extent) = lock(&nvme.space).begin_discard() else {
+        let Some(extent) = nvme.space.lock().begin_discard() else {
             self.is_shrinking = false;
             return;
         };
@@ -359,7 +358,7 @@ impl Writer {
             self.cancel_preallocation(record.sector);
         }
         self.release_slot(nvme, &record);
-        lock(&nvme.pending_writes).set_preallocated_sector(record.job.number, None);
+        nvme.pending_writes.lock().set_preallocated_sector(record.job.number, None);
         if !record.job.is_wanted(&self.core) {
             record.job.end(nvme);
         } else if record.job.count_attempt() < ATTEMPTS_MAX && !self.stopping {
@@ -371,7 +370,7 @@ impl Writer {
 
     fn release_slot(&self, nvme: &NvmeTier, record: &RecordWrite) {
         if !PlantedBug::SlotLeakedOnRefusal.is_on() || record.is_preallocated {
-            lock(&nvme.space).release(record.sector, Some(record.job.version().generation));
+            nvme.space.lock().release(record.sector, Some(record.job.version().generation));
         }
     }
 
@@ -400,7 +399,7 @@ impl Writer {
         if self.flushes.is_empty() {
             return;
         }
-        let pending_writes = lock(&nvme.pending_writes);
+        let pending_writes = nvme.pending_writes.lock();
         let is_done = |(until, _): &(u64, _)| pending_writes.all_ended_before(*until);
         let (done, waiting): (Vec<_>, _) = std::mem::take(&mut self.flushes).into_iter().partition(is_done);
         self.flushes = waiting;

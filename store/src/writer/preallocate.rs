@@ -5,7 +5,6 @@ use std::sync::Arc;
 use super::Writer;
 use crate::nvme::format::PreallocatedSlot;
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::NvmeTier;
 use crate::tiers::victims::NvmeCandidates;
 
@@ -19,7 +18,7 @@ impl Writer {
         if let Some(sector) = self.allocate_free(nvme, sectors) {
             return Some(sector);
         }
-        let unused = lock(&nvme.preallocated).take_adjacent(sectors);
+        let unused = nvme.preallocated.lock().take_adjacent(sectors);
         self.release_preallocated(nvme, unused);
         self.allocate(nvme, sectors)
     }
@@ -31,7 +30,7 @@ impl Writer {
         let grown = nvme.grow_next_stripe(sectors, core.clock.now_us(), on_refusal);
         self.next_batch.set_extent(grown);
         loop {
-            if let Some(sector) = lock(&nvme.space).allocate(sectors) {
+            if let Some(sector) = nvme.space.lock().allocate(sectors) {
                 return Some(sector);
             }
             let grown = nvme.grow(core.clock.now_us(), on_refusal)?;
@@ -50,11 +49,11 @@ impl Writer {
             let now_us = core.clock.now_us();
             core.expire_pins(now_us);
             let blocks = NvmeCandidates { core: &core, nvme, now_us };
-            if lock(&nvme.evictor).free_space(&nvme.space, sectors, now_us, &blocks) {
+            if nvme.evictor.lock().free_space(&nvme.space, sectors, now_us, &blocks) {
                 continue;
             }
             // Preallocated slots of other record sizes may be all that is left.
-            let others = lock(&nvme.preallocated).take_others(sectors);
+            let others = nvme.preallocated.lock().take_others(sectors);
             if !self.release_preallocated(nvme, others) {
                 return None;
             }
@@ -69,15 +68,15 @@ impl Writer {
         while let Some(sectors) = self.sizes_to_preallocate.pop_first() {
             let target = preallocation_target(nvme, sectors);
             let missing =
-                target.saturating_sub(lock(&nvme.preallocated).count(sectors)).min(PREALLOCATED_SLOTS_STEP);
+                target.saturating_sub(nvme.preallocated.lock().count(sectors)).min(PREALLOCATED_SLOTS_STEP);
             let before = self.next_batch.preallocated.len();
             for _ in 0..missing {
                 let Some(sector) = self.allocate(nvme, sectors) else { break };
-                let from = lock(&nvme.space).clean_from(sector);
+                let from = nvme.space.lock().clean_from(sector);
                 self.next_batch.preallocated.push(PreallocatedSlot { sector, from, sectors });
             }
             if self.next_batch.preallocated.len() > before {
-                let idle_slots = lock(&nvme.preallocated).take_idle(sectors);
+                let idle_slots = nvme.preallocated.lock().take_idle(sectors);
                 self.release_preallocated(nvme, idle_slots);
             }
         }
@@ -91,7 +90,7 @@ impl Writer {
         for of_size in slots.chunk_by(|one, other| one.sectors == other.sectors) {
             let sectors = of_size[0].sectors;
             let low = preallocation_target(nvme, sectors) / 2;
-            lock(&nvme.preallocated).add(sectors, of_size.iter().copied(), low);
+            nvme.preallocated.lock().add(sectors, of_size.iter().copied(), low);
         }
     }
 
@@ -99,7 +98,7 @@ impl Writer {
     pub(super) fn release_preallocated(&mut self, nvme: &NvmeTier, slots: Vec<PreallocatedSlot>) -> bool {
         for slot in &slots {
             self.cancel_preallocation(slot.sector);
-            lock(&nvme.space).release(slot.sector, None);
+            nvme.space.lock().release(slot.sector, None);
         }
         !slots.is_empty()
     }
@@ -117,7 +116,7 @@ impl Writer {
 /// The number of slots to preallocate for records of a size, for the current size of the tier. The record
 /// sizes in use share the limit.
 fn preallocation_target(nvme: &NvmeTier, sectors: u32) -> usize {
-    let tier_bytes = u64::from(lock(&nvme.space).count()) * nvme.volume.extent_bytes();
-    let size_count = 1 + lock(&nvme.preallocated).other_size_count(sectors);
+    let tier_bytes = u64::from(nvme.space.lock().count()) * nvme.volume.extent_bytes();
+    let size_count = 1 + nvme.preallocated.lock().other_size_count(sectors);
     nvme.preallocation_limits.target(sectors, tier_bytes, size_count)
 }

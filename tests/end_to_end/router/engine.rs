@@ -1,9 +1,10 @@
 //! A simulated engine that publishes KV events and replays missed batches.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rmp::encode::{write_array_len, write_f64, write_nil, write_str, write_uint};
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
@@ -55,14 +56,8 @@ impl Engine {
                     panic!("an invalid replay request: {parts:?}")
                 };
                 let from = u64::from_be_bytes(from[..].try_into().expect("a number of eight bytes"));
-                let skipped: Vec<(usize, Bytes)> = published
-                    .lock()
-                    .expect("no test panics under the lock")
-                    .iter()
-                    .cloned()
-                    .enumerate()
-                    .skip(from as usize)
-                    .collect();
+                let skipped: Vec<(usize, Bytes)> =
+                    published.lock().iter().cloned().enumerate().skip(from as usize).collect();
                 for (seq, batch) in skipped {
                     replay
                         .send(answer(client, (seq as u64).to_be_bytes(), batch))
@@ -123,7 +118,7 @@ impl Engine {
     /// Publishes a batch, which may be malformed.
     pub(crate) async fn publish(&mut self, batch: Vec<u8>) {
         let seq = self.skip_batch(batch);
-        let payload = self.batches.lock().expect("no test panics under the lock")[seq].clone();
+        let payload = self.batches.lock()[seq].clone();
         let mut message = ZmqMessage::from(Bytes::from_static(b"kv-events"));
         message.push_back(Bytes::copy_from_slice(&(seq as u64).to_be_bytes()));
         message.push_back(payload);
@@ -132,7 +127,7 @@ impl Engine {
 
     /// Adds a batch that is not published, only replayed on request.
     pub(crate) fn skip_batch(&mut self, batch: Vec<u8>) -> usize {
-        let mut batches = self.batches.lock().expect("no test panics under the lock");
+        let mut batches = self.batches.lock();
         batches.push(batch.into());
         batches.len() - 1
     }

@@ -18,8 +18,8 @@
 pub(super) mod fio;
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -27,6 +27,7 @@ use hearth_encryption::DataKey;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, Tier};
 use hearth_store::{GetOutcome, NvmeConfig, SlotMut, Store};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use self::fio::{Fio, FioJob, FioWork};
@@ -314,7 +315,7 @@ impl DeviceBench<'_> {
             let (store, ready, stored) = (store.clone(), Arc::clone(&ready), Arc::clone(&stored));
             tasks.spawn(async move {
                 loop {
-                    let next = ready.lock().unwrap_or_else(PoisonError::into_inner).pop();
+                    let next = ready.lock().pop();
                     let Some((block, slot)) = next else { return anyhow::Ok(()) };
                     let put = store.put(block.id, slot, block.meta(), AckLevel::Durable, blocks::deadline());
                     let outcome = put.await.context("a durable put failed")?;

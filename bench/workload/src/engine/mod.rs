@@ -9,12 +9,13 @@ mod metrics;
 mod request_handler;
 mod store;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{BlockKey, LayoutId};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 
 use crate::infinite_cache::InfiniteCache;
@@ -93,11 +94,6 @@ struct ProgressCounters {
     wrong_blocks: AtomicU64,
 }
 
-/// Locks `mutex` even if it is poisoned, because a panic in a session ends the whole replay anyway.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Replays `workload`, with one worker for each of `stores`.
 ///
 /// *Cancel safety*: dropping the future aborts all sessions. No task outlives it.
@@ -143,9 +139,9 @@ pub(crate) async fn replay<S: BlockStore>(
     let elapsed = shared.started.elapsed();
     progress.end(&shared.snapshot());
     ReplayOutcome {
-        workers: shared.worker_metrics.iter().map(|metrics| lock(metrics).clone()).collect(),
-        get_busy: lock(&shared.get_clock).busy(),
-        put_busy: lock(&shared.put_clock).busy(),
+        workers: shared.worker_metrics.iter().map(|metrics| metrics.lock().clone()).collect(),
+        get_busy: shared.get_clock.lock().busy(),
+        put_busy: shared.put_clock.lock().busy(),
         elapsed,
         truncated: shared.truncated.load(Ordering::Relaxed),
     }

@@ -2,17 +2,18 @@
 
 use std::future::Future;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use hearth_proto::limits::{CHAIN_BLOCKS_MAX, DEADLINE_GRACE_MS};
 use hearth_proto::{BlockKey, Retention, Tier};
+use parking_lot::Mutex;
 
+use super::ReplayState;
 use super::metrics::{BusyClock, WorkerMetrics};
 use super::store::{BlockStore, HeldPrefix, PutBlock, PutOutcome, ReadBlock, StoreErrorKind, WrittenBlock};
-use super::{ReplayState, lock};
 use crate::content;
 use crate::sessions::{ChainTip, Request};
 
@@ -73,14 +74,14 @@ struct BusyGuard<'a>(&'a Mutex<BusyClock>);
 
 impl<'a> BusyGuard<'a> {
     fn new(clock: &'a Mutex<BusyClock>) -> Self {
-        lock(clock).enter(Instant::now());
+        clock.lock().enter(Instant::now());
         Self(clock)
     }
 }
 
 impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
-        lock(self.0).leave(Instant::now());
+        self.0.lock().leave(Instant::now());
     }
 }
 
@@ -102,14 +103,14 @@ impl<S: BlockStore> RequestHandler<S> {
         let prompt_blocks = tree.depth(request.prompt);
         tree.chain_into(request.output, &mut self.tips);
         let keys: Vec<BlockKey> = self.tips.iter().map(|tip| shared.keys[tip.index()]).collect();
-        let bound = lock(&shared.infinite_cache).observe(tree, request.prompt, request.output);
-        let completed = lock(&shared.completed_cache).held_prefix(tree, request.prompt);
+        let bound = shared.infinite_cache.lock().observe(tree, request.prompt, request.output);
+        let completed = shared.completed_cache.lock().held_prefix(tree, request.prompt);
 
         let parts = self.lookup(worker, &keys[..prompt_blocks], due).await;
         let hits = self.get(worker, &keys, &parts).await;
         drop(parts);
         self.put(worker, &keys, hits, request).await;
-        lock(&shared.completed_cache).observe(tree, request.prompt, request.output);
+        shared.completed_cache.lock().observe(tree, request.prompt, request.output);
         // Blocks of the bound that no request had finished computing when this one was sent.
         let raced = bound.saturating_sub(completed.max(hits));
         self.record_request(worker, request, due, [prompt_blocks, hits, bound, raced]);
@@ -144,7 +145,7 @@ impl<S: BlockStore> RequestHandler<S> {
                 break;
             }
         }
-        let mut metrics = lock(&shared.worker_metrics[worker]);
+        let mut metrics = shared.worker_metrics[worker].lock();
         metrics.lookup.record(due.elapsed());
         self.move_into(&mut metrics);
         parts
@@ -172,7 +173,7 @@ impl<S: BlockStore> RequestHandler<S> {
             }
         }
         if parts.iter().any(|part| part.blocks > 0) {
-            lock(&shared.worker_metrics[worker]).get_chain.record(began.elapsed());
+            shared.worker_metrics[worker].lock().get_chain.record(began.elapsed());
         }
         hits
     }
@@ -218,7 +219,7 @@ impl<S: BlockStore> RequestHandler<S> {
             statuses.iter().filter(|status| **status != ReadStatus::Complete).count() as u64;
         self.statuses = statuses;
         self.records = records;
-        self.move_into(&mut lock(&shared.worker_metrics[worker]));
+        self.move_into(&mut shared.worker_metrics[worker].lock());
     }
 
     /// Computes the blocks of the chain from `hits` on, as prefill and decode would, and puts them.
@@ -253,10 +254,10 @@ impl<S: BlockStore> RequestHandler<S> {
             drop(blocks);
             // If the store still references the bytes, the next part gets a new buffer.
             self.buffer = bytes.try_into_mut().unwrap_or_default();
-            self.move_into(&mut lock(&shared.worker_metrics[worker]));
+            self.move_into(&mut shared.worker_metrics[worker].lock());
         }
         if hits < keys.len() {
-            lock(&shared.worker_metrics[worker]).put_chain.record(latency);
+            shared.worker_metrics[worker].lock().put_chain.record(latency);
         }
     }
 
@@ -315,7 +316,7 @@ impl<S: BlockStore> RequestHandler<S> {
         let [blocks, hits, bound, raced] = [blocks, hits, bound, raced].map(|count| count as u64);
         let tokens = |blocks: u64| (blocks * block_tokens).min(request.input_tokens);
         let elapsed = self.shared.started.elapsed();
-        let mut metrics = lock(&self.shared.worker_metrics[worker]);
+        let mut metrics = self.shared.worker_metrics[worker].lock();
         metrics.requests += 1;
         metrics.blocks += blocks;
         metrics.hit_blocks += hits;

@@ -58,7 +58,7 @@ impl BlockStore for TestNode {
         if self.fault == Fault::OverstatePrefix {
             return Ok(HeldPrefix { blocks: chain.len() + 1, locations: chain.to_vec() });
         }
-        let blocks = lock(&self.held.blocks);
+        let blocks = self.held.blocks.lock();
         let held = chain.iter().take_while(|key| blocks.contains_key(*key)).count();
         Ok(HeldPrefix { blocks: held, locations: chain.to_vec() })
     }
@@ -77,7 +77,7 @@ impl BlockStore for TestNode {
         for (index, key) in blocks.iter().enumerate().rev() {
             let number = self.held.gets.fetch_add(1, Ordering::Relaxed);
             let is_affected = number % 50 == 49;
-            let stored = lock(&self.held.blocks).get(key).cloned();
+            let stored = self.held.blocks.lock().get(key).cloned();
             let mut bytes = stored.map(|bytes| bytes.to_vec());
             match (self.fault, &mut bytes) {
                 (Fault::FlipBit, Some(bytes)) if is_affected => {
@@ -124,7 +124,7 @@ impl BlockStore for TestNode {
             let outcome = if self.fault == Fault::RefusePuts {
                 PutOutcome::Refused
             } else {
-                match lock(&self.held.blocks).insert(block.key, block.bytes.clone()) {
+                match self.held.blocks.lock().insert(block.key, block.bytes.clone()) {
                     Some(_) => PutOutcome::Exists,
                     None => PutOutcome::Stored,
                 }

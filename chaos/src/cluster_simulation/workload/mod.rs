@@ -8,12 +8,13 @@ mod reader;
 mod reporter;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{GroupId, v1};
+use parking_lot::{Mutex, MutexGuard};
 
 use self::caller::Caller;
 pub(crate) use self::reader::{ReadFreshness, ReadRecord, ReadResult};
@@ -78,7 +79,7 @@ pub(crate) struct Clients(Arc<Mutex<Ledger>>);
 
 impl Clients {
     pub(crate) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Returns the writes that were acknowledged since the last call.

@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::ControlFlow;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use hearth_cluster::{BlockSource, DeltaStatus};
 use hearth_proto::{BlockDelta, BlockId, BlockKey, NamespaceId, Tier};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 /// Number of blocks. There are few, so that several nodes store the same ones.
@@ -45,7 +45,7 @@ fn delta(number: u64, tier: Tier, added: bool) -> BlockDelta {
 impl SimulatedStore {
     /// Adds a block to a tier, or removes it if it is there.
     pub(crate) fn toggle(&self, number: u64, tier: Tier) {
-        let mut blocks = self.lock();
+        let mut blocks = self.blocks.lock();
         let tiers = blocks.tiers.entry(number).or_default();
         *tiers ^= 1 << tier as u8;
         let added = *tiers & (1 << tier as u8) != 0;
@@ -63,7 +63,7 @@ impl SimulatedStore {
 
     /// Removes the blocks in memory and the unreported changes, as a crash does.
     pub(crate) fn crash(&self) {
-        let mut blocks = self.lock();
+        let mut blocks = self.blocks.lock();
         let on_disk = 1 << Tier::Nvme as u8;
         blocks.tiers.values_mut().for_each(|tiers| *tiers &= on_disk);
         blocks.tiers.retain(|_, tiers| *tiers != 0);
@@ -74,27 +74,23 @@ impl SimulatedStore {
 
     /// Removes all blocks.
     pub(crate) fn clear(&self) {
-        *self.lock() = StoredBlocks::default();
+        *self.blocks.lock() = StoredBlocks::default();
     }
 
     /// Returns the tiers that have a block, one bit each.
     pub(crate) fn tiers(&self, number: u64) -> u8 {
-        self.lock().tiers.get(&number).copied().unwrap_or(0)
+        self.blocks.lock().tiers.get(&number).copied().unwrap_or(0)
     }
 
     /// Whether this boot has ever stored the block on the tier.
     pub(crate) fn has_ever_stored(&self, number: u64, tier: Tier) -> bool {
-        self.lock().ever_stored.contains(&(number, tier as u8))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, StoredBlocks> {
-        self.blocks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.blocks.lock().ever_stored.contains(&(number, tier as u8))
     }
 }
 
 impl BlockSource for SimulatedStore {
     fn for_each_replica(&self, visit: &mut dyn FnMut(BlockDelta) -> ControlFlow<()>) -> ControlFlow<()> {
-        let blocks = self.lock().tiers.clone();
+        let blocks = self.blocks.lock().tiers.clone();
         let tiers = |number: u64, bits: u8| {
             let on = Tier::ALL.into_iter().filter(move |tier| bits & (1 << *tier as u8) != 0);
             on.map(move |tier| delta(number, tier, true))
@@ -103,7 +99,7 @@ impl BlockSource for SimulatedStore {
     }
 
     fn take_deltas(&self, max: usize, out: &mut Vec<BlockDelta>) -> DeltaStatus {
-        let mut blocks = self.lock();
+        let mut blocks = self.blocks.lock();
         if std::mem::take(&mut blocks.overflowed) {
             blocks.queue.clear();
             return DeltaStatus::Overflowed;
@@ -118,7 +114,7 @@ impl BlockSource for SimulatedStore {
             loop {
                 let changed = self.changed.notified();
                 {
-                    let blocks = self.lock();
+                    let blocks = self.blocks.lock();
                     if blocks.overflowed || !blocks.queue.is_empty() {
                         return;
                     }

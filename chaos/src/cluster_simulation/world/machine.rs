@@ -1,8 +1,8 @@
 //! A simulated machine: its data folder, which survives crashes, and the node that runs on it.
 
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::bail;
@@ -11,6 +11,7 @@ use hearth_cluster::{
     Cluster, ClusterConfig, DiscoveryResult, JoinError, JoinRequest, JoiningNode, MemberError, NodeAddresses,
 };
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId, Tier};
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::block_source::{BLOCKS, SimulatedStore};
@@ -118,62 +119,62 @@ impl Machine {
 
     /// Returns the running node, or `None` while it is down or starting.
     pub(crate) fn cluster(&self) -> Option<Cluster> {
-        self.lock().cluster.clone()
+        self.state.lock().cluster.clone()
     }
 
     pub(crate) fn cluster_id(&self) -> Option<ClusterId> {
-        self.lock().identity.member.map(|(cluster, _)| cluster)
+        self.state.lock().identity.member.map(|(cluster, _)| cluster)
     }
 
     pub(crate) fn node_id(&self) -> Option<NodeId> {
-        self.lock().identity.member.map(|(_, node)| node)
+        self.state.lock().identity.member.map(|(_, node)| node)
     }
 
     /// Whether the node's votes on this disk are valid.
     pub(crate) fn may_vote(&self) -> bool {
-        !self.lock().identity.is_restored
+        !self.state.lock().identity.is_restored
     }
 
     /// Returns the number of boots until now, which identifies the running process.
     pub(crate) fn boot_number(&self) -> u8 {
-        self.lock().boot_count
+        self.state.lock().boot_count
     }
 
     /// Returns how often a node has started with the current data folder, according to that folder.
     pub(crate) fn start_count(&self) -> u64 {
-        self.lock().identity.start_count
+        self.state.lock().identity.start_count
     }
 
     /// Returns the number of data folders until now, which identifies the logs on the disk.
     pub(crate) fn folder_number(&self) -> u8 {
-        self.lock().folder_count
+        self.state.lock().folder_count
     }
 
     /// Returns the port on which the node listens.
     pub(crate) fn port(&self) -> u16 {
-        self.lock().port
+        self.state.lock().port
     }
 
     pub(crate) fn exit_error(&self) -> Option<String> {
-        self.lock().exit_error.clone()
+        self.state.lock().exit_error.clone()
     }
 
     /// Completes a crash after the runtime was dropped, and returns the number of lost writes. `keep` receives the
     /// number of unsynced writes and returns how many of them remain.
     pub(crate) fn crash(&self, keep: impl FnOnce(usize) -> usize) -> usize {
-        self.lock().cluster = None;
+        self.state.lock().cluster = None;
         self.store.crash();
         self.disk.crash(keep)
     }
 
     /// Changes the address of the stopped machine.
     pub(crate) fn change_port(&self) {
-        self.lock().port += 1;
+        self.state.lock().port += 1;
     }
 
     /// Copies the data folder of the stopped machine.
     pub(crate) fn back_up(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let dir = self.dir.with_extension("backup");
         replace_dir(&self.dir, &dir);
         state.backup = Some(Backup { identity: state.identity.clone(), disk: self.disk.copy(), dir });
@@ -182,7 +183,7 @@ impl Machine {
     /// Replaces the data folder of the stopped machine by its copy. Returns false if there is none that the cluster can
     /// recognise: the node must have started since.
     pub(crate) fn restore_backup(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let starts = (state.identity.node_uuid, state.identity.start_count);
         let is_older =
             |backup: &Backup| backup.identity.node_uuid == starts.0 && backup.identity.start_count < starts.1;
@@ -202,12 +203,12 @@ impl Machine {
 
     /// Whether the node has left the cluster, and its process has to start again.
     pub(crate) fn has_left(&self) -> bool {
-        self.lock().has_left
+        self.state.lock().has_left
     }
 
     /// Gives the stopped node a new identity, with which it joins again.
     pub(crate) fn leave_cluster(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.folder_count += 1;
         state.identity = FolderIdentity::new(self.index, self.plan.uuid_rank, state.folder_count);
         state.has_left = false;
@@ -222,7 +223,7 @@ impl Machine {
         if self.boot_number() == 0 {
             tokio::time::sleep(Duration::from_millis(self.plan.delay_ms)).await;
         }
-        self.lock().boot_count += 1;
+        self.state.lock().boot_count += 1;
         if let Err(error) = self.run().await {
             world().record_event(&format!("{} stopped: {error:#}", self.name));
             let is_old = |error: &MemberError| {
@@ -234,7 +235,7 @@ impl Machine {
                 )
             };
             let was_copied = matches!(error.downcast_ref(), Some(JoinError::OldFolder { .. }));
-            let mut state = self.lock();
+            let mut state = self.state.lock();
             if was_copied || error.downcast_ref().is_some_and(is_old) {
                 state.has_left = true;
             } else {
@@ -245,13 +246,13 @@ impl Machine {
     }
 
     async fn run(&self) -> anyhow::Result<()> {
-        let member = self.lock().identity.member;
+        let member = self.state.lock().identity.member;
         let (cluster_id, node_id) = match member {
             Some(member) => member,
             None => self.find_cluster().await?,
         };
         let (start_count, node_uuid) = {
-            let identity = &mut self.lock().identity;
+            let identity = &mut self.state.lock().identity;
             identity.start_count += 1;
             (identity.start_count, identity.node_uuid)
         };
@@ -288,14 +289,14 @@ impl Machine {
             .http2_keepalive_timeout(keep_alive)
             .add_routes(routes);
         tokio::spawn(server.serve_with_incoming(incoming));
-        self.lock().cluster = Some(cluster.clone());
-        if self.lock().identity.is_forming {
+        self.state.lock().cluster = Some(cluster.clone());
+        if self.state.lock().identity.is_forming {
             while cluster.bootstrap(node_uuid).await.is_err() {}
-            self.lock().identity.is_forming = false;
+            self.state.lock().identity.is_forming = false;
         }
         tokio::spawn(change_blocks(self.store.clone()));
         let save = |count| {
-            self.lock().identity.start_count = count;
+            self.state.lock().identity.start_count = count;
             true
         };
         tokio::select! {
@@ -308,7 +309,7 @@ impl Machine {
 
     /// Joins the cluster, or forms it together with the other directory machines.
     async fn find_cluster(&self) -> anyhow::Result<(ClusterId, NodeId)> {
-        let node_uuid = self.lock().identity.node_uuid;
+        let node_uuid = self.state.lock().identity.node_uuid;
         let request = JoinRequest {
             node_uuid,
             name: self.name.clone(),
@@ -335,7 +336,7 @@ impl Machine {
             DiscoveryResult::Admitted(grant) => ((grant.cluster_id, grant.node_id), false),
             DiscoveryResult::NoCluster => ((world().form_cluster(self), NodeId(1)), true),
         };
-        let identity = &mut self.lock().identity;
+        let identity = &mut self.state.lock().identity;
         (identity.member, identity.is_forming) = (Some(id), is_forming);
         Ok(id)
     }
@@ -352,10 +353,6 @@ impl Machine {
     fn addresses(&self) -> NodeAddresses {
         let address = format!("{}:{}", self.name, self.port());
         NodeAddresses { control: address.clone(), data: address, rdma: None }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, MachineState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

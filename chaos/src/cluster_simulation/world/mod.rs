@@ -11,11 +11,12 @@ pub(crate) mod trace;
 use std::collections::HashMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_cluster::sim::{AppliedView, Hooks, SimDisk};
 use hearth_proto::ClusterId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime;
 
 use self::machine::Machine;
@@ -84,11 +85,11 @@ impl World {
     }
 
     pub(crate) fn rng(&self) -> MutexGuard<'_, Rng> {
-        self.rng.lock().unwrap_or_else(PoisonError::into_inner)
+        self.rng.lock()
     }
 
     pub(crate) fn trace(&self) -> MutexGuard<'_, Trace> {
-        self.trace.lock().unwrap_or_else(PoisonError::into_inner)
+        self.trace.lock()
     }
 
     pub(crate) fn record_event(&self, event: &str) {
@@ -113,7 +114,7 @@ impl World {
 
     /// Returns the entries that were applied since the last call.
     pub(crate) fn take_applied(&self) -> Vec<AppliedEvent> {
-        std::mem::take(&mut self.applied.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.applied.lock())
     }
 
     /// Records that a machine forms a cluster. Returns its id, which is higher for a later cluster.
@@ -132,23 +133,23 @@ impl World {
 
     /// Reports a violated invariant. The next check ends the run.
     pub(crate) fn report_violation(&self, what: String) {
-        self.violations.lock().unwrap_or_else(PoisonError::into_inner).push(what);
+        self.violations.lock().push(what);
     }
 
     pub(crate) fn violation(&self) -> Option<String> {
-        self.violations.lock().unwrap_or_else(PoisonError::into_inner).first().cloned()
+        self.violations.lock().first().cloned()
     }
 
     /// Returns the machine to which the calling runtime belongs.
     fn current_machine(&self) -> Option<&Arc<Machine>> {
         let here = runtime::Handle::try_current().ok()?.id();
-        let runtimes = self.runtimes.lock().unwrap_or_else(PoisonError::into_inner);
+        let runtimes = self.runtimes.lock();
         runtimes.get(&here).map(|machine| &self.machines[*machine])
     }
 
     /// Assigns the calling runtime to a machine.
     pub(crate) fn register_runtime(&self, machine: usize) {
-        let mut runtimes = self.runtimes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut runtimes = self.runtimes.lock();
         runtimes.insert(runtime::Handle::current().id(), machine);
     }
 }
@@ -181,5 +182,5 @@ fn clock_ahead_ms() -> u64 {
 fn applied(applied: AppliedView) {
     let Some(machine) = world().current_machine() else { return };
     let event = AppliedEvent { machine: machine.index, applied };
-    world().applied.lock().unwrap_or_else(PoisonError::into_inner).push(event);
+    world().applied.lock().push(event);
 }

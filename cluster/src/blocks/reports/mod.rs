@@ -8,12 +8,13 @@ mod report_queue;
 mod source;
 
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{BlockDelta, Incarnation};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::group_reporter::{GroupReporter, RELIST_PAUSE_MIN, ReportOutcome};
@@ -108,7 +109,7 @@ impl LocalNode {
         let targets: Mutex<Vec<Arc<ReportTarget>>> = Mutex::default();
         let report = |set: Arc<GroupSet>| {
             let target = Arc::new(ReportTarget::new(set));
-            targets.lock().unwrap_or_else(PoisonError::into_inner).push(target.clone());
+            targets.lock().push(target.clone());
             async move {
                 let report_to =
                     |position| Box::pin(self.report_to_group(incarnation, position, &target, source));
@@ -169,7 +170,7 @@ impl LocalNode {
         targets: &Mutex<Vec<Arc<ReportTarget>>>,
     ) -> MemberError {
         let current_targets = || {
-            let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut targets = targets.lock();
             targets.retain(|target| !target.set.retired.is_cancelled());
             targets.clone()
         };

@@ -1,9 +1,9 @@
 //! Queue of changes that wait to be reported to one directory group.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::BlockDelta;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::state::InventoryDigests;
@@ -67,7 +67,7 @@ impl ReportQueue {
     pub(super) async fn wait_for_capacity(&self) -> bool {
         loop {
             let until = {
-                let state = self.lock();
+                let state = self.state.lock();
                 if state.deltas.len() < self.deltas_max {
                     return true;
                 }
@@ -88,7 +88,7 @@ impl ReportQueue {
 
     /// Adds changes. If the inventory is still to be read, it will contain them, and they are dropped.
     pub(super) fn push(&self, deltas: impl Iterator<Item = BlockDelta>) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if matches!(state.inventory, InventoryState::Missing) {
             return;
         }
@@ -102,11 +102,11 @@ impl ReportQueue {
 
     /// Records that the group has accepted a report.
     pub(super) fn record_progress(&self) {
-        self.lock().progress = Instant::now();
+        self.state.lock().progress = Instant::now();
     }
 
     pub(super) fn require_inventory(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.deltas = Vec::new();
         state.inventory = InventoryState::Missing;
         drop(state);
@@ -116,7 +116,7 @@ impl ReportQueue {
     /// Returns whether the group needs the inventory. If so, the caller reads the inventory after this call, and the
     /// queue collects changes from now on.
     pub(super) fn start_inventory(&self) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let is_missing = matches!(state.inventory, InventoryState::Missing);
         if is_missing {
             state.inventory = InventoryState::InProgress;
@@ -127,7 +127,7 @@ impl ReportQueue {
     /// Sets the inventory if the group waits for it. If the group missed changes again meanwhile, this inventory is too
     /// old.
     pub(super) fn set_inventory(&self, inventory: InventoryDigests) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if matches!(state.inventory, InventoryState::InProgress) {
             state.inventory = InventoryState::Ready(inventory);
             state.progress = Instant::now();
@@ -140,7 +140,7 @@ impl ReportQueue {
     pub(super) async fn next(&self) -> NextReport {
         loop {
             {
-                let mut state = self.lock();
+                let mut state = self.state.lock();
                 match std::mem::take(&mut state.inventory) {
                     InventoryState::Ready(inventory) => return NextReport::Inventory(inventory),
                     InventoryState::Synced if !state.deltas.is_empty() => {
@@ -157,7 +157,7 @@ impl ReportQueue {
     pub(super) async fn next_changes(&self) -> Vec<BlockDelta> {
         loop {
             {
-                let state = self.lock();
+                let state = self.state.lock();
                 if matches!(state.inventory, InventoryState::Synced) && !state.deltas.is_empty() {
                     return self.take(state);
                 }
@@ -172,10 +172,6 @@ impl ReportQueue {
         drop(state);
         self.emptied.notify_one();
         deltas
-    }
-
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

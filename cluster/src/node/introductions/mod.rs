@@ -3,7 +3,6 @@
 pub(super) mod other_clusters;
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -107,7 +106,7 @@ impl LocalNode {
         }
         let has_contact = answered.iter().any(|node| *node != self.node_id());
         self.other_clusters.has_own_contact.store(has_contact, Ordering::Relaxed);
-        *self.relay.named_members.lock().unwrap_or_else(PoisonError::into_inner) = named;
+        *self.relay.named_members.lock() = named;
         // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
         // continued without the node that ran it.
         if was_left_behind && !has_leader {
@@ -147,7 +146,7 @@ impl LocalNode {
         // All directory nodes may have been replaced while this node was offline.
         if !self.control.has_leader() && !nodes.contains(&self.node_id()) {
             nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
-            nodes.extend(&*self.relay.named_members.lock().unwrap_or_else(PoisonError::into_inner));
+            nodes.extend(&*self.relay.named_members.lock());
         }
         nodes.remove(&self.node_id());
         nodes

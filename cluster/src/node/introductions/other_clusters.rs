@@ -8,11 +8,11 @@
 //! Otherwise one forgotten data folder could stop a whole cluster.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
 use hearth_proto::{ClusterEpoch, ClusterId, v1};
+use parking_lot::Mutex;
 
 use super::LocalNode;
 use crate::discovery::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, introduce_to};
@@ -45,11 +45,11 @@ impl RecentMember {
     pub(crate) fn set(&self, member: &str) {
         let recent = (!member.is_empty())
             .then(|| (member.chars().take(2 * NODE_TEXT_BYTES_MAX).collect(), Instant::now()));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = recent;
+        *self.0.lock() = recent;
     }
 
     pub(crate) fn current(&self) -> Option<String> {
-        let recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let recent = self.0.lock();
         recent.as_ref().filter(|(_, at)| at.elapsed() < SEED_CALL_VALID).map(|(member, _)| member.clone())
     }
 }

@@ -8,12 +8,12 @@
 //! A node that does not answer receives no announcements for a while, because it must not slow down puts (INV-HARMLESS).
 //! It learns of the blocks from the log.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_proto::v1::announce_server::Announce;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, Incarnation, NamespaceId, NodeId, v1};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use tokio::sync::{mpsc, oneshot};
 use tonic::{Request, Response, Status};
@@ -79,14 +79,13 @@ impl Announcements {
 
     /// Counts an announcement in a token bucket, and returns the earliest time of the next one.
     fn schedule_next(&self, interval: Duration) -> Instant {
-        let (now, mut next_at) =
-            (Instant::now(), self.next_at.lock().unwrap_or_else(PoisonError::into_inner));
+        let (now, mut next_at) = (Instant::now(), self.next_at.lock());
         let earliest = now.checked_sub(interval * ANNOUNCE_BURST).max(*next_at).unwrap_or(now);
         *next_at.insert(earliest + interval)
     }
 
     fn is_paused_for(&self, duration: Duration) -> bool {
-        *self.next_at.lock().unwrap_or_else(PoisonError::into_inner) > Some(Instant::now() + duration)
+        *self.next_at.lock() > Some(Instant::now() + duration)
     }
 
     fn insert(&self, replica: AnnouncedReplica, blocks: impl Iterator<Item = BlockId>) {
@@ -95,7 +94,7 @@ impl Announcements {
     }
 
     fn lock(&self) -> MutexGuard<'_, AnnounceCache> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
-use std::sync::PoisonError;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
@@ -158,7 +157,7 @@ impl LocalNode {
         for entry in &update.entries {
             events.publish(self.control_copies.apply(entry)?);
         }
-        *self.relay.left_groups.lock().unwrap_or_else(PoisonError::into_inner) = update.left_groups;
+        *self.relay.left_groups.lock() = update.left_groups;
         self.control.observe_time(update.time_ms);
         let is_known = update.staleness_ms != u64::MAX;
         let confirmed_at =

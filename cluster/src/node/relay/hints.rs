@@ -1,10 +1,10 @@
 //! Recent answers of the directory on a storage node, for callers that must not wait. A missing answer is requested, and
 //! is known at a later call.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::{BlockId, NodeId};
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tokio::sync::Notify;
 
@@ -36,7 +36,7 @@ struct HintTable {
 
 impl DirectoryHints {
     pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         if let Some((answer, _)) =
             table.durable_elsewhere.get(id).filter(|(_, at)| at.elapsed() < HINT_LIFETIME)
         {
@@ -55,7 +55,7 @@ impl DirectoryHints {
 
     /// The payload bytes on each node's most durable tier.
     pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         let lifetime = USAGE_LIFETIME_PER_NODE * table.used_bytes.len() as u32;
         if table.usage_requested_at.is_none_or(|at| at.elapsed() > lifetime) {
             (table.usage_requested_at, table.is_usage_requested) = (Some(Instant::now()), true);
@@ -67,21 +67,17 @@ impl DirectoryHints {
     /// Waits for requests. Returns the requested blocks, and whether the usage of the nodes is requested.
     pub(crate) async fn take_requests(&self) -> (Vec<BlockId>, bool) {
         self.requested.notified().await;
-        let mut table = self.lock();
+        let mut table = self.table.lock();
         (std::mem::take(&mut table.requested_blocks), std::mem::take(&mut table.is_usage_requested))
     }
 
     pub(crate) fn set_durable_elsewhere(&self, id: &BlockId, is_durable: bool) {
-        if let Some((answer, _)) = self.lock().durable_elsewhere.get_mut(id) {
+        if let Some((answer, _)) = self.table.lock().durable_elsewhere.get_mut(id) {
             *answer = Some(is_durable);
         }
     }
 
     pub(crate) fn set_used_bytes(&self, used_bytes: FxHashMap<NodeId, u64>) {
-        self.lock().used_bytes = used_bytes;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HintTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().used_bytes = used_bytes;
     }
 }

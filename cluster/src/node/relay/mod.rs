@@ -13,10 +13,11 @@ mod queries;
 mod sender;
 
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::Weak;
 use std::time::Duration;
 
 use hearth_proto::{NodeId, v1};
+use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -80,7 +81,7 @@ impl Default for Relay {
 
 impl Relay {
     pub(crate) fn pacer(&self) -> MutexGuard<'_, LookupPacer> {
-        self.pacer.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pacer.lock()
     }
 }
 

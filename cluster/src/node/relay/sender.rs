@@ -1,6 +1,6 @@
 //! The directory node's end of the relay: one stream of updates to each storage node that follows it.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -73,7 +73,7 @@ impl LocalNode {
         };
         stream.check_roles()?;
         stream.leaders_changed.mark_changed();
-        let mut followers = self.relay.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut followers = self.relay.followers.lock();
         followers.retain(|_, queue| queue.strong_count() > 0);
         followers.insert(follower, Arc::downgrade(&stream.retention_queue));
         drop(followers);
@@ -116,7 +116,7 @@ impl LocalNode {
 
     /// Queues changed retentions of a directory group for the followers that have the blocks.
     pub(crate) fn relay_retentions(&self, group: &Group, blocks: &[BlockId]) {
-        if self.relay.followers.lock().unwrap_or_else(PoisonError::into_inner).is_empty() {
+        if self.relay.followers.lock().is_empty() {
             return;
         }
         let mut by_node: FxHashMap<NodeId, Vec<BlockId>> = FxHashMap::default();
@@ -128,7 +128,7 @@ impl LocalNode {
                     .for_each(|replica| by_node.entry(replica.node).or_default().push(*id));
             }
         }
-        let followers = self.relay.followers.lock().unwrap_or_else(PoisonError::into_inner);
+        let followers = self.relay.followers.lock();
         for (node, blocks) in by_node {
             if let Some(queue) = followers.get(&node).and_then(|queue| queue.upgrade()) {
                 queue.push(blocks);

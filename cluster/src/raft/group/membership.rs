@@ -1,7 +1,7 @@
 //! Changes of a group's members, made by its leader, and the end of a former member's copy.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use hearth_proto::NodeId;
 use openraft::ChangeMembers;
@@ -93,7 +93,7 @@ impl Group {
         peers: Peers,
         tuning: &Tuning,
     ) -> Result<(), GroupError> {
-        let set_discard = |discard| *self.discard.write().unwrap_or_else(PoisonError::into_inner) = discard;
+        let set_discard = |discard| *self.discard.write() = discard;
         set_discard(Discard::InProgress);
         self.allow_votes(false);
         self.shutdown().await;

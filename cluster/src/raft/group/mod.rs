@@ -6,8 +6,8 @@ mod staleness;
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
@@ -20,6 +20,7 @@ use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, InitializeError
 use openraft::impls::BasicNode;
 use openraft::raft::{AppendEntriesResponse, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
 use tokio::sync::{Semaphore, watch};
 
@@ -30,7 +31,7 @@ use self::staleness::StalenessTracker;
 use super::group_time::GroupTime;
 use super::log::{Database, LogStore, WalSync};
 use super::network::{Network, Peers};
-use super::replicated_state::{ReplicatedState, read_state};
+use super::replicated_state::ReplicatedState;
 use super::snapshot::SnapshotReceiver;
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
 use super::types::{CommandBytes, LogId, Proposal, TypeConfig, Vote};
@@ -305,8 +306,8 @@ impl Group {
         let raft = run_raft(network, tuning, log, machine).await?;
         self.allow_votes(self.may_vote());
         raft.runtime_config().elect(self.may_vote());
-        *self.raft.write().unwrap_or_else(PoisonError::into_inner) = raft;
-        *self.discard.write().unwrap_or_else(PoisonError::into_inner) = Discard::Idle;
+        *self.raft.write() = raft;
+        *self.discard.write() = Discard::Idle;
         Ok(())
     }
 
@@ -361,7 +362,7 @@ impl Group {
     /// Locks the replicated state for reading. No log entry is applied meanwhile, so callers hold the lock only
     /// briefly.
     pub(crate) fn replicated(&self) -> RwLockReadGuard<'_, ReplicatedState> {
-        read_state(&self.replicated)
+        self.replicated.read()
     }
 
     /// The events from entries that are applied here.
@@ -370,7 +371,7 @@ impl Group {
     }
 
     pub(super) fn raft(&self) -> Raft<TypeConfig, StateMachine> {
-        self.raft.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.raft.read().clone()
     }
 
     pub(super) fn snapshot_receiver(&self) -> &tokio::sync::Mutex<SnapshotReceiver> {
@@ -383,7 +384,7 @@ impl Group {
             self.time.observe(report.time_ms, report.received_at);
             self.state_check.record_agreed(report.agreed_digest, report.received_at);
             let applied = self.replicated().applied_index();
-            self.lock_tracker().record_report(report, applied);
+            self.staleness.lock().record_report(report, applied);
         }
     }
 
@@ -401,7 +402,7 @@ impl Group {
                 return Some(acked.elapsed());
             }
         }
-        let mut tracker = self.lock_tracker();
+        let mut tracker = self.staleness.lock();
         tracker.advance(applied);
         tracker.confirmed_at.map(|at| at.elapsed())
     }
@@ -423,10 +424,6 @@ impl Group {
     /// Records the time of the group that a directory node has sent.
     pub(crate) fn observe_time(&self, time_ms: u64) {
         self.time.observe(time_ms, Instant::now());
-    }
-
-    fn lock_tracker(&self) -> MutexGuard<'_, StalenessTracker> {
-        self.staleness.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The leader that this node knows. `None` after the group has stopped here, because its metrics then keep their
@@ -633,17 +630,17 @@ impl Group {
     /// Why the group no longer runs on this node, for other machines: without details such as file names. `None` if it
     /// runs.
     pub(crate) fn stopped(&self) -> Option<StopReason> {
-        let discard = self.discard.read().unwrap_or_else(PoisonError::into_inner);
+        let discard = self.discard.read();
         match *discard {
             Discard::Idle => {}
             Discard::InProgress => return None,
             Discard::Failed(reason) => return Some(reason),
         }
         let receiver = self.raft().metrics();
-        let metrics = receiver.borrow_watched();
-        Some(match metrics.running_state.as_ref().err()? {
+        let fatal = receiver.borrow_watched().running_state.clone().err()?;
+        Some(match fatal {
             // openraft reports a panic of the state machine as an error of its storage.
-            _ if self.replicated.is_poisoned() => StopReason::Panicked,
+            _ if self.replicated.read().is_applying => StopReason::Panicked,
             Fatal::StorageError(error) => StopReason::of_storage_error(&error.to_string()),
             Fatal::Panicked => StopReason::Panicked,
             Fatal::Stopped => StopReason::ShutDown,
@@ -666,7 +663,7 @@ impl Group {
     /// Applies a command on this node only, as faulty memory might change its state.
     #[cfg(test)]
     pub(crate) fn corrupt(&self, command: &v1::Command) {
-        self.replicated.write().unwrap().state.apply(command);
+        self.replicated.write().state.apply(command);
     }
 
     #[cfg(test)]

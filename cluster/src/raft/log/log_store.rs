@@ -4,12 +4,13 @@ use std::collections::VecDeque;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hearth_proto::GroupId;
 use openraft::entry::RaftEntry;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -112,12 +113,8 @@ impl LogStore {
     }
 
     fn cache_recent(&self, entries: Vec<Entry>) {
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         entries.into_iter().for_each(|entry| recent.append(entry));
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentEntries> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn entry_key(&self, index: u64) -> [u8; 12] {
@@ -148,7 +145,7 @@ impl LogStore {
         if start >= end {
             return Ok(Vec::new());
         }
-        if let Some(recent) = self.recent().read(start, end, bytes_max) {
+        if let Some(recent) = self.recent.lock().read(start, end, bytes_max) {
             return Ok(recent);
         }
         let mut entries: Vec<Entry> = Vec::new();
@@ -356,7 +353,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         batch.delete_log(&self.entry_key(from), &self.entry_key(u64::MAX));
         // The deletion needs no sync: later appends follow it in the same write-ahead log, so they cannot survive a
         // crash without it.
-        self.recent().clear();
+        self.recent.lock().clear();
         self.database.write_unsynced(batch)
     }
 
@@ -364,7 +361,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let mut batch = self.database.log_batch();
         self.write_pointer(&mut batch, PURGED, &log_id)?;
         batch.delete_log(&self.entry_key(0), &self.entry_key(log_id.index + 1));
-        self.recent().purge(log_id.index);
+        self.recent.lock().purge(log_id.index);
         self.database.write_unsynced(batch)
     }
 }

@@ -1,7 +1,7 @@
 //! Connections to other members: one multiplexed HTTP/2 connection to each, at the address in the control state.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_TEXT_BYTES_MAX, NODES_MAX, RAFT_ELECTION_MS_MAX};
@@ -10,6 +10,7 @@ use hearth_proto::v1::cluster_client::ClusterClient;
 use hearth_proto::v1::raft_client::RaftClient;
 use hearth_proto::{ClusterEpoch, NodeId, v1};
 use hearth_tls::Tls;
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 use tonic::transport::{Channel, Endpoint};
 
@@ -144,7 +145,7 @@ impl Peers {
             control.node(node).map(|node| (node.control_address.clone(), node.start_count))
         };
         let registered = registered.filter(|(address, _)| !address.is_empty());
-        let introduced = self.0.introduced.lock().unwrap_or_else(PoisonError::into_inner).get(&node).cloned();
+        let introduced = self.0.introduced.lock().get(&node).cloned();
         let introduced = introduced
             .filter(|introduced| introduced.is_valid() && (with_relayed || !introduced.is_relayed))
             .map(|introduced| (introduced.address, introduced.start_count));
@@ -161,7 +162,7 @@ impl Peers {
         if !is_new || address.len() > NODE_TEXT_BYTES_MAX || PlantedBug::IntroductionIgnored.is_on() {
             return;
         }
-        let mut introduced = self.0.introduced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut introduced = self.0.introduced.lock();
         introduced.retain(|_, introduced| introduced.is_valid());
         if introduced.len() < NODES_MAX || introduced.contains_key(&node) {
             let confirmed_at = Instant::now();
@@ -185,10 +186,10 @@ impl Peers {
     /// Records whether a node answered a call, so that errors can name unreachable voters.
     pub(crate) fn record_call(&self, node: NodeId, answered: bool) {
         let now = Instant::now();
-        let mut failed_calls = self.0.failed_calls.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut failed_calls = self.0.failed_calls.lock();
         if answered {
             failed_calls.remove(&node);
-            let mut introduced = self.0.introduced.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut introduced = self.0.introduced.lock();
             if let Some(introduced) = introduced.get_mut(&node).filter(|introduced| introduced.is_valid()) {
                 introduced.confirmed_at = now;
             }
@@ -218,7 +219,7 @@ impl Peers {
     }
 
     fn failures(&self, node: NodeId) -> Option<(Instant, Instant)> {
-        self.0.failed_calls.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
+        self.0.failed_calls.lock().get(&node).copied()
     }
 
     pub(super) fn raft_client(
@@ -249,17 +250,17 @@ impl Peers {
 
     /// The nodes whose addresses this node knows from introductions.
     pub(crate) fn introduced_nodes(&self) -> Vec<NodeId> {
-        self.0.introduced.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.0.introduced.lock().keys().copied().collect()
     }
 
     /// Closes the connections to all nodes except these, once their calls have ended.
     pub(crate) fn retain_connections(&self, is_kept: impl Fn(NodeId) -> bool) {
-        self.0.channels.lock().unwrap_or_else(PoisonError::into_inner).retain(|node, _| is_kept(*node));
+        self.0.channels.lock().retain(|node, _| is_kept(*node));
     }
 
     pub(crate) fn channel(&self, node: NodeId, fallback: &str) -> Result<Channel, AddressError> {
         let address = self.known_address(node).unwrap_or_else(|| fallback.to_owned());
-        let mut channels = self.0.channels.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut channels = self.0.channels.lock();
         if let Some((held, channel)) = channels.get(&node)
             && *held == address
         {

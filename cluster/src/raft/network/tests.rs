@@ -1,12 +1,13 @@
 //! The lifetime of a stream of appends.
 
-use std::sync::{Arc, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_proto::v1::raft_server::RaftServer;
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
 use openraft::BasicNode;
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::RwLock;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::server::{Server, TcpIncoming};

@@ -5,7 +5,7 @@ pub(crate) mod forgeries;
 
 use std::collections::VecDeque;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures::stream::BoxStream;
@@ -13,6 +13,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use hearth_proto::v1::raft_server::Raft;
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -226,10 +227,7 @@ impl Raft for RaftService {
             let accept = move |next: Result<v1::RaftRequest, Status>| {
                 let next = next.ok().filter(|next| next.group_id == first.group_id)?;
                 let (_, message) = service.decode_request(&next).ok()?;
-                accepted
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .push_back(CommitReport::new(&message, &next));
+                accepted.lock().push_back(CommitReport::new(&message, &next));
                 Some(message)
             };
             let rest = requests.scan((), move |(), next| std::future::ready(accept(next)));
@@ -238,7 +236,7 @@ impl Raft for RaftService {
             let answers: BoxStream<'static, _> = answers.boxed();
             Ok::<_, Status>(answers.map(move |answer| {
                 let answer: AppendEntriesResponse<TypeConfig> = answer.map_err(stopped)?.into();
-                let report = reports.lock().unwrap_or_else(PoisonError::into_inner).pop_front();
+                let report = reports.lock().pop_front();
                 report.into_iter().for_each(|report| group.record_append(&answer, report));
                 responder.respond_to_append(&group, &answer).map(Response::into_inner)
             }))

@@ -19,12 +19,13 @@ use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_encryption::DataKey;
 use hearth_proto::GroupId;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use parking_lot::Mutex;
 
 pub use self::rate_limiter::RateLimiter;
 pub(super) use self::receiver::SnapshotReceiver;
@@ -135,7 +136,7 @@ impl SnapshotFolder {
     }
 
     pub(super) fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
-        self.lock_current().clone()
+        self.current.lock().clone()
     }
 
     /// Path of an incomplete snapshot. `purpose` separates built from received snapshots.
@@ -145,7 +146,7 @@ impl SnapshotFolder {
 
     /// Renames a complete, synced file to its final name, and removes the older snapshot.
     pub(super) fn adopt(&self, meta: &SnapshotMeta, written: &Path) -> io::Result<SnapshotFile> {
-        let mut current = self.lock_current();
+        let mut current = self.current.lock();
         if let Some((held, file)) = &*current
             && held.last_log_id >= meta.last_log_id
         {
@@ -169,14 +170,10 @@ impl SnapshotFolder {
 
     /// Deletes the snapshot.
     pub(super) fn discard(&self) -> io::Result<()> {
-        let _exclusive = self.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
-        let Some((_, file)) = self.lock_current().take() else { return Ok(()) };
+        let _exclusive = self.exclusive.lock();
+        let Some((_, file)) = self.current.lock().take() else { return Ok(()) };
         std::fs::remove_file(&file.path)?;
         File::open(&self.dir)?.sync_all()
-    }
-
-    fn lock_current(&self) -> MutexGuard<'_, Option<(SnapshotMeta, SnapshotFile)>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,9 +3,10 @@
 //! The events have three receivers: calls that wait until a claim ends; the store, which has to know the pins and
 //! retentions of its blocks; and the storage nodes that follow the control group.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hearth_proto::BlockId;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::futures::Notified;
 use tokio::sync::{Notify, watch};
 
@@ -103,7 +104,7 @@ impl RetentionQueue {
     }
 
     fn lock(&self) -> MutexGuard<'_, RetentionChanges> {
-        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.changes.lock()
     }
 }
 
@@ -156,7 +157,7 @@ impl ClaimWaiters {
     }
 
     fn lock(&self) -> MutexGuard<'_, ClaimWaiterTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

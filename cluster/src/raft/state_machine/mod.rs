@@ -7,8 +7,8 @@ mod relay;
 mod state_check;
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Instant;
 
 use futures::{Stream, TryStreamExt};
@@ -16,6 +16,7 @@ use hearth_proto::{GroupId, v1};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend};
+use parking_lot::RwLock;
 use prost::Message;
 use tokio::task::JoinHandle;
 use v1::command::Body;
@@ -24,7 +25,7 @@ pub(crate) use self::apply_events::{ApplyEvents, RetentionChanges, RetentionQueu
 pub(crate) use self::relay::ControlCopies;
 pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
-use super::replicated_state::{ReplicatedState, read_state, write_state};
+use super::replicated_state::ReplicatedState;
 use super::snapshot::{
     SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredFile,
 };
@@ -107,7 +108,7 @@ impl StateMachine {
     /// As for [`Self::open`].
     pub(super) fn reload(&self) -> io::Result<()> {
         let loaded = load_last(self.group, &self.snapshots)?;
-        let replaced = std::mem::replace(&mut *write_state(&self.replicated), loaded);
+        let replaced = std::mem::replace(&mut *self.replicated.write(), loaded);
         // Freeing millions of blocks takes long, so it happens after the lock is released.
         drop(replaced);
         self.unsnapshotted_bytes.store(0, Ordering::Relaxed);
@@ -150,7 +151,7 @@ impl StateMachine {
 
     /// The last entry that the loaded state reflects.
     pub(super) fn applied(&self) -> Option<LogId> {
-        read_state(&self.replicated).applied
+        self.replicated.read().applied
     }
 
     /// The state, for readers.
@@ -173,7 +174,7 @@ impl StateMachine {
             }
             EntryPayload::Blank | EntryPayload::Membership(_) => None,
         };
-        let mut replicated = write_state(&self.replicated);
+        let mut replicated = self.replicated.write();
         self.check_follows(replicated.applied, log_id)?;
         if self.group == GroupId::CONTROL {
             self.apply_events.applied_entries.push(log_id.index, encode(&entry)?.into());
@@ -183,6 +184,7 @@ impl StateMachine {
         }
         let version = command.as_ref().map_or(0, |command| command.version);
         replicated.required_version = replicated.required_version.max(version);
+        replicated.is_applying = true;
         let outcome = command.as_ref().map(|command| replicated.state.apply(command)).unwrap_or_default();
         replicated.set_applied(log_id, command.as_ref());
         if let Some(Body::CheckState(_)) = command.as_ref().and_then(|command| command.body.as_ref()) {
@@ -193,6 +195,7 @@ impl StateMachine {
         sim_hooks::applied(self.group, log_id.index, command, replicated.state.time_ms(), &outcome);
         self.time_ms.store(replicated.state.time_ms(), Ordering::Relaxed);
         self.apply_events.publish(replicated.state.take_effects());
+        replicated.is_applying = false;
         Ok(Reply(outcome))
     }
 
@@ -233,7 +236,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = PendingSnapshot;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let replicated = read_state(&self.replicated);
+        let replicated = self.replicated.read();
         Ok((replicated.applied, replicated.membership.clone()))
     }
 
@@ -266,8 +269,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         let (snapshots, group) = (self.snapshots.clone(), self.group);
         let meta = meta.clone();
         let install = move || {
-            let _exclusive = snapshots.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
-            let verified = snapshot.verified.lock().unwrap_or_else(PoisonError::into_inner).take();
+            let _exclusive = snapshots.exclusive.lock();
+            let verified = snapshot.verified.lock().take();
             let replicated =
                 verified.map_or_else(|| load(group, &meta, &snapshot), Ok).inspect_err(|_| {
                     std::fs::remove_file(&snapshot.path).ok();
@@ -277,7 +280,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         };
         let installed = spawn_blocking(install).await.map_err(io::Error::other)??;
         self.time_ms.store(installed.state.time_ms(), Ordering::Relaxed);
-        let replaced = std::mem::replace(&mut *write_state(&self.replicated), installed);
+        let replaced = std::mem::replace(&mut *self.replicated.write(), installed);
         // Freeing millions of blocks takes long, and readers need not wait for it.
         spawn_blocking(move || drop(replaced));
         self.apply_events.state_replaced();
@@ -332,7 +335,7 @@ impl SnapshotJob {
         applied_bytes: Arc<AtomicU64>,
     ) -> Self {
         let (meta, required_version, (records, cursor)) = {
-            let mut replicated = write_state(&replicated);
+            let mut replicated = replicated.write();
             let last_membership = replicated.membership.clone();
             let meta = SnapshotMeta { last_log_id: replicated.applied, last_membership };
             (meta, replicated.required_version, replicated.state.begin_snapshot(number))
@@ -342,7 +345,7 @@ impl SnapshotJob {
 
     fn write(mut self) -> io::Result<(SnapshotMeta, SnapshotFile)> {
         let snapshots = self.snapshots.clone();
-        let _exclusive = snapshots.exclusive.lock().unwrap_or_else(PoisonError::into_inner);
+        let _exclusive = snapshots.exclusive.lock();
         let path = self.snapshots.unfinished_path("build");
         let rate = SnapshotRate::new(self.applied_bytes.clone(), Instant::now());
         let file = StoredFile::create(&path, self.snapshots.data_key())?;
@@ -359,7 +362,7 @@ impl SnapshotJob {
             piece.clear();
             // The lock is held for one piece at a time, so that entries do not wait long.
             let written =
-                read_state(&self.replicated).state.write_snapshot(cursor, SNAPSHOT_BATCH_SLOTS, &mut piece);
+                self.replicated.read().state.write_snapshot(cursor, SNAPSHOT_BATCH_SLOTS, &mut piece);
             let more = match (written, self.snapshots.current()) {
                 (Ok(more), _) => more,
                 // A snapshot that was received meanwhile has replaced the state. It is newer than this one.
@@ -383,7 +386,7 @@ impl Drop for SnapshotJob {
     /// Releases the blocks that were preserved for the snapshot, whether it was written or not.
     fn drop(&mut self) {
         if let Some(cursor) = &self.cursor {
-            let kept = write_state(&self.replicated).state.end_snapshot(cursor);
+            let kept = self.replicated.write().state.end_snapshot(cursor);
             // Freeing the blocks may take long, so it happens after the lock is released.
             drop(kept);
         }
@@ -407,7 +410,7 @@ pub(super) fn verify(snapshot: &SnapshotFile, group: GroupId) -> io::Result<(Sna
     let meta = SnapshotReader::open(snapshot, group)?.meta;
     let replicated = load(group, &meta, snapshot)?;
     let time_ms = replicated.state.time_ms();
-    *snapshot.verified.lock().unwrap_or_else(PoisonError::into_inner) = Some(replicated);
+    *snapshot.verified.lock() = Some(replicated);
     Ok((meta, time_ms))
 }
 

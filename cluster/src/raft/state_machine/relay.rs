@@ -6,16 +6,17 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 use bytes::Bytes;
 use hearth_proto::GroupId;
 use openraft::EntryPayload;
 use openraft::entry::RaftEntry;
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 
 use super::{decode_command, invalid_data};
-use crate::raft::replicated_state::{ReplicatedState, read_state, write_state};
+use crate::raft::replicated_state::ReplicatedState;
 use crate::raft::types::{Entry, LogId, StoredMembership, decode, encode};
 use crate::state::ApplyEffects;
 
@@ -40,7 +41,7 @@ struct EntryWindow {
 
 impl AppliedEntries {
     pub(super) fn push(&self, index: u64, entry: Bytes) {
-        let mut window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut window = self.0.lock();
         // A snapshot has replaced the state.
         if window.first_index + window.entries.len() as u64 != index {
             *window = EntryWindow { first_index: index, ..EntryWindow::default() };
@@ -55,7 +56,7 @@ impl AppliedEntries {
 
     /// Returns the next entries after `index`, for one message. The result is empty if they are not known.
     pub(crate) fn after(&self, index: u64) -> Vec<Bytes> {
-        let window = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let window = self.0.lock();
         let Some(skipped) = (index + 1).checked_sub(window.first_index) else { return Vec::new() };
         let mut bytes = 0;
         let fits = |entry: &&Bytes| {
@@ -83,12 +84,12 @@ impl ControlCopies {
 
     /// Locks the newer copy for reading. No entry is applied to it meanwhile.
     pub(crate) fn read(&self) -> RwLockReadGuard<'_, ReplicatedState> {
-        let own = read_state(&self.own);
+        let own = self.own.read();
         if own.applied_index() >= self.relayed_index() {
             return own;
         }
         drop(own);
-        read_state(&self.relayed)
+        self.relayed.read()
     }
 
     /// The last entry that the relayed copy reflects; zero if it is empty.
@@ -115,7 +116,7 @@ impl ControlCopies {
         let mut copy = ReplicatedState::restoring(GroupId::CONTROL, applied, membership, required_version);
         records.iter().try_for_each(|(key, value)| copy.state.restore(key, value)).map_err(invalid_data)?;
         let index = copy.applied_index();
-        *write_state(&self.relayed) = copy;
+        *self.relayed.write() = copy;
         self.relayed_index.store(index, Ordering::Release);
         Ok(())
     }
@@ -127,7 +128,7 @@ impl ControlCopies {
     pub(crate) fn apply(&self, bytes: &[u8]) -> io::Result<ApplyEffects> {
         let entry: Entry = decode(bytes)?;
         let log_id = entry.log_id();
-        let mut copy = write_state(&self.relayed);
+        let mut copy = self.relayed.write();
         if log_id.index != copy.applied_index() + 1 {
             return Err(invalid_data(format!(
                 "entry {} follows entry {}",

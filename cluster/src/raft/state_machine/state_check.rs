@@ -5,10 +5,11 @@
 //! the cluster and join again (INV-MEMBER).
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{NodeId, v1};
+use parking_lot::Mutex;
 
 /// How long all appends must contain the same digest of the majority before it counts. A member discards its metadata
 /// because of that digest, so a single wrong message must not suffice.
@@ -33,28 +34,28 @@ struct Digests {
 impl StateCheck {
     /// Records the digest of this member.
     pub(in crate::raft) fn record_own(&self, digest: v1::StateDigest) {
-        self.lock().own = Some(digest);
+        self.0.lock().own = Some(digest);
     }
 
     pub(in crate::raft) fn own(&self) -> Option<v1::StateDigest> {
-        self.lock().own
+        self.0.lock().own
     }
 
     /// Records the digest that another member has sent to this leader.
     pub(in crate::raft) fn record_other(&self, member: NodeId, digest: Option<v1::StateDigest>) {
         if let Some(digest) = digest {
-            self.lock().others.insert(member, digest);
+            self.0.lock().others.insert(member, digest);
         }
     }
 
     /// The digest on which the majority agrees, as this member knows it.
     pub(in crate::raft) fn agreed(&self) -> Option<v1::StateDigest> {
-        self.lock().agreed
+        self.0.lock().agreed
     }
 
     /// Records the digest of the majority that the leader has sent.
     pub(in crate::raft) fn record_agreed(&self, agreed: Option<v1::StateDigest>, now: Instant) {
-        let mut digests = self.lock();
+        let mut digests = self.0.lock();
         let repeated = digests.reported.filter(|(reported, _)| Some(*reported) == agreed);
         digests.reported = repeated.or(agreed.map(|agreed| (agreed, now)));
         if repeated.is_some_and(|(_, since)| now.saturating_duration_since(since) >= AGREEMENT_DELAY) {
@@ -64,7 +65,7 @@ impl StateCheck {
 
     /// Determines the digest on which more than half of the group's members agree. Only the leader can do this.
     pub(in crate::raft) fn compare(&self, member_count: usize) {
-        let mut digests = self.lock();
+        let mut digests = self.0.lock();
         let known = digests.own.iter().chain(digests.others.values());
         let mut counts: BTreeMap<(u64, u64), usize> = BTreeMap::new();
         known.for_each(|digest| *counts.entry((digest.log_index, digest.digest)).or_default() += 1);
@@ -77,7 +78,7 @@ impl StateCheck {
 
     /// The log index at which the state of this member differs from that of the majority, if it does.
     pub(in crate::raft) fn diverged_at(&self) -> Option<u64> {
-        let digests = self.lock();
+        let digests = self.0.lock();
         let (own, agreed) = (digests.own?, digests.agreed?);
         (own.log_index == agreed.log_index && own.digest != agreed.digest).then_some(own.log_index)
     }
@@ -85,7 +86,7 @@ impl StateCheck {
     /// Whether the leader should append another entry at which the states are compared. Returns true once in each
     /// interval, and only if entries were applied since the last comparison.
     pub(in crate::raft) fn is_due(&self, interval: Duration, applied: u64, now: Instant) -> bool {
-        let mut digests = self.lock();
+        let mut digests = self.0.lock();
         let last = *digests.last_request.get_or_insert(now);
         let is_due =
             now.duration_since(last) >= interval && digests.own.is_none_or(|own| own.log_index < applied);
@@ -93,10 +94,6 @@ impl StateCheck {
             digests.last_request = Some(now);
         }
         is_due
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Digests> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -9,7 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::ptr;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use crate::{DriverFault, KernelWork, NATIVE_KERNEL};
 pub(crate) use program::Program;
@@ -129,15 +131,15 @@ static RESUMED: Condvar = Condvar::new();
 
 impl Driver {
     pub(crate) fn lock() -> MutexGuard<'static, Self> {
-        DRIVER.lock().unwrap_or_else(PoisonError::into_inner)
+        DRIVER.lock()
     }
 
     /// Waits while the devices are paused.
     pub(crate) fn wait_while_paused() {
         let mut driver = Self::lock();
         driver.waiting_threads += 1;
-        let resumed = RESUMED.wait_while(driver, |driver| driver.is_paused);
-        resumed.unwrap_or_else(PoisonError::into_inner).waiting_threads -= 1;
+        RESUMED.wait_while(&mut driver, |driver| driver.is_paused);
+        driver.waiting_threads -= 1;
     }
 
     pub(crate) fn resume(&mut self) {

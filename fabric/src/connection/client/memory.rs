@@ -3,11 +3,12 @@
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::os::fd::OwnedFd;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use std::{fmt, io, thread};
 
 use hearth_proto::limits::{SECTOR_BYTES, STAGING_BYTES, STAGING_BYTES_MAX};
+use parking_lot::{Condvar, Mutex};
 
 use crate::drivers::cuda::{Context, GpuError};
 use crate::drivers::verbs::{VerbsError, close_removed_devices};
@@ -90,7 +91,7 @@ impl TransferMemory {
 
     /// Returns the bytes of the staging memory that are free.
     pub fn free_staging_bytes(&self) -> usize {
-        lock(&self.0.staging).as_ref().map_or(self.0.staging_bytes, |staging| staging.pool().free_bytes())
+        self.0.staging.lock().as_ref().map_or(self.0.staging_bytes, |staging| staging.pool().free_bytes())
     }
 
     /// Allocates staging memory for the payload of a put, which a node then reads without a copy in this process. `None`
@@ -113,12 +114,12 @@ impl TransferMemory {
     /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see
     /// [`TransferMemory::wait_until_pinned`].
     pub fn attach(&self, gpu: &Gpu) {
-        let is_attached = || lock(&self.0.gpus).contains(gpu);
+        let is_attached = || self.0.gpus.lock().contains(gpu);
         // The first check spares callers the wait for a registration of another device.
-        let Some(devices) = (!is_attached()).then(|| lock(&self.0.devices)).filter(|_| !is_attached()) else {
+        let Some(devices) = (!is_attached()).then(|| self.0.devices.lock()).filter(|_| !is_attached()) else {
             return;
         };
-        lock(&self.0.gpus).push(gpu.clone());
+        self.0.gpus.lock().push(gpu.clone());
         devices.iter().for_each(|device| device.add_gpu(gpu));
         if let Ok(staging) = self.staging()
             && let Err(error) = staging.mapping().pinned().pin_next(gpu.context())
@@ -134,10 +135,12 @@ impl TransferMemory {
     /// The first refusal of the driver to pin memory.
     pub fn wait_until_pinned(&self, deadline: Instant) -> Result<bool, GpuError> {
         let PinningProgress { state, changed } = &*self.0.pinning;
-        let timeout = deadline.saturating_duration_since(Instant::now());
-        let waited = changed.wait_timeout_while(lock(state), timeout, |state| state.running_threads > 0);
-        let state = waited.unwrap_or_else(PoisonError::into_inner).0;
-        state.error.clone().map_or(Ok(state.running_threads == 0), Err)
+        let mut state = state.lock();
+        changed.wait_while_until(&mut state, |state| state.running_threads > 0, deadline);
+        if let Some(error) = &state.error {
+            return Err(error.clone());
+        }
+        Ok(state.running_threads == 0)
     }
 
     /// Registers the memory with the RDMA device that has a local address, ahead of the first connection through it. The
@@ -152,14 +155,14 @@ impl TransferMemory {
     /// Releases the RDMA devices that were removed from the host. Some drivers wait for that before a device can return.
     pub fn release_removed_devices(&self) {
         // A registration in progress has done the same.
-        if let Ok(mut devices) = self.0.devices.try_lock() {
+        if let Some(mut devices) = self.0.devices.try_lock() {
             release_removed(&mut devices);
         }
     }
 
     /// Returns the device that has a local address, and registers the memory with it if necessary.
     pub(crate) fn device_at(&self, address: SocketAddr) -> Result<Arc<RegisteredDevice>, VerbsError> {
-        let mut devices = lock(&self.0.devices);
+        let mut devices = self.0.devices.lock();
         release_removed(&mut devices);
         let mut device = RegisteredDevice::open(address)?;
         if let Some(known) = devices.iter().find(|known| known.domain().has_device_of(device.domain())) {
@@ -172,14 +175,14 @@ impl TransferMemory {
                 device.add_staging(staging)?;
             }
         }
-        let gpus = lock(&self.0.gpus).clone();
+        let gpus = self.0.gpus.lock().clone();
         gpus.iter().for_each(|gpu| device.add_gpu(gpu));
         devices.push(Arc::new(device));
         Ok(Arc::clone(&devices[devices.len() - 1]))
     }
 
     pub(crate) fn staging(&self) -> io::Result<Arc<StagingMemory>> {
-        let mut staging = lock(&self.0.staging);
+        let mut staging = self.0.staging.lock();
         match &*staging {
             Some(staging) => Ok(Arc::clone(staging)),
             None => Ok(Arc::clone(staging.insert(StagingMemory::new(self.0.staging_bytes)?))),
@@ -187,18 +190,18 @@ impl TransferMemory {
     }
 
     pub(super) fn has_gpu(&self) -> bool {
-        !lock(&self.0.gpus).is_empty()
+        !self.0.gpus.lock().is_empty()
     }
 
     /// Returns the location of the first GPU that was attached.
     pub(crate) fn gpu_locality(&self) -> Option<Locality> {
-        lock(&self.0.gpus).first().map(Gpu::locality)
+        self.0.gpus.lock().first().map(Gpu::locality)
     }
 
     /// Maps the arena of a node on this host.
     pub(crate) fn map_arena(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
         let mapping = self.0.arenas.map(arena)?;
-        if let Some(gpu) = lock(&self.0.gpus).first() {
+        if let Some(gpu) = self.0.gpus.lock().first() {
             self.start_pinning(Arc::downgrade(&mapping), gpu.context());
         }
         Ok(mapping)
@@ -212,11 +215,9 @@ impl TransferMemory {
         let pinning = Arc::clone(&self.0.pinning);
         // A thread that does not start drops the arena here.
         let _started = thread::Builder::new().name("hearth-linger".to_owned()).spawn(move || {
-            drop(
-                pinning
-                    .changed
-                    .wait_timeout_while(lock(&pinning.state), ARENA_LINGER, |state| !state.is_closed),
-            );
+            let mut state = pinning.state.lock();
+            pinning.changed.wait_while_for(&mut state, |state| !state.is_closed, ARENA_LINGER);
+            drop(state);
             drop(arena);
         });
     }
@@ -255,14 +256,14 @@ impl Drop for SharedMemory {
             std::mem::forget(std::mem::take(&mut self.devices));
             return;
         }
-        lock(&self.pinning.state).is_closed = true;
+        self.pinning.state.lock().is_closed = true;
         self.pinning.changed.notify_all();
     }
 }
 
 impl PinningProgress {
     fn fail(&self, error: GpuError) {
-        lock(&self.state).error.get_or_insert_with(|| {
+        self.state.lock().error.get_or_insert_with(|| {
             tracing::warn!(%error, "gpu: memory is not pinned, so a CPU copies each block");
             error
         });
@@ -274,14 +275,14 @@ struct RunningPinner(Arc<PinningProgress>);
 
 impl RunningPinner {
     fn new(pinning: &Arc<PinningProgress>) -> Self {
-        lock(&pinning.state).running_threads += 1;
+        pinning.state.lock().running_threads += 1;
         Self(Arc::clone(pinning))
     }
 }
 
 impl Drop for RunningPinner {
     fn drop(&mut self) {
-        lock(&self.0.state).running_threads -= 1;
+        self.0.state.lock().running_threads -= 1;
         self.0.changed.notify_all();
     }
 }
@@ -292,8 +293,4 @@ fn release_removed(devices: &mut Vec<Arc<RegisteredDevice>>) {
     if devices.len() < count {
         close_removed_devices();
     }
-}
-
-fn lock<T>(state: &Mutex<T>) -> MutexGuard<'_, T> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

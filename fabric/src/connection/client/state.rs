@@ -1,11 +1,12 @@
 //! The state that callers share with the reader and the writer task of a client connection.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
 use hearth_proto::frame::{BlockStatus, PutDone};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
@@ -78,15 +79,15 @@ impl SharedState {
 
     pub(super) fn session(&self) -> MutexGuard<'_, Session<mpsc::Sender<RequestOutcome>>> {
         // No method of the session leaves it in an invalid state if another thread panics.
-        self.session.lock().unwrap_or_else(PoisonError::into_inner)
+        self.session.lock()
     }
 
     pub(super) fn durable_window(&self) -> MutexGuard<'_, DurableWindow> {
-        self.durable_window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.durable_window.lock()
     }
 
     pub(super) fn offered(&self) -> MutexGuard<'_, HashMap<(u64, u32), Bytes>> {
-        self.offered.lock().unwrap_or_else(PoisonError::into_inner)
+        self.offered.lock()
     }
 
     /// Releases the payloads of answered blocks. Passes the answers to the window of durable puts, and removes those for

@@ -2,12 +2,13 @@
 //! one summary per request.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::frame::{BlockStatus, RequestTrace};
 use hearth_proto::limits::CONNECTION_REQUESTS_MAX;
 use hearth_proto::{NamespaceId, Tier};
+use parking_lot::Mutex;
 
 use crate::service::{BlockService, RequestSummary};
 
@@ -37,7 +38,7 @@ impl<S: BlockService> TracedRequests<S> {
             bytes: 0,
             failure: None,
         };
-        let mut open = self.open();
+        let mut open = self.open.lock();
         if open.len() < TRACED_REQUESTS_MAX {
             open.insert(request_id, summary);
         }
@@ -45,14 +46,14 @@ impl<S: BlockService> TracedRequests<S> {
 
     /// Counts the payload of a block that a client puts.
     pub(super) fn record_payload(&self, request_id: u64, len: usize) {
-        if let Some(summary) = self.open().get_mut(&request_id) {
+        if let Some(summary) = self.open.lock().get_mut(&request_id) {
             summary.bytes = summary.bytes.saturating_add(len as u64);
         }
     }
 
     /// Counts the answer for one block. A hit has `source`: its tier and its length in bytes.
     pub(super) fn record_answer(&self, request_id: u64, status: BlockStatus, source: Option<(Tier, u32)>) {
-        let mut open = self.open();
+        let mut open = self.open.lock();
         let Some(summary) = open.get_mut(&request_id) else { return };
         summary.answered_blocks += 1;
         match status {
@@ -75,19 +76,15 @@ impl<S: BlockService> TracedRequests<S> {
 
     /// Passes the summary of a request to the service.
     pub(super) fn end(&self, request_id: u64) {
-        let summary = self.open().remove(&request_id);
+        let summary = self.open.lock().remove(&request_id);
         if let Some(summary) = summary {
             self.service.record_request(self.namespace, &summary);
         }
-    }
-
-    fn open(&self) -> MutexGuard<'_, BTreeMap<u64, RequestSummary>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl<S: BlockService> Drop for TracedRequests<S> {
     fn drop(&mut self) {
-        self.open().values().for_each(|summary| self.service.record_request(self.namespace, summary));
+        self.open.lock().values().for_each(|summary| self.service.record_request(self.namespace, summary));
     }
 }

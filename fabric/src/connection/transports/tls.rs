@@ -6,10 +6,11 @@
 
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_tls::{Connection as TlsConnection, NodeCertificate, PeerCertificate, ServerStream, Tls};
+use parking_lot::Mutex;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_util::sync::CancellationToken;
@@ -201,7 +202,7 @@ impl TlsReadHalf {
 
 impl ReadHalf for TlsReadHalf {
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        let (mut connection, mut encrypted) = (lock(&self.connection), lock(&self.encrypted));
+        let (mut connection, mut encrypted) = (self.connection.lock(), self.encrypted.lock());
         let mut taken = 0;
         for buffer in buffers {
             let mut filled = 0;
@@ -248,9 +249,9 @@ impl TlsWriteHalf {
 impl WriteHalf for TlsWriteHalf {
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize> {
         if let Some(node) = &self.node {
-            lock(node).verify()?;
+            node.lock().verify()?;
         }
-        let (mut connection, mut taken) = (lock(&self.connection), lock(&self.taken));
+        let (mut connection, mut taken) = (self.connection.lock(), self.taken.lock());
         self.flush(&mut connection)?;
         if *taken == 0 {
             *taken = connection.writer().write_vectored(bytes)?;
@@ -268,7 +269,7 @@ impl WriteHalf for TlsWriteHalf {
 
 impl Drop for TlsWriteHalf {
     fn drop(&mut self) {
-        let mut connection = lock(&self.connection);
+        let mut connection = self.connection.lock();
         connection.send_close_notify();
         // A peer that does not read detects the end without this message.
         let _ = self.flush(&mut connection);
@@ -289,8 +290,4 @@ impl Write for Socket<'_> {
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,9 +4,10 @@ use std::any::Any;
 use std::collections::HashMap;
 use std::mem::zeroed;
 use std::ptr::{NonNull, null_mut};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use hearth_proto::frame::RemoteMemory;
+use parking_lot::{Mutex, MutexGuard};
 use rdma_mummy_sys as sys;
 use sys::{
     ibv_send_flags as flags, ibv_wc_flags as wc_flags, ibv_wc_status as wc_status, ibv_wr_opcode as opcode,
@@ -109,7 +110,7 @@ impl WithheldMemory {
     /// Drops `memory` with the queue pair, or at once if that no longer exists.
     pub(crate) fn push(&self, memory: impl Any + Send) {
         if let Some(withheld) = self.0.upgrade() {
-            withheld.lock().unwrap_or_else(PoisonError::into_inner).push(Box::new(memory));
+            withheld.lock().push(Box::new(memory));
         }
     }
 }
@@ -174,7 +175,7 @@ impl QueuePair {
 
     fn posted(&self) -> MutexGuard<'_, PostedRequests> {
         // No other thread can leave the table in an invalid state by a panic.
-        self.posted.lock().unwrap_or_else(PoisonError::into_inner)
+        self.posted.lock()
     }
 
     /// Whether the device has work requests other than receives.

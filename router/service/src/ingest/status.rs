@@ -1,8 +1,7 @@
 //! Connection status of an event source, for `/workers`.
 
-use std::sync::{Mutex, PoisonError};
-
 use hearth_router::events::StreamStats;
+use parking_lot::Mutex;
 
 /// Status that the task of a source updates and requests read.
 #[derive(Debug, Default)]
@@ -39,10 +38,10 @@ impl SourceStatus {
     }
 
     pub(super) fn view(&self) -> StatusView {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     fn change<T>(&self, change: impl FnOnce(&mut StatusView) -> T) -> T {
-        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        change(&mut self.0.lock())
     }
 }

@@ -13,8 +13,8 @@ mod wire;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
@@ -26,6 +26,7 @@ use hearth_router::placement;
 use hearth_server_common::metrics::latency::PEER_UPDATE_SECONDS;
 use hearth_server_common::peers::{is_serving, open_channel};
 use metrics::counter;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
@@ -119,7 +120,7 @@ impl PeerUpdateQueue {
 
     /// Returns the receiving end on the first call, and `None` afterwards.
     fn take_receiver(&self) -> Option<mpsc::Receiver<QueuedUpdate>> {
-        self.receiver.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.receiver.lock().take()
     }
 
     fn push(&self, sender: Option<RouterRole>, update: PeerUpdate) {
@@ -131,7 +132,7 @@ impl PeerUpdateQueue {
 
 impl Routing {
     pub(super) fn peers(&self) -> Vec<PeerView> {
-        self.0.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.peers.lock().clone()
     }
 
     /// Queues an update for the other routers. Delivery is not guaranteed.
@@ -147,7 +148,7 @@ impl Routing {
             return Vec::new();
         }
         let sender = self.sender(sender);
-        let peers = self.0.peers.lock().unwrap_or_else(PoisonError::into_inner);
+        let peers = self.0.peers.lock();
         let role = |peer: &PeerView| RouterRole { node: peer.node, is_directory: peer.is_directory };
         peers.iter().filter(|peer| sender.is_forwarded_to(role(peer))).cloned().collect()
     }
@@ -160,7 +161,7 @@ impl Routing {
     }
 
     fn subscribers(&self) -> MutexGuard<'_, BTreeMap<NodeId, Instant>> {
-        self.0.subscribers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.subscribers.lock()
     }
 
     /// Returns the serving nodes to whose routers this one sends.
@@ -211,7 +212,7 @@ impl Routing {
                 biased;
                 _ = refresh_ticks.tick() => {
                     peers.refresh(self.peer_nodes(&peers.cluster));
-                    *self.0.peers.lock().unwrap_or_else(PoisonError::into_inner) = peers.views();
+                    *self.0.peers.lock() = peers.views();
                     if self.is_active() {
                         peers.send_heartbeats();
                     } else {

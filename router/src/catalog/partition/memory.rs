@@ -5,8 +5,8 @@ use std::sync::{Arc, Weak};
 use super::Partition;
 use crate::catalog::worker::{PartitionWorker, PartitionWorkerState};
 use crate::index::EvictionCandidate;
+use crate::sync::Mutex;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use crate::sync::{Mutex, PoisonError};
 
 /// Partitions that are compared for each eviction. A large partition is selected more often than a small one.
 const PARTITIONS_SAMPLED: usize = 2;
@@ -99,7 +99,7 @@ impl MemoryBudget {
 
     /// Adds a partition to the budget.
     pub(in crate::catalog) fn add(&self, partition: &Arc<Partition>) {
-        let mut partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut partitions = self.partitions.lock();
         partitions.retain(|partition| partition.strong_count() > 0);
         partitions.push(Arc::downgrade(partition));
         drop(partitions);
@@ -107,7 +107,7 @@ impl MemoryBudget {
     }
 
     fn partitions(&self) -> Vec<Arc<Partition>> {
-        let partitions = self.partitions.lock().unwrap_or_else(PoisonError::into_inner);
+        let partitions = self.partitions.lock();
         partitions.iter().filter_map(Weak::upgrade).collect()
     }
 
@@ -118,7 +118,7 @@ impl MemoryBudget {
             return;
         }
         // Another report is evicting already.
-        let Ok(mut sampler) = self.sampler.try_lock() else { return };
+        let Some(mut sampler) = self.sampler.try_lock() else { return };
         let partitions = self.partitions();
         let (mut left, mut misses) = ((allocated_bytes * 2).max(EVICTED_BYTES_MIN), 0);
         while self.bytes() > self.bytes_max && left > 0 && misses < EMPTY_SAMPLES_MAX {

@@ -24,7 +24,7 @@ use crate::index::{IndexStats, Member, PrefixIndex};
 use crate::keyed_hash::keyed_hash;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{Mutex, MutexGuard, PoisonError};
+use crate::sync::{Mutex, MutexGuard};
 
 /// A worker over its limit forgets at least 1/N of its block names, so that the next report does not reach the limit
 /// again, where N is this value.
@@ -198,11 +198,11 @@ impl Partition {
 
     /// Returns the workers that were unregistered most recently.
     pub(in crate::catalog) fn removed_workers(&self) -> MutexGuard<'_, RemovedWorkers> {
-        self.removed_workers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.removed_workers.lock()
     }
 
     pub(in crate::catalog) fn last_state_loss(&self) -> MutexGuard<'_, Option<(StateLoss, u64)>> {
-        self.last_state_loss.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_state_loss.lock()
     }
 
     /// Returns the seed for local hashes.

@@ -13,7 +13,7 @@ use crate::catalog::WorkerKey;
 use crate::catalog::worker::{LevelMembers, PartitionWorker};
 use crate::index::Member;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use crate::sync::{Mutex, RwLock, RwLockReadGuard};
 
 /// Counter for the versions of worker lists. Each list of any partition has its own version. No other data depends on
 /// their order, so `Relaxed` is enough.
@@ -103,7 +103,7 @@ impl WorkerRegistry {
 
     /// Returns the current worker list. It stays current while the guard is held.
     pub(in crate::catalog) fn current(&self) -> RwLockReadGuard<'_, Arc<WorkerList>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner)
+        self.current.read()
     }
 
     /// Returns whether a worker list is still current.
@@ -119,7 +119,7 @@ impl WorkerRegistry {
         worker: PartitionWorker,
         workers_max: usize,
     ) -> Option<Arc<PartitionWorker>> {
-        let mut current = self.write();
+        let mut current = self.current.write();
         let at = match current.position(worker.key()) {
             Ok(at) => return Some(Arc::clone(&current.entries[at].worker)),
             Err(_) if current.entries.len() >= workers_max => return None,
@@ -137,7 +137,7 @@ impl WorkerRegistry {
 
     /// Removes a worker from the list.
     pub(in crate::catalog) fn remove(&self, key: &WorkerKey) -> Option<Arc<PartitionWorker>> {
-        let mut current = self.write();
+        let mut current = self.current.write();
         let at = current.position(key).ok()?;
         let mut entries = current.entries.clone();
         let entry = entries.remove(at);
@@ -147,7 +147,7 @@ impl WorkerRegistry {
 
     /// Updates the members of a worker. It has no effect if the worker was removed.
     pub(in crate::catalog) fn set_levels(&self, worker: &PartitionWorker, levels: LevelMembers) {
-        let mut current = self.write();
+        let mut current = self.current.write();
         let Ok(at) = current.position(worker.key()) else { return };
         if std::ptr::eq(&*current.entries[at].worker, worker) {
             let mut entries = current.entries.clone();
@@ -158,7 +158,7 @@ impl WorkerRegistry {
 
     /// Assigns the lowest free member number.
     pub(in crate::catalog) fn allocate_member(&self) -> Option<Member> {
-        let mut numbers = self.numbers();
+        let mut numbers = self.numbers.lock();
         if let Some(Reverse(number)) = numbers.free.pop() {
             return Some(Member(number));
         }
@@ -169,19 +169,11 @@ impl WorkerRegistry {
 
     /// Releases a member number. The index must not have blocks of the member any more.
     pub(in crate::catalog) fn free_member(&self, member: Member) {
-        self.numbers().free.push(Reverse(member.0));
+        self.numbers.lock().free.push(Reverse(member.0));
     }
 
     fn publish(&self, current: &mut Arc<WorkerList>, entries: Vec<WorkerEntry>) {
         *current = Arc::new(WorkerList::new(entries));
         self.version.store(current.version, Ordering::Release);
-    }
-
-    fn write(&self) -> RwLockWriteGuard<'_, Arc<WorkerList>> {
-        self.current.write().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn numbers(&self) -> MutexGuard<'_, MemberNumbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

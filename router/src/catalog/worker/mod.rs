@@ -13,7 +13,7 @@ pub(in crate::catalog) use self::tiers::{LEVELS, Tiers, level_of};
 use super::WorkerKey;
 use super::eviction_history::WorkerNumber;
 use crate::sync::atomic::{AtomicU64, Ordering};
-use crate::sync::{Mutex, MutexGuard, PoisonError};
+use crate::sync::{Mutex, MutexGuard};
 
 /// A worker of a partition, as reported by one publisher.
 #[derive(Debug)]
@@ -80,6 +80,6 @@ impl PartitionWorker {
 
     /// Locks the state for a report.
     pub(in crate::catalog) fn lock(&self) -> MutexGuard<'_, PartitionWorkerState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }

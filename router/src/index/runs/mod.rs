@@ -12,7 +12,7 @@ use crossbeam_epoch::Guard;
 
 use crate::epoch::{OwnedWords, SharedWords};
 use crate::sync::atomic::{AtomicU32, Ordering};
-use crate::sync::{Mutex, MutexGuard, PoisonError};
+use crate::sync::{Mutex, MutexGuard};
 pub(in crate::index) use body::{BLOCKS_MAX, ENTRIES_MIN, RunBody};
 pub(in crate::index) use holders::{HeldInterval, MemberSet};
 
@@ -68,7 +68,7 @@ impl Run {
 
     /// Locks the run for writing.
     pub(in crate::index) fn lock(&self) -> MutexGuard<'_, RunCounts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 
     /// Replaces the body. The caller must hold the lock.
@@ -163,7 +163,7 @@ impl Runs {
     }
 
     fn lock(&self) -> MutexGuard<'_, RunNumbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.numbers.lock()
     }
 }
 

@@ -3,9 +3,10 @@
 use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use hearth_proto::router::MissReason;
+use parking_lot::RwLock;
 
 /// Largest number of values of a label. The exporter keeps a counter until the process ends.
 const LABEL_VALUES_MAX: usize = 64;
@@ -34,11 +35,11 @@ impl<K: Hash + Eq> BoundedLabel<K> {
                 .cloned()
                 .or_else(|| (values.len() >= LABEL_VALUES_MAX).then(|| OTHER_LABEL.into()))
         };
-        if let Some(value) = find(&self.0.read().unwrap_or_else(PoisonError::into_inner)) {
+        if let Some(value) = find(&self.0.read()) {
             return value;
         }
         let name = name();
-        let mut values = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut values = self.0.write();
         find(&values).unwrap_or_else(|| Arc::clone(values.entry(key.to_owned()).or_insert(name.into())))
     }
 }

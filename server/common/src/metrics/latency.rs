@@ -5,8 +5,9 @@
 
 use std::fmt::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// Upper bounds of the buckets in microseconds, from a small block in shared memory to the deadlines of engines.
 const BOUNDS_US: [u64; 17] = [
@@ -71,7 +72,7 @@ impl LatencyMetric {
 
     /// Returns the histogram with these labels. The call takes a lock, so the caller keeps the result.
     pub fn register(&self, labels: &[Label]) -> &'static LatencyHistogram {
-        let mut histograms = self.histograms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut histograms = self.histograms.lock();
         if let Some((_, histogram)) = histograms.iter().find(|(known, _)| known == labels) {
             return histogram;
         }
@@ -84,7 +85,7 @@ impl LatencyMetric {
     fn render(&self, text: &mut String) -> std::fmt::Result {
         let Self { name, description, .. } = self;
         writeln!(text, "# HELP {name} {description}\n# TYPE {name} histogram")?;
-        for (labels, histogram) in self.histograms.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for (labels, histogram) in self.histograms.lock().iter() {
             let labels: String = labels.iter().map(|(name, value)| format!("{name}=\"{value}\",")).collect();
             let bounds = BOUNDS_US.iter().map(|us| (*us as f64 / 1e6).to_string()).chain(["+Inf".into()]);
             let mut total = 0;

@@ -4,7 +4,7 @@
 //! delays the page. Only the directory nodes are called; the status of storage nodes comes from `status_relay`.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
 use futures::future::join_all;
@@ -14,13 +14,13 @@ use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
 use hearth_server_common::peers::open_channel;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 use tonic::Request;
 use tonic::transport::Channel;
 
-use super::lock;
 use super::status_relay::ReportedStatuses;
 use crate::replication::drain::ProgressTracker;
 
@@ -85,7 +85,7 @@ impl ClusterView {
             json!({ "remaining_s": remaining.as_secs(), "problem": tls.problem() })
         });
         let pool =
-            PoolSummary::of(lock(&self.answers).values().flatten().filter_map(|status| status.pool.as_ref()));
+            PoolSummary::of(self.answers.lock().values().flatten().filter_map(|status| status.pool.as_ref()));
         json!({
             "id": self.cluster.cluster_id().to_string(),
             "node_id": self.cluster.node_id().0,
@@ -95,7 +95,7 @@ impl ClusterView {
             "pool": pool,
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
             "certificate": certificate,
-            "progress": lock(&self.progress).clone(),
+            "progress": self.progress.lock().clone(),
         })
     }
 
@@ -110,7 +110,7 @@ impl ClusterView {
         let blocks = if self.cluster.holds_directory() {
             group.blocks
         } else {
-            let answers = lock(&self.answers);
+            let answers = self.answers.lock();
             let copies = answers.values().flatten().flat_map(|status| &status.groups);
             copies.filter(|copy| copy.group_id == group.group_id).map(|copy| copy.blocks).max().unwrap_or(0)
         };
@@ -118,7 +118,7 @@ impl ClusterView {
     }
 
     fn describe(&self, node: &v1::Node) -> Value {
-        let answers = lock(&self.answers);
+        let answers = self.answers.lock();
         let answer = answers.get(&node.node_id);
         json!({
             "id": node.node_id,
@@ -138,12 +138,12 @@ impl ClusterView {
         loop {
             if timeout(IDLE_TIMEOUT, self.wants_answers.notified()).await.is_err() {
                 channels.clear();
-                lock(&self.answers).clear();
+                self.answers.lock().clear();
                 continue;
             }
             let mut nodes = self.members();
             nodes.retain(|node| node.state() != NodeState::Down || node.node_id == self.cluster.node_id().0);
-            lock(&self.answers).retain(|id, _| nodes.binary_search_by_key(id, |node| node.node_id).is_ok());
+            self.answers.lock().retain(|id, _| nodes.binary_search_by_key(id, |node| node.node_id).is_ok());
             let (called, relayed): (Vec<_>, Vec<_>) =
                 nodes.iter().partition(|node| node.directory || node.node_id == self.cluster.node_id().0);
             // Channels to addresses that are no longer in use close with `previous`.
@@ -168,7 +168,7 @@ impl ClusterView {
         let has_leader = fetched.is_some();
         let by_id = |status: v1::ReadStatusResponse| Some((status.node.as_ref()?.node_id, status));
         let mut statuses: BTreeMap<_, _> = fetched.into_iter().flatten().filter_map(by_id).collect();
-        let mut answers = lock(&self.answers);
+        let mut answers = self.answers.lock();
         for v1::Node { node_id, .. } in storage_nodes {
             match statuses.remove(node_id) {
                 Some(status) => answers.insert(*node_id, Ok(status)),
@@ -194,7 +194,7 @@ impl ClusterView {
         };
         let late = |_| Err(format!("no answer within {CALL_TIMEOUT:?}"));
         let answer = timeout(CALL_TIMEOUT, call).await.unwrap_or_else(late);
-        lock(&self.answers).insert(node_id, answer);
+        self.answers.lock().insert(node_id, answer);
     }
 
     async fn follow_progress(&self) {
@@ -206,12 +206,12 @@ impl ClusterView {
                     || self.members().iter().any(|node| node.state() == NodeState::Draining)
             };
             if !is_wanted || !may_copy() {
-                *lock(&self.progress) = Value::Null;
+                *self.progress.lock() = Value::Null;
                 continue;
             }
             let started_at = Instant::now();
             let progress = self.tracker.report(started_at + CALL_TIMEOUT).await;
-            *lock(&self.progress) =
+            *self.progress.lock() =
                 progress.map_or_else(|error| json!({ "error": error.to_string() }), describe_progress);
             sleep(SCAN_PAUSE_MAX.min(started_at.elapsed() * SCAN_PAUSE_FACTOR)).await;
         }

@@ -7,7 +7,7 @@ mod cluster_view;
 mod history;
 mod status_relay;
 
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use axum::body::Bytes;
@@ -19,6 +19,7 @@ use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use hearth_proto::router::MissReason;
 use hearth_server_common::run_blocking;
+use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;
 
@@ -68,7 +69,7 @@ impl Console {
     pub(crate) async fn record_history(state: HttpState) {
         loop {
             let (at, metrics) = (Instant::now(), metrics_text(&state).await);
-            lock(&state.console.0.history).record(at, &metrics);
+            state.console.0.history.lock().record(at, &metrics);
             state.routing.expire_miss_examples();
             tokio::time::sleep(SAMPLE_INTERVAL).await;
         }
@@ -136,7 +137,7 @@ async fn build_status(state: &HttpState) -> Bytes {
         "cluster": cluster,
         "router": router,
         "models": tokens_by_model(&metrics),
-        "history": lock(&state.console.0.history).report(Instant::now(), &metrics),
+        "history": state.console.0.history.lock().report(Instant::now(), &metrics),
     });
     status.to_string().into()
 }
@@ -152,8 +153,4 @@ async fn explain(State(state): State<HttpState>, Query(query): Query<ExplainQuer
 async fn metrics_text(state: &HttpState) -> String {
     let state = state.clone();
     run_blocking(move || String::from_utf8_lossy(&state.render_metrics().complete).into_owned()).await
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

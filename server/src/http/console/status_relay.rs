@@ -1,7 +1,7 @@
 //! The status of the storage nodes. Each reports to the control leader, from which a console reads them all in one call.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_cluster::Cluster;
@@ -10,10 +10,9 @@ use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::status_relay_client::StatusRelayClient;
 use hearth_proto::v1::status_relay_server::{StatusRelay, StatusRelayServer};
 use hearth_proto::{NodeId, v1};
+use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 use tonic::{Request, Response, Status};
-
-use super::lock;
 
 /// Interval at which a storage node reports.
 const REPORT_INTERVAL: Duration = Duration::from_secs(2);
@@ -43,7 +42,7 @@ impl ReportedStatuses {
     pub(super) async fn run(&self, own_status: &dyn Admin) {
         loop {
             sleep(REPORT_INTERVAL).await;
-            lock(&self.reports).retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
+            self.reports.lock().retain(|_, (_, at)| at.elapsed() < REPORT_LIFETIME);
             if !self.cluster.holds_directory()
                 && let Some(leader) = self.cluster.control_leader_channel()
                 && let Ok(status) = own_status.read_status(Request::new(v1::ReadStatusRequest {})).await
@@ -80,7 +79,7 @@ impl StatusRelay for ReportedStatuses {
                 "node {node_id} is no member of this node's cluster"
             )));
         }
-        lock(&self.reports).insert(node_id, (status, Instant::now()));
+        self.reports.lock().insert(node_id, (status, Instant::now()));
         Ok(Response::new(v1::ReportStatusResponse {}))
     }
 
@@ -88,7 +87,7 @@ impl StatusRelay for ReportedStatuses {
         &self,
         _: Request<v1::ListStatusesRequest>,
     ) -> Result<Response<v1::ListStatusesResponse>, Status> {
-        let statuses = lock(&self.reports).values().map(|(status, _)| status.clone()).collect();
+        let statuses = self.reports.lock().values().map(|(status, _)| status.clone()).collect();
         Ok(Response::new(v1::ListStatusesResponse { statuses }))
     }
 }

@@ -9,7 +9,7 @@ use hearth_proto::v1::{BlockRank, NamespaceSpace};
 use hearth_proto::{BlockId, NamespaceId, NodeId};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::{Pool, lock};
+use super::Pool;
 
 /// Number of nodes that may move blocks here at a time.
 const SOURCES_MAX: usize = 16;
@@ -64,10 +64,10 @@ impl Pool {
         let mut offer = self.without_stored_and_over_quota(offer);
         let Some((_, first)) = offer.first().copied() else { return Vec::new() };
         let offered_bytes: u64 = offer.iter().map(|(_, block)| block.bytes).sum();
-        let reserved_bytes = lock(&self.incoming).reserved_bytes(Instant::now());
+        let reserved_bytes = self.incoming.lock().reserved_bytes(Instant::now());
         let victims = self.store.coldest(offered_bytes + reserved_bytes);
         let free_bytes = self.with_member(|member, space, now| member.offered_bytes(space, now));
-        let (mut incoming, now) = (lock(&self.incoming), Instant::now());
+        let (mut incoming, now) = (self.incoming.lock(), Instant::now());
         incoming.finish(source, now);
         // The blocks of other sources will take their space first.
         let ahead = (incoming.reserved_bytes(now), first.rank);
@@ -85,7 +85,7 @@ impl Pool {
 
     /// Ends the reservation of a source, and removes those of its blocks that it withdraws.
     pub(super) async fn finish_move(&self, source: NodeId, withdrawn: Vec<BlockId>) {
-        let Some(reservation) = lock(&self.incoming).finish(source, Instant::now()) else { return };
+        let Some(reservation) = self.incoming.lock().finish(source, Instant::now()) else { return };
         let withdrawn = withdrawn.iter().filter(|id| reservation.blocks.contains_key(id));
         futures::future::join_all(withdrawn.map(|id| self.store.remove(id))).await;
     }
@@ -93,7 +93,7 @@ impl Pool {
     /// Whether a block is being moved here or has just arrived. Its copy on the source then does not count, because the
     /// source is about to release it.
     pub(crate) fn is_moving_in(&self, id: &BlockId) -> bool {
-        let incoming = lock(&self.incoming);
+        let incoming = self.incoming.lock();
         incoming.finished.contains_key(id) || incoming.open.values().any(|open| open.blocks.contains_key(id))
     }
 
@@ -114,8 +114,8 @@ impl Pool {
 
     /// Numbers the blocks of an offer, and drops those that are here already or would displace their own namespace.
     fn without_stored_and_over_quota(&self, offer: Vec<OfferedBlock>) -> Vec<(u32, OfferedBlock)> {
-        let (limits, mut unused) = (lock(&self.limits).clone(), BTreeMap::new());
-        let incoming = lock(&self.incoming).bytes_by_namespace(Instant::now());
+        let (limits, mut unused) = (self.limits.lock().clone(), BTreeMap::new());
+        let incoming = self.incoming.lock().bytes_by_namespace(Instant::now());
         let is_wanted = |(_, block): &(u32, OfferedBlock)| {
             let namespace = block.id.namespace;
             let unused_bytes = unused.entry(namespace).or_insert_with(|| {

@@ -13,8 +13,8 @@ mod service;
 mod usage;
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use hearth_cluster::{Cluster, RateLimiter};
@@ -23,6 +23,7 @@ use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NamespaceId, Priority, v1};
 use hearth_server_common::peers::open_channel;
 use hearth_store::{NamespaceLimits, PutOrigin, Store};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tonic::transport::Channel;
@@ -142,7 +143,7 @@ impl Pool {
 
     /// Returns why another node sends a copy of a block.
     pub(crate) fn origin_of_copy(&self, id: &BlockId) -> PutOrigin {
-        match lock(&self.incoming).record_arrival(id, Instant::now()) {
+        match self.incoming.lock().record_arrival(id, Instant::now()) {
             Some(rank) => PutOrigin::Move(rank),
             None if self.popular.is_requested(id) => PutOrigin::PopularCopy,
             None => PutOrigin::Client,
@@ -153,7 +154,7 @@ impl Pool {
     /// has less valuable blocks.
     pub(crate) fn overflow(&self, namespace: NamespaceId, put_bytes: u64) -> Vec<v1::PutOverflow> {
         let new_block = v1::BlockRank { priority: Priority::DEFAULT.value().into(), ..Default::default() };
-        let lowest = lock(&self.known_lowest).unwrap_or(new_block);
+        let lowest = self.known_lowest.lock().unwrap_or(new_block);
         let parts = self
             .with_member(|member, space, now| member.overflow((namespace, put_bytes), space, &lowest, now));
         self.usage.overflow_bytes.add(parts.iter().map(|part| part.bytes).sum());
@@ -162,7 +163,7 @@ impl Pool {
 
     /// Calls `decide` with the member, the current space of the store, and the time.
     fn with_member<T>(&self, decide: impl FnOnce(&mut PoolMember, TierSpace, Duration) -> T) -> T {
-        let (member, known_bytes) = &mut *lock(&self.member);
+        let (member, known_bytes) = &mut *self.member.lock();
         let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
         let space = TierSpace { capacity_bytes: tier.capacity_bytes, free_bytes: tier.free_bytes };
         member.record_puts(tier.put_bytes - std::mem::replace(known_bytes, tier.put_bytes), space, now);
@@ -177,7 +178,7 @@ impl Pool {
 
     fn lowest_rank(&self) -> Option<v1::BlockRank> {
         let lowest = self.store.coldest(0).first().map(|block| block.rank);
-        *lock(&self.known_lowest) = lowest;
+        *self.known_lowest.lock() = lowest;
         lowest
     }
 
@@ -195,7 +196,7 @@ impl Pool {
         let (capacity_bytes, free_bytes, turnover) = self.with_member(|member, space, now| {
             (space.capacity_bytes, member.offered_bytes(space, now), member.turnover())
         });
-        let reserved_bytes = lock(&self.incoming).reserved_bytes(Instant::now());
+        let reserved_bytes = self.incoming.lock().reserved_bytes(Instant::now());
         v1::NodeSpace {
             node_id,
             zone: own.zone.clone(),
@@ -211,7 +212,7 @@ impl Pool {
 
     /// Memory and disks of the largest node that is up.
     fn largest_node_bytes(&self) -> u64 {
-        let (revision, mut known) = (self.cluster.nodes_revision(), lock(&self.largest_node));
+        let (revision, mut known) = (self.cluster.nodes_revision(), self.largest_node.lock());
         if known.0 != revision {
             let up = self.cluster.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
             let largest =
@@ -224,7 +225,7 @@ impl Pool {
     /// Waits until the rate limit allows a transfer, and counts its bytes.
     async fn pace(&self, bytes: u64) {
         let wait = {
-            let (mut limiter, now) = (lock(&self.rate_limiter), Instant::now());
+            let (mut limiter, now) = (self.rate_limiter.lock(), Instant::now());
             let wait = limiter.wait(now);
             limiter.consume(bytes, now);
             wait
@@ -257,7 +258,7 @@ impl Pool {
     }
 
     fn channel(&self, address: &str) -> Option<Channel> {
-        let mut channels = lock(&self.channels);
+        let mut channels = self.channels.lock();
         if !channels.contains_key(address) {
             if channels.len() >= CHANNELS_MAX {
                 channels.clear();
@@ -275,8 +276,4 @@ impl Pool {
 
 fn block_identity(id: &BlockId) -> v1::BlockIdentity {
     v1::BlockIdentity { namespace_id: id.namespace.0, key: id.key.0.to_vec().into() }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -15,7 +15,7 @@ use hearth_proto::{BlockId, NodeId, v1};
 use hearth_server_common::run_blocking;
 use hearth_store::{ColdBlock, EvictionReason};
 
-use super::{CALL_TIMEOUT, Pool, block_identity, lock};
+use super::{CALL_TIMEOUT, Pool, block_identity};
 use crate::replication::copy::send_copy;
 
 /// Payload bytes and blocks that are in flight at a time. They occupy the arenas of both nodes.
@@ -105,7 +105,7 @@ impl Pool {
         let OutgoingMove { target: v1::NodeSpace { node_id, .. }, answer, has_failed, .. } = source;
         tracing::debug!(node = node_id, blocks = released.len(), has_failed, "moved blocks to another node");
         if has_failed {
-            lock(&self.unreachable).insert(node_id, Instant::now());
+            self.unreachable.lock().insert(node_id, Instant::now());
         }
         // A target that has taken nothing is dropped until the next report, so the loop ends.
         let answer = answer.filter(|_| !has_failed && !released.is_empty());

@@ -6,18 +6,19 @@
 
 use std::collections::BTreeMap;
 use std::hash::BuildHasher;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, v1};
 use hearth_server_common::run_blocking;
+use parking_lot::Mutex;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore};
 
-use super::{CALL_BLOCKS_MAX, CALL_TIMEOUT, Pool, block_identity, lock};
+use super::{CALL_BLOCKS_MAX, CALL_TIMEOUT, Pool, block_identity};
 use crate::replication::copy::send_copy;
 
 /// Recent reads over the network from which a block is popular.
@@ -75,7 +76,7 @@ impl PopularCopies {
     }
 
     pub(super) fn is_requested(&self, id: &BlockId) -> bool {
-        lock(&self.requested).contains(id)
+        self.requested.lock().contains(id)
     }
 }
 
@@ -88,7 +89,7 @@ impl Pool {
         blocks: &[v1::BlockReplicas],
     ) {
         let (own, now, popular) = (self.cluster.node_id().0, Instant::now(), &self.popular);
-        let (mut copies, mut source, mut wanted) = (lock(&popular.copies), None, Vec::new());
+        let (mut copies, mut source, mut wanted) = (popular.copies.lock(), None, Vec::new());
         for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
             match replicas.first() {
@@ -110,40 +111,40 @@ impl Pool {
             }
         }
         if let Some(source) = source {
-            *lock(&popular.wanted) = Some((NodeId(source), wanted));
+            *popular.wanted.lock() = Some((NodeId(source), wanted));
             popular.has_wanted.notify_one();
         }
     }
 
     /// Whether a block is only an additional copy here. It is not pinned, or a pinned prompt would stay on every host.
     pub(crate) fn is_popular_copy(&self, id: &BlockId) -> bool {
-        let is_copy = self.popular.is_requested(id) || lock(&self.popular.copies).contains_key(id);
+        let is_copy = self.popular.is_requested(id) || self.popular.copies.lock().contains_key(id);
         is_copy && !self.store.contains(id).nvme
     }
 
     /// The payload bytes of the copies on this node.
     pub(super) fn popular_copy_bytes(&self) -> u64 {
-        let ids: Vec<BlockId> = lock(&self.popular.copies).keys().copied().collect();
+        let ids: Vec<BlockId> = self.popular.copies.lock().keys().copied().collect();
         ids.iter().filter_map(|id| self.store.payload_len(id)).map(u64::from).sum()
     }
 
     pub(super) async fn request_copies(self: &Arc<Self>) {
         loop {
             self.popular.has_wanted.notified().await;
-            let Some((source, mut ids)) = lock(&self.popular.wanted).take() else { continue };
+            let Some((source, mut ids)) = self.popular.wanted.lock().take() else { continue };
             ids.retain(|id| !self.store.contains(id).any());
             let pool = Arc::clone(self);
             let bytes_max = run_blocking(move || pool.copy_budget_bytes()).await;
             if ids.is_empty() || bytes_max == 0 {
                 continue;
             }
-            *lock(&self.popular.requested) = ids.iter().copied().collect();
+            *self.popular.requested.lock() = ids.iter().copied().collect();
             self.send_request(source, &ids, bytes_max, REQUEST_TIMEOUT).await;
             let arrived =
                 ids.into_iter().filter(|id| self.store.contains(id).any()).map(|id| (id, Instant::now()));
             let arrived: Vec<_> = arrived.collect();
-            lock(&self.popular.copies).extend(arrived);
-            lock(&self.popular.requested).clear();
+            self.popular.copies.lock().extend(arrived);
+            self.popular.requested.lock().clear();
         }
     }
 
@@ -232,7 +233,7 @@ impl Pool {
     /// Removes the copies that have cooled down. A copy that the cluster needs becomes an ordinary block. Returns the
     /// recently used copies by the node with their original.
     fn remove_cold_copies(&self) -> BTreeMap<NodeId, Vec<BlockId>> {
-        let (ids, used_at): (Vec<BlockId>, Vec<Instant>) = lock(&self.popular.copies).iter().unzip();
+        let (ids, used_at): (Vec<BlockId>, Vec<Instant>) = self.popular.copies.lock().iter().unzip();
         let (own, policy) = (self.cluster.node_id(), self.cluster.replication_policy());
         let mut used: BTreeMap<NodeId, Vec<BlockId>> = BTreeMap::new();
         let mut ordinary = Vec::new();
@@ -256,7 +257,7 @@ impl Pool {
                     .take(policy.replicas_of(id.namespace));
                 return originals.for_each(|copy| used.entry(copy.node).or_default().push(*id));
             }
-            lock(&self.popular.copies).remove(id);
+            self.popular.copies.lock().remove(id);
         });
         // They receive their pins now.
         self.cluster.blocks_stored(&ordinary);

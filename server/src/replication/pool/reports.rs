@@ -13,7 +13,7 @@ use hearth_proto::{NamespaceId, v1};
 use hearth_server_common::run_blocking;
 use hearth_store::NamespaceLimits;
 
-use super::{CALL_TIMEOUT, Pool, lock};
+use super::{CALL_TIMEOUT, Pool};
 
 /// Time for which a target that did not answer is left out.
 const UNREACHABLE_PAUSE: Duration = Duration::from_secs(10);
@@ -44,16 +44,16 @@ impl Pool {
     /// Answers a report as the coordinator.
     pub(super) fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
         let limited = self.limited_namespaces();
-        lock(&self.coordinator).report(report, &limited, self.started_at.elapsed())
+        self.coordinator.lock().report(report, &limited, self.started_at.elapsed())
     }
 
     fn build_report(&self) -> v1::ReportSpaceRequest {
         let unreachable_node_ids = {
-            let mut unreachable = lock(&self.unreachable);
+            let mut unreachable = self.unreachable.lock();
             unreachable.retain(|_, at| at.elapsed() < UNREACHABLE_PAUSE);
             unreachable.keys().copied().collect()
         };
-        let incoming = lock(&self.incoming).bytes_by_namespace(Instant::now());
+        let incoming = self.incoming.lock().bytes_by_namespace(Instant::now());
         let space_of =
             |spec: &v1::NamespaceSpec| self.namespace_space(NamespaceId(spec.namespace_id), &incoming);
         v1::ReportSpaceRequest {
@@ -79,7 +79,7 @@ impl Pool {
 
     /// Gives the store its limits. A namespace without a share keeps its last one, or has the limits of the whole cluster.
     fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
-        let known = lock(&self.limits).clone();
+        let known = self.limits.lock().clone();
         let limits_of = |spec: v1::NamespaceSpec| {
             let id = NamespaceId(spec.namespace_id);
             let share = shares.iter().find(|share| share.namespace_id == id.0);
@@ -94,7 +94,7 @@ impl Pool {
         let limits: BTreeMap<_, _> = self.limited_namespaces().into_iter().map(limits_of).collect();
         if limits != known && self.has_pins.load(Ordering::Relaxed) {
             self.store.set_namespace_limits(&limits);
-            *lock(&self.limits) = limits;
+            *self.limits.lock() = limits;
         }
     }
 

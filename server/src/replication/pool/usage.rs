@@ -1,14 +1,14 @@
 //! This node's part in the figures of the whole cache, for its status and its metrics.
 
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use hearth_pool::{DecayingSum, PoolSummary};
 use hearth_proto::v1;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use parking_lot::Mutex;
 
-use super::{Pool, lock};
+use super::Pool;
 use crate::replication::counters::SharedCount;
 
 /// Half-life of the recent figures.
@@ -48,7 +48,7 @@ impl Default for RecentUsage {
 impl Pool {
     /// Counts the blocks of a lookup.
     pub(crate) fn record_hits(&self, hits: usize, misses: usize) {
-        let (mut recent, now) = (lock(&self.usage.recent), self.started_at.elapsed());
+        let (mut recent, now) = (self.usage.recent.lock(), self.started_at.elapsed());
         recent.hits.add(hits as u64, now);
         recent.misses.add(misses as u64, now);
     }
@@ -60,7 +60,7 @@ impl Pool {
             .take(SLOW_NODES_MAX)
             .filter(|id| self.cluster.node(hearth_proto::NodeId(**id)).is_some())
         {
-            lock(&self.usage.slow_nodes).insert(*id, Instant::now());
+            self.usage.slow_nodes.lock().insert(*id, Instant::now());
         }
     }
 
@@ -68,7 +68,7 @@ impl Pool {
     pub(super) fn record_evictions(&self) {
         let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
         let count = {
-            let mut recent = lock(&self.usage.recent);
+            let mut recent = self.usage.recent.lock();
             let (count, idle_ms) =
                 std::mem::replace(&mut recent.counted, (tier.evictions, tier.evicted_idle_ms));
             recent.evictions.add(tier.evictions - count, now);
@@ -85,7 +85,7 @@ impl Pool {
     pub(crate) fn status(&self) -> v1::PoolStatus {
         let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
         let (popular_copy_bytes, stats) = (self.popular_copy_bytes(), self.store.stats());
-        let (recent, slow_nodes) = (lock(&self.usage.recent), lock(&self.usage.slow_nodes));
+        let (recent, slow_nodes) = (self.usage.recent.lock(), self.usage.slow_nodes.lock());
         v1::PoolStatus {
             capacity_bytes: tier.capacity_bytes,
             // Unlike the allocated bytes of the tier, these leave out preallocated slots, as the table of nodes does.
@@ -114,7 +114,7 @@ impl Pool {
         gauge!("hearth_pool_popular_copy_bytes").set(status.popular_copy_bytes as f64);
         gauge!("hearth_eviction_age_seconds")
             .set(PoolSummary::of([&status]).eviction_age_s.unwrap_or_default());
-        let ever_slow: Vec<u64> = lock(&self.usage.slow_nodes).keys().copied().collect();
+        let ever_slow: Vec<u64> = self.usage.slow_nodes.lock().keys().copied().collect();
         for node in ever_slow.into_iter().filter_map(|id| self.cluster.node(hearth_proto::NodeId(id))) {
             gauge!("hearth_peer_slow", "peer" => node.name)
                 .set(u8::from(status.slow_node_ids.contains(&node.node_id)));

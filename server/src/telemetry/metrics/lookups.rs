@@ -1,7 +1,7 @@
 //! Metrics of lookups in the directory.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
 use hearth_cluster::Cluster;
@@ -11,6 +11,7 @@ use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram};
 use hearth_server_common::metrics::{BoundedLabel, OTHER_LABEL, reason_label};
 use hearth_store::EvictionReason;
 use metrics::{Counter, counter, describe_counter};
+use parking_lot::Mutex;
 
 static NAMESPACES: LazyLock<BoundedLabel<NamespaceId>> = LazyLock::new(BoundedLabel::default);
 /// The counters of hits and of misses, by namespace label. Searching the exporter for them is a notable part of a lookup.
@@ -34,7 +35,7 @@ impl LookupOutcome {
         SECONDS.record(started_at.elapsed());
         let namespace = NAMESPACES.value(&self.namespace, || namespace_name(cluster, self.namespace));
         let register = |result: &'static str| counter!("hearth_lookup_blocks_total", "result" => result, "namespace" => Arc::clone(&namespace));
-        let mut blocks = BLOCKS.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut blocks = BLOCKS.lock();
         let [hits, misses] =
             blocks.entry(Arc::clone(&namespace)).or_insert_with(|| ["hit", "miss"].map(register));
         hits.increment(self.hit_count as u64);

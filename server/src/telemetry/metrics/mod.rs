@@ -5,8 +5,8 @@ mod faults;
 pub(crate) mod lookups;
 pub(crate) mod transfers;
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1::NodeState;
@@ -14,6 +14,7 @@ use hearth_server_common::MemoryBudget;
 use hearth_server_common::metrics::{latency, set_budget};
 use hearth_store::Store;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use parking_lot::Mutex;
 
 use self::faults::FaultHistory;
 use crate::replication::ReplicationCounters;
@@ -60,12 +61,12 @@ impl NodeMetrics {
 
     /// Exports the usage of budgets under their names.
     pub(crate) fn add_budgets(&self, budgets: &[(&'static str, MemoryBudget)]) {
-        self.budgets.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(budgets);
+        self.budgets.lock().extend_from_slice(budgets);
     }
 
     /// Records the time of the faults that occurred since the previous call.
     pub(crate) fn observe_faults(&self) {
-        let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.faults.lock();
         faults.observe(&self.store.stats(), &self.cluster, &self.replication, self.node_counts().down > 0);
     }
 
@@ -88,7 +89,7 @@ impl NodeMetrics {
 
     /// Counts the nodes only after a change, because the list grows with the cluster.
     fn node_counts(&self) -> NodeCounts {
-        let mut latest = self.node_counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.node_counts.lock();
         let revision = self.cluster.nodes_revision();
         if let Some((_, counts)) = latest.filter(|(counted, _)| *counted == revision) {
             return counts;
@@ -124,7 +125,7 @@ impl NodeMetrics {
     }
 
     fn refresh_budgets(&self) {
-        for (name, budget) in self.budgets.lock().unwrap_or_else(PoisonError::into_inner).iter() {
+        for (name, budget) in self.budgets.lock().iter() {
             set_budget(name, budget.used_bytes(), budget.limit_bytes());
         }
         for usage in self.cluster.namespaces() {

@@ -1,7 +1,8 @@
 //! Decides which new blocks are protected.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::{Mutex, MutexGuard};
 
 use super::miniature::MiniatureCaches;
 use super::requests::{ChainLink, PUT_GAP_TICKS, RecentRequests, RequestState, USE_GAP_TICKS};
@@ -128,7 +129,7 @@ impl LirsPolicy {
     /// thread.
     fn sample(&self, hash: u64) -> Option<MutexGuard<'_, MiniatureCaches>> {
         let is_sampled = || hash.trailing_zeros() >= self.sampled_zeros.load(Ordering::Relaxed);
-        let miniature = is_sampled().then(|| self.miniature.lock().unwrap_or_else(PoisonError::into_inner));
+        let miniature = is_sampled().then(|| self.miniature.lock());
         // The sample may have become smaller before the lock was taken.
         miniature.filter(|_| is_sampled())
     }

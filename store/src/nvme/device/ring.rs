@@ -2,16 +2,17 @@
 #![allow(unsafe_code)] // Of what is submitted the table of transfers keeps the memory.
 
 use std::io;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::thread::JoinHandle;
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 use super::file::SlabFile;
 use super::request::Request;
 use super::transfer_table::TransferTable;
 use super::uring::{RING_IN_FLIGHT_MAX, RingWaker, Uring};
 use super::{Device, FileSystemSpace, stopped};
-use crate::sync::lock;
 
 /// Starts a ring on `slab`.
 ///
@@ -79,7 +80,7 @@ impl Device for RingDevice {
     }
 
     fn submit(&self, request: Request) {
-        let mut inbox = lock(&self.shared.inbox);
+        let mut inbox = self.shared.inbox.lock();
         if inbox.stopping {
             drop(inbox);
             return request.refuse(stopped());
@@ -92,9 +93,9 @@ impl Device for RingDevice {
     }
 
     fn stop(&self) {
-        lock(&self.shared.inbox).stopping = true;
+        self.shared.inbox.lock().stopping = true;
         // Locked until the thread has ended, so that concurrent calls wait too.
-        if let Some(thread) = lock(&self.thread).take() {
+        if let Some(thread) = self.thread.lock().take() {
             self.shared.waker.wake();
             if thread.join().is_err() {
                 tracing::error!("the disk thread panicked");
@@ -150,7 +151,7 @@ impl RingDriver {
 
     fn take_requests(&mut self) {
         let requests = {
-            let mut inbox = lock(&self.shared.inbox);
+            let mut inbox = self.shared.inbox.lock();
             inbox.sleeping = false;
             std::mem::take(&mut inbox.requests)
         };
@@ -163,7 +164,7 @@ impl RingDriver {
     /// otherwise whether the device is stopping.
     fn prepare_to_sleep(&mut self) -> Option<bool> {
         self.uring.arm_wake();
-        let mut inbox = lock(&self.shared.inbox);
+        let mut inbox = self.shared.inbox.lock();
         if !inbox.requests.is_empty() {
             return None;
         }
@@ -182,7 +183,7 @@ impl RingDriver {
     fn abandon(mut self, error: &io::Error) {
         tracing::error!(%error, "the ring failed: the NVMe tier is out of service");
         let requests = {
-            let mut inbox = lock(&self.shared.inbox);
+            let mut inbox = self.shared.inbox.lock();
             inbox.stopping = true;
             std::mem::take(&mut inbox.requests)
         };

@@ -3,11 +3,12 @@
 
 use std::io;
 use std::os::unix::fs::FileExt;
-use std::sync::{Arc, Condvar, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
 use hearth_encryption::SectorCipher;
+use parking_lot::{Condvar, Mutex};
 use rustix::fs::{FallocateFlags, fallocate};
 
 use super::encryption::{EncryptedWriter, read_encrypted};
@@ -16,7 +17,6 @@ use super::request::Request;
 use super::transfer::{CompletedTransfer, TransferMemory};
 use super::transfer_table::{Operation, Submission, TRANSFERS_MIN, TransferTable};
 use super::{Device, FileSystemSpace, stopped};
-use crate::sync::lock;
 
 /// Threads of the portable disk driver; each performs one transfer at a time.
 const DISK_THREADS: usize = 16;
@@ -35,7 +35,7 @@ pub(super) fn start(slab: &Arc<SlabFile>, cipher: Option<SectorCipher>) -> io::R
         let shared = Arc::clone(&device.shared);
         let name = format!("hearth-disk-{number}");
         match std::thread::Builder::new().name(name).spawn(move || shared.serve()) {
-            Ok(thread) => lock(&device.threads).push(thread),
+            Ok(thread) => device.threads.lock().push(thread),
             Err(error) => {
                 device.stop();
                 return Err(error);
@@ -79,7 +79,7 @@ impl Device for ThreadPoolDevice {
     }
 
     fn submit(&self, request: Request) {
-        let mut state = lock(&self.shared.state);
+        let mut state = self.shared.state.lock();
         if state.stopping {
             drop(state);
             return request.refuse(stopped());
@@ -90,10 +90,10 @@ impl Device for ThreadPoolDevice {
     }
 
     fn stop(&self) {
-        lock(&self.shared.state).stopping = true;
+        self.shared.state.lock().stopping = true;
         self.shared.changed.notify_all();
         // Locked until the threads have ended, so that concurrent calls wait too.
-        for thread in lock(&self.threads).drain(..) {
+        for thread in self.threads.lock().drain(..) {
             if thread.join().is_err() {
                 tracing::error!("a disk thread panicked");
             }
@@ -106,7 +106,7 @@ impl ThreadPoolShared {
     /// The loop of one thread.
     fn serve(&self) {
         let mut writer = self.cipher.as_ref().map(EncryptedWriter::new);
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         loop {
             let submission = state.transfers.next(Instant::now());
             // Reads that were late, and transfers that this thread performed.
@@ -116,7 +116,7 @@ impl ThreadPoolShared {
                 drop(state);
                 notify_waiters(completed);
                 let result = self.perform(&submission, memory.as_mut(), writer.as_mut());
-                state = lock(&self.state);
+                state = self.state.lock();
                 if let Some(memory) = memory {
                     state.transfers.return_memory(submission.id, memory);
                 }
@@ -124,12 +124,12 @@ impl ThreadPoolShared {
             } else if !completed.is_empty() {
                 drop(state);
                 notify_waiters(completed);
-                state = lock(&self.state);
+                state = self.state.lock();
             } else if state.stopping && state.transfers.is_idle() {
                 self.changed.notify_all();
                 return;
             } else {
-                state = self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
+                self.changed.wait(&mut state);
             }
         }
     }

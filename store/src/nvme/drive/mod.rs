@@ -7,14 +7,14 @@ pub(crate) mod health;
 
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 
+use parking_lot::Mutex;
 use rustc_hash::FxHashMap;
 
 use self::health::DriveActivity;
 use super::device::{CompletionCallback, Device, FileSystemSpace, Request, SlabFile, stopped};
-use crate::sync::lock;
 
 /// The fixed cost of a transfer, as the bytes that a drive moves in that time.
 const TRANSFER_COST_BYTES: u64 = 256 << 10;
@@ -65,17 +65,17 @@ impl Drive {
 
     /// The slab while the drive is in service.
     pub(crate) fn slab(&self) -> Result<OpenSlab, DriveFault> {
-        lock(&self.slab).clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
+        self.slab.lock().clone().map_err(|cause| DriveFault { path: self.path.clone(), cause })
     }
 
     pub(crate) fn fault(&self) -> Option<DriveFault> {
-        let tolerated = lock(&self.tolerated_fault).clone();
+        let tolerated = self.tolerated_fault.lock().clone();
         self.slab().err().or_else(|| tolerated.map(|cause| DriveFault { path: self.path.clone(), cause }))
     }
 
     /// The sums of all transfers until now.
     pub(crate) fn activity(&self) -> DriveActivity {
-        let mut transfers = lock(&self.transfers);
+        let mut transfers = self.transfers.lock();
         transfers.count_time();
         transfers.activity
     }
@@ -83,10 +83,10 @@ impl Drive {
     /// Replaces the slab, or the cause of the fault. Returns when the previous driver has stopped, after which no late
     /// write can reach the drive.
     pub(crate) fn replace(&self, slab: Result<OpenSlab, String>) {
-        let Ok(previous) = std::mem::replace(&mut *lock(&self.slab), slab) else { return };
+        let Ok(previous) = std::mem::replace(&mut *self.slab.lock(), slab) else { return };
         // Writes to a drive that hangs would use up the bytes that all drives may have in flight. They fail now and go to
         // other drives. The driver keeps their memory until the kernel has released it.
-        let abandoned = std::mem::take(&mut lock(&self.transfers).in_flight);
+        let abandoned = std::mem::take(&mut self.transfers.lock().in_flight);
         abandoned.into_values().flatten().for_each(|done| done(Err(stopped())));
         previous.device.stop();
     }
@@ -98,14 +98,14 @@ impl Drive {
         bytes: Option<u64>,
         done: Option<CompletionCallback>,
     ) -> impl FnOnce(Option<&io::Error>) -> Option<CompletionCallback> + use<> {
-        let (shared, mut transfers) = (Arc::clone(&self.transfers), lock(&self.transfers));
+        let (shared, mut transfers) = (Arc::clone(&self.transfers), self.transfers.lock());
         transfers.count_time();
         transfers.last_number += 1;
         transfers.discards += usize::from(bytes.is_none());
         let number = transfers.last_number;
         transfers.in_flight.insert(number, done);
         move |error| {
-            let mut transfers = lock(&shared);
+            let mut transfers = shared.lock();
             transfers.count_time();
             transfers.discards -= usize::from(bytes.is_none());
             let done = transfers.in_flight.remove(&number)?;
@@ -176,7 +176,7 @@ impl Device for Drive {
     }
 
     fn record_damage(&self) {
-        lock(&self.transfers).activity.errors += 1;
+        self.transfers.lock().activity.errors += 1;
     }
 
     fn stop(&self) {

@@ -2,9 +2,10 @@
 //! operation ends, and with which fault.
 
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hearth_proto::limits::SECTOR_BYTES;
+use parking_lot::Mutex;
 
 use super::faults::Faults;
 use super::{ATOM_BYTES, SimulatedDisk};
@@ -12,7 +13,7 @@ use crate::nvme::device::transfer::TransferMemory;
 use crate::nvme::device::transfer_table::{Operation, TransferId, TransferTable};
 use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::sim::rng::Rng;
-use crate::sync::{SimulatedTime, lock};
+use crate::sync::SimulatedTime;
 
 const TRANSFERS_MAX: usize = 16;
 
@@ -69,24 +70,24 @@ impl SimulatedDevice {
     }
 
     pub(crate) fn in_flight(&self) -> usize {
-        lock(&self.state).in_flight.len()
+        self.state.lock().in_flight.len()
     }
 
     /// The number of injected errors, and of reads from a wrong place.
     pub(crate) fn injected_faults(&self) -> (u64, u64) {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         (state.errors, state.misreads)
     }
 
     pub(crate) fn failed_writes(&self) -> Vec<usize> {
-        lock(&self.state).failed_writes.clone()
+        self.state.lock().failed_writes.clone()
     }
 
     /// Starts the operations that can start now, and ends the reads whose deadline has passed.
     pub(crate) fn pump(&self) {
         loop {
             let completed = {
-                let mut state = lock(&self.state);
+                let mut state = self.state.lock();
                 state.submit_all(&self.disk, &self.time);
                 state.transfers.pop_completed()
             };
@@ -98,7 +99,7 @@ impl SimulatedDevice {
     /// Ends the operation with this index among those in flight.
     pub(crate) fn complete(&self, index: usize, rng: &mut Rng, faults: &Faults) -> Completion {
         let completion = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             let InFlightOperation { id, operation } = state.in_flight.swap_remove(index);
             let (completion, result) = match operation {
                 _ if rng.chance(faults.interrupted) => {
@@ -116,7 +117,7 @@ impl SimulatedDevice {
                     let completion = Completion { name: "discard", offset: offset as u64, count: len as u64 };
                     match faults.discards {
                         true => {
-                            lock(&self.disk).discard(offset, len);
+                            self.disk.lock().discard(offset, len);
                             (completion, Ok(0))
                         }
                         false => (completion, Err(io::ErrorKind::Unsupported.into())),
@@ -132,16 +133,16 @@ impl SimulatedDevice {
 
     /// Loses power. Operations in flight may have reached the disk's cache.
     pub(crate) fn crash(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.stopped = true;
         for InFlightOperation { id, operation } in std::mem::take(&mut state.in_flight) {
             match operation {
                 SimulatedOperation::Write { offset, start, len } => {
                     let memory = state.transfers.take_memory(id).expect("a transfer in flight has memory");
-                    lock(&self.disk).write(offset, &record(&memory)[start..start + len]);
+                    self.disk.lock().write(offset, &record(&memory)[start..start + len]);
                     state.transfers.return_memory(id, memory);
                 }
-                SimulatedOperation::Discard { offset, len } => lock(&self.disk).discard(offset, len),
+                SimulatedOperation::Discard { offset, len } => self.disk.lock().discard(offset, len),
                 SimulatedOperation::Read { .. } | SimulatedOperation::Sync { .. } => {}
             }
         }
@@ -159,7 +160,7 @@ impl SimulatedDevice {
         rng: &mut Rng,
         faults: &Faults,
     ) -> (Completion, io::Result<usize>) {
-        let disk = lock(&self.disk);
+        let disk = self.disk.lock();
         if rng.chance(faults.read_error) {
             state.errors += 1;
             return (Completion { name: "read error", offset: offset as u64, count: 0 }, Err(eio()));
@@ -187,7 +188,7 @@ impl SimulatedDevice {
         rng: &mut Rng,
         faults: &Faults,
     ) -> (Completion, io::Result<usize>) {
-        let mut disk = lock(&self.disk);
+        let mut disk = self.disk.lock();
         let memory = state.transfers.take_memory(id).expect("a transfer in flight has memory");
         let data = &record(&memory)[start..start + len];
         let outcome = if rng.chance(faults.write_error) {
@@ -217,7 +218,7 @@ impl SimulatedDevice {
         rng: &mut Rng,
         faults: &Faults,
     ) -> (Completion, io::Result<usize>) {
-        let mut disk = lock(&self.disk);
+        let mut disk = self.disk.lock();
         let volatile = disk.volatile_count() as u64;
         if rng.chance(faults.sync_error) {
             state.errors += 1;
@@ -247,7 +248,7 @@ impl DeviceState {
                     start: span.start,
                     len: span.len,
                 },
-                Operation::Sync => SimulatedOperation::Sync { covered: lock(disk).writes_ended() },
+                Operation::Sync => SimulatedOperation::Sync { covered: disk.lock().writes_ended() },
                 Operation::Discard { offset, len } => {
                     SimulatedOperation::Discard { offset: offset as usize, len: len as usize }
                 }
@@ -259,7 +260,7 @@ impl DeviceState {
 
 impl Device for SimulatedDevice {
     fn len_bytes(&self) -> u64 {
-        lock(&self.disk).len_bytes() as u64
+        self.disk.lock().len_bytes() as u64
     }
 
     fn space(&self) -> io::Result<Option<FileSystemSpace>> {
@@ -267,7 +268,7 @@ impl Device for SimulatedDevice {
     }
 
     fn allocate(&self, len_bytes: u64) -> io::Result<()> {
-        match lock(&self.disk).allocate(len_bytes as usize) {
+        match self.disk.lock().allocate(len_bytes as usize) {
             true => Ok(()),
             false => Err(io::Error::from_raw_os_error(libc::ENOSPC)),
         }
@@ -275,7 +276,7 @@ impl Device for SimulatedDevice {
 
     fn submit(&self, request: Request) {
         {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
             if !state.stopped {
                 state.transfers.push(request);
                 state.submit_all(&self.disk, &self.time);
@@ -286,7 +287,7 @@ impl Device for SimulatedDevice {
     }
 
     fn stop(&self) {
-        lock(&self.state).stopped = true;
+        self.state.lock().stopped = true;
         let mut rng = Rng::new(0);
         loop {
             self.pump();

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hearth_proto::BlockId;
 use hearth_proto::limits::SECTOR_BYTES;
+use parking_lot::Mutex;
 
 use super::SimulatedDisk;
 use super::faults::Faults;
@@ -18,7 +19,6 @@ use crate::nvme::format::{
     BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, PreallocatedSlot, RecordTag, StoreId,
 };
 use crate::sim::rng::Rng;
-use crate::sync::lock;
 use crate::writer::CommitQueue;
 
 /// The contents of the index and its planned faults. It survives a crash.
@@ -158,19 +158,19 @@ pub(crate) struct SimulatedDiskIndex {
 impl SimulatedDiskIndex {
     /// True if a commit is in flight.
     pub(crate) fn is_committing(&self) -> bool {
-        lock(&self.state).pending.is_some()
+        self.state.lock().pending.is_some()
     }
 
     /// Ends the commit in flight.
     pub(crate) fn end_commit(&self) {
-        let Some((changes, done)) = lock(&self.state).pending.take() else { return };
-        let result = lock(&self.state).commit(&changes);
+        let Some((changes, done)) = self.state.lock().pending.take() else { return };
+        let result = self.state.lock().commit(&changes);
         done(result);
     }
 
     /// Fails the power. The changes of a commit in flight become durable or are lost.
     pub(crate) fn crash(&self) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         if let Some((changes, done)) = state.pending.take() {
             if !state.crashed && state.rng.below(2) == 0 {
                 state.apply(&changes);
@@ -183,13 +183,13 @@ impl SimulatedDiskIndex {
 
     fn check_and_commit(&self, changes: &DiskIndexChanges) -> io::Result<()> {
         self.check_durable(changes);
-        lock(&self.state).commit(changes)
+        self.state.lock().commit(changes)
     }
 
     /// Checks that the records of new entries are durable when the commit is requested. Until the commit
     /// ends, they may be released again.
     fn check_durable(&self, changes: &DiskIndexChanges) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         for change in &changes.list {
             let DiskIndexChange::PutBlock(entry) = change else { continue };
             // The same commit may change the class of the extent.
@@ -230,12 +230,12 @@ pub(crate) struct RecordLocation {
 impl RecordLocation {
     /// True if a fault may have changed the record.
     pub(crate) fn is_excused(&self, disks: &Disks) -> bool {
-        lock(&disks[self.slab]).had_false_sync() || self.is_tainted(disks)
+        disks[self.slab].lock().had_false_sync() || self.is_tainted(disks)
     }
 
     /// True if a misdirected write may have changed the record, or a write of the record went elsewhere.
     pub(crate) fn is_tainted(&self, disks: &Disks) -> bool {
-        lock(&disks[self.slab]).is_tainted(self.offset, self.len)
+        disks[self.slab].lock().is_tainted(self.offset, self.len)
     }
 }
 
@@ -257,7 +257,7 @@ impl DiskIndexState {
     ) -> impl Iterator<Item = (BlockEntry, RecordLocation)> + 'a {
         self.preallocated.values().filter_map(|slot| {
             let location = self.location_at(slot.sector, slot.sectors, None)?;
-            let disk = lock(&disks[location.slab]);
+            let disk = disks[location.slab].lock();
             let footer = Footer::decode(disk.durable(location.offset, location.len)?.last_chunk()?).ok()?;
             drop(disk);
             let entry = footer.entry(slot.sector, slot.sectors);
@@ -295,7 +295,7 @@ pub(crate) fn is_durable(disks: &Disks, entry: &BlockEntry, location: RecordLoca
     if location.is_excused(disks) {
         return true;
     }
-    let disk = lock(&disks[location.slab]);
+    let disk = disks[location.slab].lock();
     let Some(record) = disk.durable(location.offset, location.len) else { return false };
     let Some(footer) = record.last_chunk::<FOOTER_BYTES>() else { return false };
     Footer::decode(footer).is_ok_and(|footer| {
@@ -319,7 +319,7 @@ fn payload_crc(footer: &Footer, record: &[u8]) -> Option<u32> {
 
 impl DiskIndex for SimulatedDiskIndex {
     fn metadata(&self) -> Result<DiskIndexMetadata, OpenError> {
-        let state = lock(&self.state);
+        let state = self.state.lock();
         Ok(DiskIndexMetadata {
             store: STORE,
             generation: state.generation,
@@ -329,7 +329,7 @@ impl DiskIndex for SimulatedDiskIndex {
     }
 
     fn blocks(&self, visit: &mut dyn FnMut(BlockEntry)) -> Result<u64, OpenError> {
-        lock(&self.state).blocks.values().for_each(|entry| visit(*entry));
+        self.state.lock().blocks.values().for_each(|entry| visit(*entry));
         Ok(0)
     }
 
@@ -341,7 +341,7 @@ impl DiskIndex for SimulatedDiskIndex {
 impl CommitQueue for SimulatedDiskIndex {
     fn submit(&mut self, changes: DiskIndexChanges, done: CompletionCallback) {
         self.check_durable(&changes);
-        let before = lock(&self.state).pending.replace((changes, done));
+        let before = self.state.lock().pending.replace((changes, done));
         assert!(before.is_none(), "one commit at a time");
     }
 

@@ -1,12 +1,12 @@
 //! The disks and the index of a simulated store. The oracle asks them what would survive a crash now.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use hearth_proto::{BlockId, Generation};
+use parking_lot::Mutex;
 
 use super::device::SimulatedDevice;
 use super::disk_index::{DiskIndexState, Disks, RecordLocation, SimulatedDiskIndex, is_durable};
-use crate::sync::lock;
 
 pub(crate) struct Medium {
     pub(crate) disks: Disks,
@@ -33,7 +33,7 @@ impl Medium {
     /// The replica of a block that would survive a crash now; `None` if a fault makes this uncertain. The
     /// error describes why there is none.
     pub(crate) fn durable(&self, id: BlockId) -> Result<Option<DurableReplica>, &'static str> {
-        let disk_index = lock(&self.disk_index);
+        let disk_index = self.disk_index.lock();
         if disk_index.preallocated_locations().any(|location| location.is_excused(&self.disks)) {
             return Ok(None);
         }
@@ -67,7 +67,7 @@ impl Medium {
     /// True if a misdirected write may have left a complete record of another block in a preallocated slot.
     /// The record does not contain its place, so recovery accepts it.
     pub(crate) fn is_preallocated_tainted(&self) -> bool {
-        lock(&self.disk_index).preallocated_locations().any(|location| location.is_tainted(&self.disks))
+        self.disk_index.lock().preallocated_locations().any(|location| location.is_tainted(&self.disks))
     }
 
     /// True if a fault may have caused a failed read of the record in this run.
@@ -83,7 +83,7 @@ impl Medium {
     /// Length of a block's record; zero if the index on disk does not name it and it is in no preallocated
     /// slot.
     pub(crate) fn record_len(&self, id: &BlockId) -> usize {
-        let disk_index = lock(&self.disk_index);
+        let disk_index = self.disk_index.lock();
         let named = disk_index.blocks.get(id).and_then(|entry| disk_index.location_of(entry));
         let unindexed = || {
             disk_index.unindexed(&self.disks).find(|(entry, _)| entry.id == *id).map(|(_, location)| location)
@@ -92,7 +92,7 @@ impl Medium {
     }
 
     pub(crate) fn volatile_count(&self) -> usize {
-        self.disks.iter().map(|disk| lock(disk).volatile_count()).sum()
+        self.disks.iter().map(|disk| disk.lock().volatile_count()).sum()
     }
 
     pub(crate) fn in_flight(&self) -> usize {

@@ -1,7 +1,6 @@
 //! Events of the simulated disks.
 
 use super::World;
-use crate::sync::lock;
 
 impl World {
     /// Ends one of the operations in flight on any disk.
@@ -22,10 +21,10 @@ impl World {
     /// Flips a random bit of a disk.
     pub(crate) fn flip_bit(&mut self) {
         let slab = self.rng.index(self.medium.disks.len());
-        let len = lock(&self.medium.disks[slab]).len_bytes();
+        let len = self.medium.disks[slab].lock().len_bytes();
         if len > 0 {
             let (offset, bit) = (self.rng.index(len), self.rng.below(8) as u8);
-            lock(&self.medium.disks[slab]).flip_bit(offset, bit);
+            self.medium.disks[slab].lock().flip_bit(offset, bit);
             self.note("bit flip", &[slab as u64, offset as u64, u64::from(bit)]);
         }
     }
@@ -34,7 +33,7 @@ impl World {
     pub(crate) fn fill_disk(&mut self) {
         let slab = self.rng.index(self.medium.disks.len());
         let extents = self.rng.below(self.shape.disk_extents + 1);
-        lock(&self.medium.disks[slab]).set_limit(self.shape.disk_bytes(extents));
+        self.medium.disks[slab].lock().set_limit(self.shape.disk_bytes(extents));
         self.note("disk space", &[slab as u64, extents]);
     }
 }

@@ -25,7 +25,7 @@ use crate::sim::workload::payload::BlockName;
 use crate::store::recovery::unindexed::WaitForRead;
 use crate::store::recovery::{StoreParts, assemble};
 use crate::store::{NvmeConfig, Store, StoreConfig};
-use crate::sync::{Clock, lock};
+use crate::sync::Clock;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::Writer;
 
@@ -40,9 +40,9 @@ impl World {
         self.medium.errors_before = 0;
         for attempt in 0..OPENINGS_MAX {
             let faults = if attempt + 1 == OPENINGS_MAX { Faults::default() } else { self.faults };
-            lock(&self.medium.disk_index).begin_run(faults);
+            self.medium.disk_index.lock().begin_run(faults);
             self.reuses_failed_extents = self.rng.below(4) == 0;
-            let failed = lock(&self.medium.disk_index).failed();
+            let failed = self.medium.disk_index.lock().failed();
             let config = self.config();
             let arena = Arena::new(config.arena_bytes, config.extent_bytes)
                 .map_err(|error| BrokenInvariant { invariant: "OPEN", detail: error.to_string() })?;
@@ -71,7 +71,7 @@ impl World {
     /// Checks that failed extents returned to service if that was configured, without their old blocks
     /// (INV-EIO).
     fn check_reused_extents(&self, store: &Store, failed: &FailedExtents) -> Result<(), BrokenInvariant> {
-        let disk_index = lock(&self.medium.disk_index);
+        let disk_index = self.medium.disk_index.lock();
         let left = (store.stats().failed_extents, disk_index.failed().extents.len());
         let expected = if self.reuses_failed_extents { 0 } else { failed.extents.len() };
         // An unreadable preallocated slot makes its extent fail while the store opens.
@@ -149,7 +149,7 @@ impl World {
         self.trace_changes();
         store_run.end_leases()?;
         self.abandon_calls();
-        if lock(&self.medium.disk_index).refusals > 0 {
+        if self.medium.disk_index.lock().refusals > 0 {
             self.oracle.history.forget_removals();
         }
         self.medium.devices.iter().for_each(|device| device.crash());
@@ -160,7 +160,7 @@ impl World {
         }
         let volatile = self.medium.volatile_count() as u64;
         for disk in &self.medium.disks {
-            lock(disk).crash(&mut len_bytes, &mut order, &mut effect);
+            disk.lock().crash(&mut len_bytes, &mut order, &mut effect);
         }
         self.crashes += 1;
         self.note("crash", &[volatile]);
@@ -225,7 +225,7 @@ impl World {
             return violated("INV-LEAK", format!("writes are pending after closing: {stats:?}"));
         }
         let errors = self.medium.errors();
-        let refusals = lock(&self.medium.disk_index).refusals;
+        let refusals = self.medium.disk_index.lock().refusals;
         if errors + refusals == 0 && stats.io_errors > 0 {
             return violated("INV-EIO", format!("errors were counted without a cause: {stats:?}"));
         }
@@ -238,7 +238,7 @@ impl World {
         if refusals > 0 {
             self.oracle.history.forget_removals();
         }
-        let space = lock(arena.space());
+        let space = arena.space().lock();
         match space.used_bytes() {
             0 if space.reserved_range().is_some() => {
                 violated("INV-LEAK", "a part of the arena is reserved, but no call waits for it")
@@ -252,8 +252,8 @@ impl World {
     /// this for the next start (INV-EIO).
     fn check_failed_extents(&self, store_run: &StoreRun) -> Result<(), BrokenInvariant> {
         let Some(nvme) = &store_run.store.core().nvme else { return Ok(()) };
-        let disk_index = lock(&self.medium.disk_index);
-        let space = lock(&nvme.space);
+        let disk_index = self.medium.disk_index.lock();
+        let space = nvme.space.lock();
         for (slab, device) in (0..).zip(&self.medium.devices) {
             for offset in device.failed_writes() {
                 let local = ((offset - DATA_OFFSET) / self.shape.extent_bytes) as u32;
@@ -276,12 +276,12 @@ impl World {
     /// Reads every block of the store, on devices without faults.
     pub(crate) fn verify(&mut self) -> Result<(), BrokenInvariant> {
         let faults = std::mem::take(&mut self.faults);
-        lock(&self.medium.disk_index).set_faults(Faults::default());
+        self.medium.disk_index.lock().set_faults(Faults::default());
         for name in self.oracle.held() {
             self.begin(CallKind::Get(Urgency::Normal), name, TIMEOUT_US);
             self.run_calls()?;
         }
-        lock(&self.medium.disk_index).set_faults(faults);
+        self.medium.disk_index.lock().set_faults(faults);
         self.faults = faults;
         Ok(())
     }
@@ -303,7 +303,7 @@ impl World {
     }
 
     fn abandon_calls(&mut self) {
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         while tasks.len() > 0 {
             let call = tasks.cancel(0);
             self.oracle.abandoned(&call);
@@ -338,7 +338,7 @@ fn wait_for_reads(medium: &Medium, mut rng: Rng, faults: Faults) -> WaitForRead 
         loop {
             devices.iter().for_each(|device| device.pump());
             if let Some(answer) = end.try_take() {
-                lock(&disk_index).misread |= devices.iter().any(|device| device.injected_faults().1 > 0);
+                disk_index.lock().misread |= devices.iter().any(|device| device.injected_faults().1 > 0);
                 return answer;
             }
             let busy: Vec<_> = devices.iter().filter(|device| device.in_flight() > 0).collect();

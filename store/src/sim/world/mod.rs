@@ -6,10 +6,11 @@
 mod disk_events;
 mod lifecycle;
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_proto::Tier;
+use parking_lot::Mutex;
 
 use super::disk::SimulatedDisk;
 use super::disk::disk_index::{DATA_OFFSET, DiskIndexState};
@@ -27,7 +28,7 @@ use crate::nvme::disk_index::DiskIndexChange;
 use crate::nvme::format::codec::Compression;
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::store::Store;
-use crate::sync::{SimulatedTime, lock};
+use crate::sync::SimulatedTime;
 use crate::writer::Writer;
 
 /// Maximum number of concurrent calls.
@@ -180,7 +181,7 @@ impl World {
 
     /// True after the power failed during a commit.
     pub(crate) fn power_failed(&self) -> bool {
-        lock(&self.medium.disk_index).crashed
+        self.medium.disk_index.lock().crashed
     }
 
     /// Starts a call.
@@ -192,13 +193,13 @@ impl World {
         let deadline = self.time.now() + Duration::from_micros(timeout_us);
         let work = perform(&store_run.store, &call, deadline);
         self.oracle.began(&call);
-        lock(&self.tasks).spawn(call, work);
+        self.tasks.lock().spawn(call, work);
         self.note(kind.name(), &[call.number, u64::from(name.0), kind.number(), timeout_us]);
     }
 
     /// Runs steps until all calls have started and ended, or the power fails.
     pub(crate) fn run_calls(&mut self) -> Result<(), BrokenInvariant> {
-        while !self.power_failed() && (self.calls_to_come > 0 || lock(&self.tasks).len() > 0) {
+        while !self.power_failed() && (self.calls_to_come > 0 || self.tasks.lock().len() > 0) {
             if !self.step()? {
                 return violated("INV-DEADLINE", "calls wait, but no action is possible");
             }
@@ -228,7 +229,7 @@ impl World {
         let followed = self.oracle.apply_deltas(&store_run.store, &self.medium);
         self.trace_changes();
         followed?;
-        if let Some(entry) = lock(&self.medium.disk_index).premature.take() {
+        if let Some(entry) = self.medium.disk_index.lock().premature.take() {
             return violated(
                 "INV-PUBLISH",
                 format!("the index on disk names what is not durable: {entry:?}"),
@@ -237,7 +238,7 @@ impl World {
         if self.power_failed() {
             return Ok(());
         }
-        let ended = lock(&self.tasks).take_ended();
+        let ended = self.tasks.lock().take_ended();
         for (call, answer) in ended {
             let now_us = self.time.now_us();
             self.trace.event(now_us, "ended", &[call.number]);
@@ -262,7 +263,7 @@ impl World {
     /// Traces the changes of the index on disk and the deltas of the store.
     pub(crate) fn trace_changes(&mut self) {
         let now_us = self.time.now_us();
-        for change in std::mem::take(&mut lock(&self.medium.disk_index).committed) {
+        for change in std::mem::take(&mut self.medium.disk_index.lock().committed) {
             let (name, numbers) = match change {
                 DiskIndexChange::PutBlock(entry) => {
                     let name = u64::from(BlockName::of(&entry.id).0);
@@ -294,7 +295,7 @@ impl World {
     fn choose(&mut self) -> Option<Action> {
         let store_run = self.store_run.as_ref()?;
         let (open, ready_tasks) = {
-            let tasks = lock(&self.tasks);
+            let tasks = self.tasks.lock();
             (tasks.len(), tasks.ready_count())
         };
         let answers = self.medium.in_flight() > 0;
@@ -343,13 +344,13 @@ impl World {
         match action {
             Action::Poll => {
                 let choice = self.rng.next();
-                let number = lock(&self.tasks).poll_any(choice).unwrap_or(0);
+                let number = self.tasks.lock().poll_any(choice).unwrap_or(0);
                 self.trace.event(now_us, "polled", &[number]);
             }
             Action::Complete => self.complete_any(),
             Action::Commit => {
                 self.medium.index().end_commit();
-                let commits = lock(&self.medium.disk_index).commits;
+                let commits = self.medium.disk_index.lock().commits;
                 self.trace.event(now_us, "commit", &[commits]);
             }
             Action::RunWriter => {
@@ -383,7 +384,7 @@ impl World {
             }
             Action::GiveUp => {
                 let call = {
-                    let mut tasks = lock(&self.tasks);
+                    let mut tasks = self.tasks.lock();
                     let index = self.rng.index(tasks.len());
                     tasks.cancel(index)
                 };

@@ -13,11 +13,12 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Generation};
+use parking_lot::Mutex;
 use unindexed::{ScanResult, WaitForRead};
 
 use super::StoreConfig;
@@ -32,7 +33,7 @@ use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, RecordTag};
 use crate::nvme::preallocated::PreallocationLimits;
 use crate::nvme::volume::{Volume, VolumeSlab};
 use crate::planted_bugs::PlantedBug;
-use crate::sync::{Clock, lock};
+use crate::sync::Clock;
 use crate::tiers::deltas::DeltaQueue;
 use crate::tiers::stats::StoreCounters;
 use crate::tiers::{Core, GenerationAllocator, NvmeTier, REUSE_HINT, TierPolicies};
@@ -454,8 +455,8 @@ fn latest_puts(entries: &[BlockEntry]) -> impl Iterator<Item = BlockEntry> {
 
 /// Makes every recovered block a candidate for eviction.
 fn enqueue_recovered(core: &Core, nvme: &NvmeTier) {
-    let mut evictor = lock(&nvme.evictor);
-    let owners: Vec<_> = lock(&nvme.space).owners().map(EntryHandle::from_bits).collect();
+    let mut evictor = nvme.evictor.lock();
+    let owners: Vec<_> = nvme.space.lock().owners().map(EntryHandle::from_bits).collect();
     for handle in owners {
         let mut shard = core.index.shard_of(handle);
         core.enqueue_nvme(nvme, &mut evictor, &mut shard, handle);

@@ -17,7 +17,6 @@ use crate::nvme::drive::{Drive, OpenSlab};
 use crate::nvme::format::Superblock;
 use crate::nvme::growth::lengthen;
 use crate::store::{NvmeConfig, StoreConfig};
-use crate::sync::lock;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::tiers::{Core, NvmeTier};
 
@@ -78,7 +77,7 @@ impl DriveMonitor {
             let leaves_service = healths[self.slab].fault(
                 healths.iter().enumerate().filter(|(slab, _)| *slab != self.slab).map(|(_, health)| health),
             );
-            *lock(&self.drive().tolerated_fault) =
+            *self.drive().tolerated_fault.lock() =
                 healths[self.slab].own_fault().filter(|_| leaves_service.is_none());
             let Ok(OpenSlab { file, .. }) = self.drive().slab() else {
                 offline_ticks += 1;

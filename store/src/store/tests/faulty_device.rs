@@ -2,17 +2,17 @@
 
 use std::collections::VecDeque;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::error::OpenError;
 use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::BlockEntry;
-use crate::sync::lock;
 
 pub(super) struct FaultyDevice {
     device: Arc<dyn Device>,
@@ -81,24 +81,24 @@ impl FaultyDevice {
 
     /// Pretends that the file system has `total_bytes`, of which the device may take `available_bytes`.
     pub(super) fn pretend_space(&self, total_bytes: u64, available_bytes: u64) {
-        *lock(&self.space) = Some((total_bytes, available_bytes));
+        *self.space.lock() = Some((total_bytes, available_bytes));
     }
 
     /// Delays every transfer from now on, except discards, which come at any idle time.
     pub(super) fn hold(&self) {
-        lock(&self.held).get_or_insert_default();
+        self.held.lock().get_or_insert_default();
     }
 
     /// Submits all delayed transfers, and stops delaying.
     pub(super) fn release(&self) {
-        for transfer in lock(&self.held).take().into_iter().flatten() {
+        for transfer in self.held.lock().take().into_iter().flatten() {
             transfer(&*self.device);
         }
     }
 
     /// Submits the oldest delayed transfer.
     pub(super) fn release_one(&self) {
-        let oldest = lock(&self.held).as_mut().and_then(VecDeque::pop_front);
+        let oldest = self.held.lock().as_mut().and_then(VecDeque::pop_front);
         if let Some(transfer) = oldest {
             transfer(&*self.device);
         }
@@ -106,7 +106,7 @@ impl FaultyDevice {
 
     pub(super) async fn wait_until_held(&self, count: usize) {
         let held = async {
-            while lock(&self.held).as_ref().map_or(0, VecDeque::len) < count {
+            while self.held.lock().as_ref().map_or(0, VecDeque::len) < count {
                 self.arrived.notified().await;
             }
         };
@@ -114,7 +114,7 @@ impl FaultyDevice {
     }
 
     fn pass(&self, transfer: HeldTransfer) {
-        let mut held = lock(&self.held);
+        let mut held = self.held.lock();
         if let Some(held) = held.as_mut() {
             held.push_back(transfer);
             self.arrived.notify_one();
@@ -163,7 +163,7 @@ impl Device for FaultyDevice {
     }
 
     fn space(&self) -> io::Result<Option<FileSystemSpace>> {
-        let Some((total_bytes, available_bytes)) = *lock(&self.space) else { return self.device.space() };
+        let Some((total_bytes, available_bytes)) = *self.space.lock() else { return self.device.space() };
         Ok(Some(FileSystemSpace {
             free_bytes: available_bytes.saturating_sub(self.len_bytes()),
             total_bytes,

@@ -6,7 +6,6 @@ use super::*;
 use crate::arena::space::record_sectors;
 use crate::index::NvmeReplica;
 use crate::nvme::preallocated::PreallocationLimits;
-use crate::sync::lock;
 use crate::tiers::nvme::write::{WriteJob, submit_write};
 
 /// Enough extents for a few preallocated slots.
@@ -32,7 +31,7 @@ async fn fill(store: &Store, extents: u64) {
         put(store, 10_000 + n, AckLevel::Durable, soon()).await.unwrap();
     }
     let nvme = store.core().nvme.as_ref().unwrap();
-    while lock(&nvme.preallocated).count(record_sectors(BLOCK_BYTES)) < 4 {
+    while nvme.preallocated.lock().count(record_sectors(BLOCK_BYTES)) < 4 {
         tokio::task::yield_now().await;
     }
 }
@@ -147,7 +146,7 @@ async fn unused_slots_yield_before_blocks_are_evicted() {
         put(&store, n, AckLevel::Durable, soon()).await.unwrap();
     }
     let nvme = store.core().nvme.as_ref().unwrap();
-    let unused_count = || lock(&nvme.preallocated).count(sectors) as u64;
+    let unused_count = || nvme.preallocated.lock().count(sectors) as u64;
     while unused_count() < slot_count {
         tokio::task::yield_now().await;
     }

@@ -4,10 +4,11 @@ use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use hearth_proto::{AckLevel, Urgency};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::Notify;
 
@@ -17,7 +18,6 @@ use crate::nvme::device::transfer::TransferMemory;
 use crate::nvme::device::transfer_table::{Operation, Submission, TRANSFERS_MIN, TransferTable};
 use crate::nvme::device::{Device, FileSystemSpace, Request};
 use crate::store::recovery::{StoreParts, open};
-use crate::sync::lock;
 
 pub(super) struct QueuedDevice {
     device: Arc<dyn Device>,
@@ -51,7 +51,7 @@ impl QueuedDevice {
             StoreParts { slabs, ..parts }
         };
         let (core, threads, _) = open::open(&config, Some(&wrap_parts)).unwrap();
-        (Store::new(core, threads), queued.into_inner().unwrap())
+        (Store::new(core, threads), queued.into_inner())
     }
 
     fn new(device: Arc<dyn Device>, path: &Path) -> Self {
@@ -62,7 +62,7 @@ impl QueuedDevice {
     /// The urgencies of all reads so far, once there are `count`.
     pub(super) async fn urgencies(&self, count: usize) -> Vec<Urgency> {
         loop {
-            let urgencies = lock(&self.state).urgencies.clone();
+            let urgencies = self.state.lock().urgencies.clone();
             if urgencies.len() >= count {
                 return urgencies;
             }
@@ -81,7 +81,7 @@ impl QueuedDevice {
     }
 
     fn end_next(&self, read: impl FnOnce(&File, &mut [u8], u64) -> io::Result<()>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         let Some(Submission { id, operation: Operation::Read(span) }) = state.transfers.next(Instant::now())
         else {
             panic!("no read waits");
@@ -114,7 +114,7 @@ impl Device for QueuedDevice {
 
     fn submit(&self, request: Request) {
         let Request::Read { urgency, .. } = request else { return self.device.submit(request) };
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.urgencies.push(urgency);
         state.transfers.push(request);
         self.arrived.notify_one();

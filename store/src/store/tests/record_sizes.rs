@@ -117,7 +117,7 @@ async fn cancelled_reservations_release_their_extent() {
     let waiting = [(); 2].map(|()| reserve(&store, LARGE_BYTES));
     yield_to_tasks().await;
     let arena = Arc::clone(&store.core().arena);
-    let is_reserved = || crate::sync::lock(arena.space()).reserved_range().is_some();
+    let is_reserved = || arena.space().lock().reserved_range().is_some();
     assert!(is_reserved());
     let [first, second] = waiting;
     first.abort();

@@ -2,10 +2,11 @@
 
 pub(crate) mod write;
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 
 use hearth_proto::Generation;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, oneshot};
 
 use self::write::{PendingWrites, WriteQueue, WriterMessage};
@@ -16,7 +17,7 @@ use crate::nvme::format::codec::Compression;
 use crate::nvme::format::{ExtentEntry, PreallocatedSlot, RecordTag};
 use crate::nvme::preallocated::{PreallocatedSlots, PreallocationLimits};
 use crate::nvme::volume::Volume;
-use crate::sync::{Mailbox, lock};
+use crate::sync::Mailbox;
 
 /// Maximum number of reads that are queued at the devices; further reads wait.
 const DISK_QUEUE_MAX: usize = 8_192;
@@ -81,7 +82,7 @@ impl NvmeTier {
         now_us: u64,
         on_refusal: &mut dyn FnMut(),
     ) -> Option<ExtentEntry> {
-        let stripe = lock(&self.space).stripe_to_grow(sectors)?;
+        let stripe = self.space.lock().stripe_to_grow(sectors)?;
         let extent = self.volume.grow_slab(stripe.into(), now_us, on_refusal)?;
         self.add_extent(extent)
     }
@@ -89,7 +90,7 @@ impl NvmeTier {
     /// Adds an extent of the volume to the space map.
     fn add_extent(&self, extent: u32) -> Option<ExtentEntry> {
         let stripe = self.volume.stripe_of(extent);
-        let mut space = lock(&self.space);
+        let mut space = self.space.lock();
         if extent < space.count() {
             space.set_stripe(extent, stripe);
         } else {
@@ -110,7 +111,7 @@ impl NvmeTier {
 
     /// Takes a preallocated slot for the record of a put, if a valid one is left.
     pub(crate) fn take_preallocated(&self, sectors: u32, put: Generation) -> Option<PreallocatedSlot> {
-        let (slot, is_low) = lock(&self.preallocated).take(sectors, put);
+        let (slot, is_low) = self.preallocated.lock().take(sectors, put);
         if is_low {
             // Fails only if the store is closed, and then it needs no slots.
             let _ = self.mailbox.send(WriterMessage::PreallocationLow(sectors));

@@ -17,7 +17,6 @@ use super::*;
 use crate::arena::{Arena, HostBlock, SlotMut};
 use crate::nvme::format::codec::Codec;
 use crate::nvme::format::{Footer, RecordTag};
-use crate::sync::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 4 << 20;
@@ -83,7 +82,7 @@ impl Bench {
     }
 
     fn used_bytes(&self) -> u64 {
-        lock(self.arena.space()).used_bytes()
+        self.arena.space().lock().used_bytes()
     }
 }
 

@@ -8,7 +8,6 @@ use crate::arena::HostBlock;
 use crate::error::PutError;
 use crate::index::{BlockVersion, IndexEntry, NvmeReplica};
 use crate::nvme::format::BlockEntry;
-use crate::sync::lock;
 use crate::tiers::{Core, NvmeTier};
 
 /// A block in the arena that has to become durable. Every job ends with either [`WriteJob::end`] or
@@ -28,7 +27,7 @@ pub(crate) struct WriteJob {
 impl WriteJob {
     pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>) -> Self {
         let version = BlockVersion { id, generation: block.generation() };
-        let number = lock(&nvme.pending_writes).begin(version, block.slot().record_len() as u64);
+        let number = nvme.pending_writes.lock().begin(version, block.slot().record_len() as u64);
         Self { id, block, record: None, attempts: 0, number, has_begun: false }
     }
 
@@ -75,9 +74,9 @@ impl WriteJob {
 
     /// Ends the job: the block is durable, or the index no longer expects the write.
     pub(crate) fn end(self, nvme: &NvmeTier) {
-        lock(&nvme.pending_writes).end(self.number, self.record_bytes());
+        nvme.pending_writes.lock().end(self.number, self.record_bytes());
         if self.has_begun {
-            lock(&nvme.write_queue).end(self.record_bytes());
+            nvme.write_queue.lock().end(self.record_bytes());
         }
     }
 
@@ -92,7 +91,7 @@ impl WriteJob {
 /// The entry of a block whose record begins at `sector`.
 pub(crate) fn block_entry(core: &Core, entry: &IndexEntry, sector: u64) -> BlockEntry {
     let retention = entry.retention();
-    let record = core.nvme.as_ref().and_then(|nvme| lock(&nvme.space).record_at(sector));
+    let record = core.nvme.as_ref().and_then(|nvme| nvme.space.lock().record_at(sector));
     BlockEntry {
         id: entry.id(),
         sector,

@@ -12,7 +12,6 @@ use crate::index::BlockVersion;
 use crate::nvme::device::Request;
 use crate::nvme::format::codec::Compression;
 use crate::planted_bugs::PlantedBug;
-use crate::sync::lock;
 use crate::tiers::{Core, NvmeTier};
 
 /// A block with an assigned slot on the device.
@@ -39,7 +38,7 @@ pub(crate) fn submit_write(
     priority: Priority,
     is_awaited: bool,
 ) {
-    let begun = lock(&nvme.write_queue).admit(job, priority, is_awaited, core.clock.now_us());
+    let begun = nvme.write_queue.lock().admit(job, priority, is_awaited, core.clock.now_us());
     if begun.is_some_and(|job| !start_write(core, nvme, job)) {
         // Others may have waited for the end of this one.
         start_waiting_writes(core, nvme);
@@ -49,7 +48,7 @@ pub(crate) fn submit_write(
 /// Starts the writes for which the devices have capacity.
 pub(crate) fn start_waiting_writes(core: &Arc<Core>, nvme: &NvmeTier) {
     loop {
-        let next = lock(&nvme.write_queue).next();
+        let next = nvme.write_queue.lock().next();
         let Some(job) = next else { return };
         start_write(core, nvme, job);
     }
@@ -57,7 +56,7 @@ pub(crate) fn start_waiting_writes(core: &Arc<Core>, nvme: &NvmeTier) {
 
 /// Gives up all writes that have not begun, and returns their number. The blocks stay in the arena.
 pub(crate) fn abandon_waiting_writes(core: &Core, nvme: &NvmeTier) -> usize {
-    let waiting = lock(&nvme.write_queue).take_waiting();
+    let waiting = nvme.write_queue.lock().take_waiting();
     let count = waiting.len();
     waiting.into_iter().for_each(|job| job.give_up(core, nvme, PutError::Closed));
     // The durability thread may have nothing else to wait for. It fails only if that thread has ended.
@@ -91,7 +90,8 @@ fn submit_to_device(core: &Arc<Core>, nvme: &NvmeTier, job: WriteJob) -> Result<
 impl RecordWrite {
     /// Hands `record` to the device. It is the block itself or its compressed form.
     pub(crate) fn submit(self, core: &Arc<Core>, nvme: &NvmeTier, record: Arc<HostBlock>) {
-        lock(&nvme.pending_writes)
+        nvme.pending_writes
+            .lock()
             .set_preallocated_sector(self.job.number, self.is_preallocated.then_some(self.sector));
         // Removals from now on find the slot in `pending_writes`. This check finds the earlier ones.
         if self.is_preallocated && !self.job.is_wanted(core) {
