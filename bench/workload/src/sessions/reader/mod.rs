@@ -11,9 +11,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hearth_proto::{Classified, ErrorKind};
+use liblzma::bufread::XzDecoder;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use xz2::bufread::XzDecoder;
 
 use super::{TreeFull, Workload, WorkloadSlice};
 

@@ -131,7 +131,7 @@ fn global_ids_name_the_same_block_on_every_line() {
 #[test]
 fn compressed_and_plain_traces_read_the_same() {
     let text = session("a", &request(0.0, &[1, 2, 3, 4, 5]));
-    let mut encoder = xz2::write::XzEncoder::new(vec![], 1);
+    let mut encoder = liblzma::write::XzEncoder::new(vec![], 1);
     encoder.write_all(text.as_bytes()).unwrap();
     let mut file = NamedTempFile::new().unwrap();
     file.write_all(&encoder.finish().unwrap()).unwrap();
