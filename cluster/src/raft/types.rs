@@ -7,6 +7,7 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use hearth_proto::v1;
+use openraft::raft::{AppendError, AppendResult};
 use prost::Message;
 use serde::de::{DeserializeOwned, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -45,6 +46,29 @@ pub(crate) struct CommandBytes(pub(crate) Bytes);
 /// The outcome of a command, for its proposer.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Reply(pub(crate) v1::Outcome);
+
+/// A member's answer to an append.
+///
+/// The answer has no position in the log. A member accepts all entries of an append or none, so the leader takes the
+/// position from its own request, and a faulty member cannot acknowledge entries that it never received.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum AppendAnswer {
+    Accepted,
+    /// The member's log lacks the entry that precedes those of the append.
+    Conflict,
+    /// The member has voted in a later term.
+    HigherVote(Vote),
+}
+
+impl From<AppendResult<TypeConfig>> for AppendAnswer {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Accepted,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+}
 
 impl fmt::Debug for Proposal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

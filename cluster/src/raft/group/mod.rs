@@ -18,7 +18,7 @@ use hearth_proto::{GroupId, LogIndex, NodeId, v1};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError};
 use openraft::impls::BasicNode;
-use openraft::raft::{AppendEntriesResponse, WriteResult};
+use openraft::raft::WriteResult;
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
@@ -34,7 +34,7 @@ use super::network::{Network, Peers};
 use super::replicated_state::ReplicatedState;
 use super::snapshot::SnapshotReceiver;
 use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachine};
-use super::types::{CommandBytes, LogId, Proposal, TypeConfig, Vote};
+use super::types::{AppendAnswer, CommandBytes, LogId, Proposal, TypeConfig, Vote};
 use crate::config::{RESYNCS_MAX, Tuning};
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
@@ -379,8 +379,8 @@ impl Group {
     }
 
     /// Records the time and the commit index that a leader sent with an append, unless the append was refused.
-    pub(super) fn record_append(&self, answer: &AppendEntriesResponse<TypeConfig>, report: CommitReport) {
-        if matches!(answer, AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_)) {
+    pub(super) fn record_append(&self, answer: AppendAnswer, report: CommitReport) {
+        if answer == AppendAnswer::Accepted {
             self.time.observe(report.time_ms, report.received_at);
             self.state_check.record_agreed(report.agreed_digest, report.received_at);
             let applied = self.replicated().applied_index();

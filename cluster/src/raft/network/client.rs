@@ -11,7 +11,7 @@ use openraft::entry::RaftEntry;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RPCTypes, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::Serialize;
@@ -20,14 +20,14 @@ use tokio::sync::mpsc;
 use tonic::{Code, Response, Status};
 
 use super::connections::Peers;
-use super::plausibility::{PeerAnswer, is_contiguous, require};
+use super::plausibility::{ImplausibleMessage, PeerAnswer, is_contiguous};
 use crate::config::RAFT_HEARTBEAT_MS;
 use crate::environment::spawn_blocking;
 use crate::planted_bugs::PlantedBug;
 use crate::raft::group_time::GroupTime;
 use crate::raft::snapshot::{RateLimiter, SNAPSHOT_CHUNK_BYTES, SnapshotFile};
 use crate::raft::state_machine::StateCheck;
-use crate::raft::types::{LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
+use crate::raft::types::{AppendAnswer, LogId, RaftNode, SnapshotMeta, TypeConfig, Vote, decode, encode};
 
 /// How long a follower may take to sync and answer one append of a stream. Elections do not depend on it.
 const RAFT_APPEND_MS: u64 = 1_200;
@@ -192,7 +192,7 @@ impl PeerClient {
         &self,
         input: S,
         option: RPCOption,
-    ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>>
+    ) -> RpcResult<BoxStream<'static, RpcResult<AppendResult<TypeConfig>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -229,16 +229,17 @@ impl PeerClient {
                     return None;
                 }
                 // Without a request in flight no answer is due, so the timeout has not started.
-                let (prev, last, vote) = ranges.recv().await?;
+                let append: SentAppend = ranges.recv().await?;
                 let item = match tokio::time::timeout(limit, responses.message()).await {
                     Ok(Ok(Some(response))) => {
                         peer.network.state_check.record_other(peer.target, response.digest);
                         peer.check_folder(&response)
-                            .and_then(|()| append_result(&response, &vote, prev, last))
+                            .and_then(|()| read_response(&response, &append.vote))
+                            .and_then(|answer| append.result(answer))
                     }
                     Ok(Ok(None)) => return None,
                     Ok(Err(status)) => Err(status_error(&status)),
-                    Err(_) if PlantedBug::CommitWithoutQuorum.is_on() => Ok(Ok(last)),
+                    Err(_) if PlantedBug::CommitWithoutQuorum.is_on() => Ok(Ok(append.last)),
                     Err(_) => Err(RPCError::Timeout(peer.timed_out(RPCTypes::AppendEntries, limit))),
                 };
                 let ended = !matches!(item, Ok(Ok(_)));
@@ -257,17 +258,14 @@ impl PeerClient {
         self,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>>,
         body: mpsc::Sender<v1::RaftRequest>,
-        sent: mpsc::Sender<(Option<LogId>, Option<LogId>, Vote)>,
+        sent: mpsc::Sender<SentAppend>,
     ) {
         let mut input = std::pin::pin!(input.take_until(body.closed()));
         // A request has a gap if entries were purged meanwhile. openraft then continues with a new stream.
         while let Some(request) = input.next().await.filter(is_contiguous)
             && let Ok(encoded) = self.request(&request)
         {
-            let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
-            if sent.send((request.prev_log_id, last, request.vote)).await.is_err()
-                || body.send(encoded).await.is_err()
-            {
+            if sent.send(SentAppend::new(&request)).await.is_err() || body.send(encoded).await.is_err() {
                 return;
             }
         }
@@ -281,7 +279,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
         if !is_contiguous(&rpc) {
             let detail = "the entries of the append are not contiguous";
             return Err(RPCError::Network(NetworkError::from_string(detail)));
@@ -300,14 +298,14 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             }
         };
         let answer = self.call(RPCTypes::AppendEntries, limit, &rpc.vote, append).await?;
-        check_conflict(&answer, rpc.prev_log_id).map(|()| answer)
+        SentAppend::new(&rpc).result(answer)
     }
 
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
         option: RPCOption,
-    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<AppendResult<TypeConfig>>>>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
@@ -427,21 +425,33 @@ fn chunks(snapshot: SnapshotFile, offset: u64) -> impl Stream<Item = v1::Snapsho
     })
 }
 
-fn append_result(
-    response: &v1::RaftResponse,
-    sent: &Vote,
-    prev: Option<LogId>,
+/// What the leader remembers of an append until its answer arrives.
+struct SentAppend {
+    vote: Vote,
+    /// The entry that precedes those of the append. `None` at the beginning of the log.
+    previous: Option<LogId>,
+    /// The last entry that the member has if it accepts the append.
     last: Option<LogId>,
-) -> RpcResult<StreamAppendResult<TypeConfig>> {
-    let answer: AppendEntriesResponse<TypeConfig> = read_response(response, sent)?;
-    check_conflict(&answer, prev).map(|()| answer.into_stream_result(prev, last))
 }
 
-/// Refuses an answer that reports a conflict with the start of the log. No correct member sends one, and openraft
-/// panics at it.
-fn check_conflict(answer: &AppendEntriesResponse<TypeConfig>, prev: Option<LogId>) -> RpcResult<()> {
-    require(!answer.is_conflict() || prev.is_some(), "a conflict with the beginning of the log")
-        .map_err(|error| RPCError::Network(NetworkError::new(&error)))
+impl SentAppend {
+    fn new(request: &AppendEntriesRequest<TypeConfig>) -> Self {
+        let last = request.entries.last().map(RaftEntry::log_id).or(request.prev_log_id);
+        Self { vote: request.vote, previous: request.prev_log_id, last }
+    }
+
+    /// Converts the member's answer to the result that openraft expects.
+    fn result(&self, answer: AppendAnswer) -> RpcResult<AppendResult<TypeConfig>> {
+        match (answer, self.previous) {
+            (AppendAnswer::Accepted, _) => Ok(Ok(self.last)),
+            (AppendAnswer::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+            (AppendAnswer::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (AppendAnswer::Conflict, None) => {
+                let error = ImplausibleMessage::Content("a conflict with the beginning of the log");
+                Err(RPCError::Network(NetworkError::new(&error)))
+            }
+        }
+    }
 }
 
 /// Decodes the answer to a request with the vote `sent`.

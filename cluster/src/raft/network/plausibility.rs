@@ -6,14 +6,13 @@ use std::cmp::Ordering;
 use hearth_proto::{NodeId, v1};
 use openraft::entry::RaftEntry;
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderResponse, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::vote::RaftLeaderId;
 use openraft::{EntryPayload, Membership};
 use prost::Message;
 
-use crate::raft::types::{LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
+use crate::raft::types::{AppendAnswer, LogId, Proposal, RaftNode, SnapshotMeta, TypeConfig, Vote};
 use crate::state::command;
 
 /// Largest plausible increase of the term. Each term is one election, so a correct node would have to miss a million
@@ -203,14 +202,11 @@ impl PeerAnswer for SnapshotResponse<TypeConfig> {
     }
 }
 
-impl PeerAnswer for AppendEntriesResponse<TypeConfig> {
+impl PeerAnswer for AppendAnswer {
     fn check(&self, sent: &Vote) -> Result<(), ImplausibleMessage> {
         match self {
-            Self::Success | Self::Conflict => Ok(()),
+            Self::Accepted | Self::Conflict => Ok(()),
             Self::HigherVote(vote) => check_higher_vote(vote, sent),
-            // Members accept all entries of an append or none. openraft would count any position in a partial answer
-            // towards a quorum.
-            Self::PartialSuccess(_) => Err(ImplausibleMessage::Content("a partial success")),
         }
     }
 }
@@ -275,17 +271,16 @@ mod tests {
     }
 
     #[test]
-    fn answers_can_neither_commit_entries_nor_elect_their_receiver() {
-        use AppendEntriesResponse::{HigherVote, PartialSuccess, Success};
+    fn an_answer_cannot_elect_its_receiver() {
+        use AppendAnswer::{Accepted, HigherVote};
         for (answer, is_plausible) in [
-            (Success::<TypeConfig>, true),
-            (PartialSuccess(Some(log_id::<TypeConfig>(5, 1, u64::MAX))), false),
+            (Accepted, true),
             (HigherVote(Vote::new(6, 2)), true),
             (HigherVote(Vote::new(4, 2)), false),
             (HigherVote(Vote::new_committed(6, 1)), false),
             (HigherVote(Vote::new(u64::MAX, 2)), false),
         ] {
-            assert_eq!(answer.check(&Vote::new_committed(5, 1)).is_ok(), is_plausible, "{answer}");
+            assert_eq!(answer.check(&Vote::new_committed(5, 1)).is_ok(), is_plausible, "{answer:?}");
         }
     }
 

@@ -12,7 +12,7 @@ use futures::stream::BoxStream;
 use futures::{Stream, StreamExt, TryStreamExt};
 use hearth_proto::v1::raft_server::Raft;
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,7 +26,7 @@ use crate::raft::network::plausibility::{ImplausibleMessage, LocalKnowledge, nod
 use crate::raft::network::{PAYLOAD_VERSION, Peers};
 use crate::raft::snapshot::SnapshotFile;
 use crate::raft::state_machine::verify;
-use crate::raft::types::{SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
+use crate::raft::types::{AppendAnswer, SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
 use crate::state::State;
 
 /// Serves the Raft calls of every group of this node.
@@ -200,8 +200,8 @@ impl Raft for RaftService {
     ) -> Result<Response<v1::RaftResponse>, Status> {
         let (group, message) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(request.get_ref())?;
         let report = CommitReport::new(&message, request.get_ref());
-        let answer = group.raft().append_entries(message).await.map_err(stopped)?;
-        group.record_append(&answer, report);
+        let answer = AppendAnswer::from(group.raft().append_entries(message).await.map_err(stopped)?);
+        group.record_append(answer, report);
         self.respond_to_append(&group, &answer)
     }
 
@@ -235,9 +235,11 @@ impl Raft for RaftService {
             // Boxed, because the opaque type would seem to borrow from the handle.
             let answers: BoxStream<'static, _> = answers.boxed();
             Ok::<_, Status>(answers.map(move |answer| {
-                let answer: AppendEntriesResponse<TypeConfig> = answer.map_err(stopped)?.into();
+                let answer = AppendAnswer::from(answer.map_err(stopped)?);
                 let report = reports.lock().pop_front();
-                report.into_iter().for_each(|report| group.record_append(&answer, report));
+                if let Some(report) = report {
+                    group.record_append(answer, report);
+                }
                 responder.respond_to_append(&group, &answer).map(Response::into_inner)
             }))
         });

@@ -14,7 +14,7 @@ use std::time::Instant;
 use futures::{Stream, TryStreamExt};
 use hearth_proto::{GroupId, v1};
 use openraft::entry::RaftEntry;
-use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine, Snapshot};
+use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
 use parking_lot::RwLock;
 use prost::Message;
@@ -29,9 +29,7 @@ use super::replicated_state::ReplicatedState;
 use super::snapshot::{
     SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredFile,
 };
-use super::types::{
-    Entry, LogId, Proposal, RaftNode, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode,
-};
+use super::types::{Entry, LogId, Proposal, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode};
 #[cfg(feature = "sim")]
 use crate::environment::sim_hooks;
 use crate::environment::spawn_blocking;
@@ -287,14 +285,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         Ok(())
     }
 
-    async fn get_current_snapshot(
-        &mut self,
-    ) -> io::Result<Option<Snapshot<CommittedLeaderId, u64, RaftNode, SnapshotFile>>> {
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
         Ok(self.snapshots.current().map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }
 
-type CommittedLeaderId = openraft::alias::CommittedLeaderIdOf<TypeConfig>;
+type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 
 /// A snapshot whose content is fixed, and whose file is being written.
 #[derive(Debug)]
@@ -305,9 +301,7 @@ pub(crate) struct PendingSnapshot {
 impl RaftSnapshotBuilder<TypeConfig> for PendingSnapshot {
     type SnapshotData = SnapshotFile;
 
-    async fn build_snapshot(
-        &mut self,
-    ) -> io::Result<Snapshot<CommittedLeaderId, u64, RaftNode, SnapshotFile>> {
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let task = self.task.take().ok_or_else(|| io::Error::other("the snapshot was built before"))?;
         let (meta, snapshot) = task.await.map_err(io::Error::other)??;
         Ok(Snapshot { meta, snapshot })
