@@ -140,7 +140,7 @@ impl Index {
     }
 
     pub(crate) fn shards(&self) -> impl Iterator<Item = MutexGuard<'_, Shard>> {
-        self.shards.iter().map(lock)
+        self.shards.iter().map(Mutex::lock)
     }
 
     /// Calls `visit` with every replica, as an addition. No shard is locked meanwhile.
