@@ -97,7 +97,7 @@ pub(crate) fn main(arguments: &StoreArguments) -> anyhow::Result<ExitCode> {
         });
     }
     let flips_s = started.elapsed().as_secs_f64();
-    let totals = totals.into_inner().unwrap_or_else(|error| error.into_inner());
+    let totals = totals.into_inner();
     let report =
         report(arguments, &totals, seeds_s, flips_s, result.as_ref().err().map(|violation| &**violation));
     eprintln!("{}", serde_json::to_string_pretty(&report)?);

@@ -98,7 +98,7 @@ impl ReplicatedState {
         let membership = self.membership.membership();
         Members {
             voters: membership.voter_ids().map(NodeId).collect(),
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             joint: membership.get_joint_config().len() > 1,
         }
     }

@@ -90,7 +90,7 @@ fn proposal(command: &v1::Command) -> Proposal {
 }
 
 fn records(machine: &StateMachine) -> Vec<(Vec<u8>, Vec<u8>)> {
-    machine.replicated().read().unwrap().state.encode()
+    machine.replicated().read().state.encode()
 }
 
 async fn apply(machine: &mut StateMachine, entries: Vec<Entry>) {
@@ -268,7 +268,7 @@ async fn an_unknown_command_version_stops_the_state_machine() {
     let error = machine.apply(futures::stream::iter([Ok((entry, None))])).await.unwrap_err();
     let versions = format!("version {}, this build knows {}", command::VERSION + 1, command::VERSION);
     assert!(error.to_string().contains(&versions), "{error}");
-    assert!(matches!(&machine.replicated().read().unwrap().state, State::Directory(_)));
+    assert!(matches!(&machine.replicated().read().state, State::Directory(_)));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,7 +18,7 @@ use hearth_proto::{GroupId, LogIndex, NodeId, v1};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, Fatal, ForwardToLeader, InitializeError, RaftError};
 use openraft::impls::BasicNode;
-use openraft::raft::WriteResult;
+use openraft::raft::{WriteOption, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
@@ -518,10 +518,8 @@ impl Group {
     /// Proposes an encoded command. Commands that are proposed one after the other have the same order in the log, if
     /// they enter the log at all.
     pub(crate) async fn begin_propose(&self, command: Bytes) -> PendingProposal {
-        let stamp_ms = self.stamp_ms();
-        PendingProposal(
-            self.raft().client_write_many([Proposal { stamp_ms, command: CommandBytes(command) }]).await,
-        )
+        let proposal = Proposal { stamp_ms: self.stamp_ms(), command: CommandBytes(command) };
+        PendingProposal(self.raft().client_write_many([proposal], WriteOption::default()).await)
     }
 
     /// Adds a member that receives the log but does not vote.
@@ -570,7 +568,7 @@ impl Group {
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
         let voters = metrics.membership_config.voter_ids().map(NodeId).collect();
-        (voters, metrics.membership_config.membership().learner_ids().map(NodeId).collect())
+        (voters, metrics.membership_config.membership().non_write_voter_ids().map(NodeId).collect())
     }
 
     /// The vote of this node, the index of the last entry in its log, and the last entry that it knows to be committed.
@@ -619,7 +617,7 @@ impl Group {
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: replicated.applied_index(),
             voters: metrics.membership_config.voter_ids().collect(),
-            learners: metrics.membership_config.membership().learner_ids().collect(),
+            learners: metrics.membership_config.membership().non_write_voter_ids().collect(),
             blocks,
             memory_bytes,
             is_full: false,

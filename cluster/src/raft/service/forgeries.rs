@@ -39,7 +39,7 @@ impl Forger {
             self.request(&VoteRequest::<TypeConfig> {
                 vote,
                 last_log_id: Some(last),
-                leadership_transfer: true,
+                leadership_transfer_from: Some(self.group.log_state().0),
             })
         };
         vec![

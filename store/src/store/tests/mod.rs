@@ -91,7 +91,7 @@ fn open_changed(
         change(StoreParts { slabs, disk_index: Box::new(disk_index), ..parts })
     };
     let (core, threads, _) = open::open(config, Some(&wrap_parts)).unwrap();
-    (Store::new(core, threads), faulty.into_inner())
+    (Store::new(core, threads), faulty.into_inner().unwrap())
 }
 
 /// A store whose time passes only when the test advances it.

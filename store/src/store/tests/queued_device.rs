@@ -51,7 +51,7 @@ impl QueuedDevice {
             StoreParts { slabs, ..parts }
         };
         let (core, threads, _) = open::open(&config, Some(&wrap_parts)).unwrap();
-        (Store::new(core, threads), queued.into_inner())
+        (Store::new(core, threads), queued.into_inner().unwrap())
     }
 
     fn new(device: Arc<dyn Device>, path: &Path) -> Self {

@@ -17,7 +17,7 @@ fn arena() -> Arc<Arena> {
 }
 
 fn used_bytes(arena: &Arena) -> u64 {
-    lock(arena.space()).used_bytes()
+    arena.space().lock().used_bytes()
 }
 
 fn read(arena: &Arc<Arena>, len: usize, urgency: Urgency, deadline: Instant) -> (Request, ReadFuture) {
