@@ -180,7 +180,7 @@ mod tests {
             || GpuWorker::read_all(folder.path()).into_iter().map(GpuWorker::finding).collect::<Vec<_>>();
         assert!(findings().is_empty());
         let worker = File::open(&path).expect("the file exists");
-        worker.lock().unwrap();
+        worker.lock().expect("the file is not locked");
         assert_only(findings(), Level::Warning, "no dma-buf");
         assert_only(findings(), Level::Warning, "on cuda:1 loads through shm");
     }
