@@ -17,7 +17,7 @@ const JSON_ENUM: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde
     #[cfg_attr(feature = \"openapi\", derive(utoipa::ToSchema))]";
 /// Fields whose JSON form differs from their protobuf type: field, module of `crate::json`, type in the schema, and
 /// default value.
-const JSON_FIELDS: [(&str, &str, &str, &str); 12] = [
+const JSON_FIELDS: [(&str, &str, &str, &str); 11] = [
     ("Chain.seq_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("Chain.block_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("StoredChain.layout_id", "hex_bytes", "String", "\"\""),
@@ -29,7 +29,6 @@ const JSON_FIELDS: [(&str, &str, &str, &str); 12] = [
     ("ReportCompletionRequest.stage", "stage", "Stage", "\"complete\""),
     ("TransferMeasure.tier", "tier", "Tier", "\"unspecified\""),
     ("TransferMeasure.transport", "transport", "Transport", "\"unspecified\""),
-    ("PublishEventsRequest.batch", "hex_bytes", "String", "\"\""),
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

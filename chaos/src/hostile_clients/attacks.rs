@@ -27,7 +27,7 @@ static FILLER: [u8; MIB] = [b'{'; MIB];
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// gRPC calls that accept large messages: from readers, and from every tenant.
 /// The call with the largest messages.
-const EVENTS: &str = "hearth.router.v1.Router/PublishEvents";
+const ENTRIES: &str = "hearth.v1.Raft/StreamEntries";
 const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";
 const NAME_BLOCKS: &str = "hearth.v1.Events/NameBlocks";
 const LARGE_SET: &str = "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$67108864\r\n";
@@ -71,8 +71,8 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Http, Unfinished, "silent connections", 3_000, |c| c.idle().boxed()),
     attack(Http, Unfinished, "handshake flood", 256, |c| repeat_handshake(c).boxed()),
     attack(Grpc, Off, "idle connections", 6_000, |c| c.idle().boxed()),
-    attack(Grpc, Off, "stalled messages", 4, |c| call(c, EVENTS, stalled_message).boxed()),
-    attack(Grpc, Off, "32 MiB, then an empty message", 1, |c| call(c, EVENTS, two_messages).boxed()),
+    attack(Grpc, Off, "stalled messages", 4, |c| call(c, ENTRIES, stalled_message).boxed()),
+    attack(Grpc, Off, "32 MiB, then an empty message", 1, |c| call(c, ENTRIES, two_messages).boxed()),
     attack(Grpc, Off, "empty block names", 4, |c| call(c, NAME_BLOCKS, || empty_elements(3, 2)).boxed()),
     attack(Grpc, Off, "empty measures", 1, |c| call(c, REPORT, || empty_elements(6, 30)).boxed()),
     attack(Grpc, Off, "unfinished HTTP/2 frames", 4_000, |c| unfinished_frame(c).boxed()),

@@ -1,11 +1,9 @@
 //! Tests of the routing client against routers that are slow, unreachable, without the information, or
 //! refuse.
 
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::Stream;
 use hearth_client::{Client, ClientConfig, RouteError};
 use hearth_proto::limits::BREAKER_PAUSE_MS_MIN;
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
@@ -14,7 +12,7 @@ use parking_lot::Mutex;
 use router::router_server::{Router, RouterServer};
 use tokio::net::TcpListener;
 use tonic::transport::server::TcpIncoming;
-use tonic::{Code, Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status};
 
 use crate::support::TEST_TIMEOUT;
 use crate::{GRACE, retry_if_delayed};
@@ -77,9 +75,6 @@ impl FakeRouter {
 
 #[tonic::async_trait]
 impl Router for FakeRouter {
-    type PublishEventsStream =
-        Pin<Box<dyn Stream<Item = Result<router::PublishEventsResponse, Status>> + Send>>;
-
     async fn lookup_prefix(
         &self,
         _: Request<router::LookupPrefixRequest>,
@@ -125,13 +120,6 @@ impl Router for FakeRouter {
             ..Default::default()
         })
         .await
-    }
-
-    async fn publish_events(
-        &self,
-        _: Request<Streaming<router::PublishEventsRequest>>,
-    ) -> Result<Response<Self::PublishEventsStream>, Status> {
-        Err(Status::unimplemented("no test publishes"))
     }
 }
 

@@ -52,8 +52,6 @@ pub(crate) enum ApiError {
     UnknownWorker,
     #[error("{0} is missing or has an unknown value; see /openapi.json")]
     UnknownKind(&'static str),
-    #[error("the first message of an event stream has no `worker`; add it")]
-    MissingWorker,
     #[error(transparent)]
     Key(#[from] KeyError),
     #[error(transparent)]
@@ -64,8 +62,6 @@ pub(crate) enum ApiError {
     Range(#[from] RangeError),
     #[error(transparent)]
     Ask(#[from] RoutingError),
-    #[error(transparent)]
-    Follow(#[from] FollowError),
 }
 
 /// Reason why a source cannot be followed. Each message names the fix.
@@ -81,11 +77,6 @@ pub(crate) enum FollowError {
     Starting,
     #[error("the registration could not be changed: {0}")]
     Cluster(#[from] CommandError),
-    #[error(
-        "this router already receives the events of this worker, directly or through another router; retry \
-         later"
-    )]
-    AlreadyFollowed,
 }
 
 impl ApiError {
@@ -93,9 +84,6 @@ impl ApiError {
         match self {
             Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => Code::NotFound,
             Self::TooManyExplanations => Code::ResourceExhausted,
-            Self::Follow(FollowError::Stopping) => Code::Unavailable,
-            Self::Follow(FollowError::AlreadyFollowed) => Code::AlreadyExists,
-            Self::Follow(_) => Code::ResourceExhausted,
             Self::Ask(RoutingError::Place(error)) if error.has_no_available_worker() => Code::Unavailable,
             Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
             _ => Code::InvalidArgument,

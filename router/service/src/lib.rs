@@ -45,7 +45,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
-use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX};
+use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
 use hearth_proto::router::router_server::RouterServer;
 use hearth_proto::router_peers::EvictionRecord;
 use hearth_proto::router_peers::router_peers_server::RouterPeersServer;
@@ -201,7 +201,7 @@ impl Routing {
         let router = RouterServer::new(RouterApi(self.clone()));
         let peers = RouterPeersServer::new(RouterPeersService { routing: self.clone(), cluster_id });
         routes
-            .add_service(router.max_decoding_message_size(EVENT_BATCH_BYTES_MAX))
+            .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
             .add_service(peers.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 

@@ -156,12 +156,12 @@ impl Routing {
         for view in self.workers().await {
             let model = model_and_salt(&view.partition).0.to_owned();
             *workers.entry(model).or_default() += 1;
-            if let Some(endpoint) = view.endpoint
-                && !view.status.is_connected
-                && disconnected_workers.len() < REPORTED_ROWS_MAX
-            {
-                let (instance, error) = (view.worker.instance().to_owned(), view.status.last_error);
-                disconnected_workers.push(DisconnectedWorker { instance, endpoint, error });
+            if !view.status.is_connected && disconnected_workers.len() < REPORTED_ROWS_MAX {
+                disconnected_workers.push(DisconnectedWorker {
+                    instance: view.worker.instance().to_owned(),
+                    endpoint: view.endpoint,
+                    error: view.status.last_error,
+                });
             }
         }
         let (now_ms, tables) = (self.now_ms(), self.0.usage.lock());

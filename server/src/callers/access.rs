@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 90] = [
+pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -88,13 +88,11 @@ pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.router.v1.Router/ExplainMiss", Router),
     ("/hearth.router.v1.Router/LookupPrefix", Router),
     ("/hearth.router.v1.Router/PlacePrompt", Router),
-    ("/hearth.router.v1.Router/PublishEvents", Router),
     ("/hearth.router.v1.Router/ReportCompletion", Router),
     ("/hearth.router.v1.Router/ReportMeasurements", Router),
     ("/hearth.router.peers.v1.RouterPeers/ListEvictions", Membership),
     ("/hearth.router.peers.v1.RouterPeers/ListReservations", Membership),
     ("/hearth.router.peers.v1.RouterPeers/PushChanges", Membership),
-    ("/hearth.router.peers.v1.RouterPeers/RelayEvents", Membership),
     ("/livez", Public),
     ("/readyz", Public),
     ("/health", Public),

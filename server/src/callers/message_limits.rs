@@ -6,9 +6,7 @@
 //! *Source*: <https://protobuf.dev/programming-guides/encoding/>.
 
 use hearth_proto::limits::schema::MessageType;
-use hearth_proto::limits::{
-    CHAIN_BLOCKS_MAX, EVENT_BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX,
-};
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
 use tonic::Status;
 
 use super::access::is_node_call;
@@ -23,7 +21,7 @@ const OUTER_FIELDS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
 const FIELDS_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
 /// Nodes may send this many times the fields of a client. Routers exchange up to 16,384 reservations in a call.
 const NODE_FIELDS_FACTOR: usize = 4;
-/// Longest request of a node, except those that carry log entries or KV events as bytes. Routers send up to 4 MiB.
+/// Longest request of a node, except those that carry log entries as bytes. Routers send up to 4 MiB.
 const NODE_BYTES_MAX: usize = 8 << 20;
 
 /// Checks the messages of one call while they arrive.
@@ -59,9 +57,8 @@ impl MessageLimits {
             ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
                 ROUTER_REQUEST_BYTES_MAX
             }
-            (_, "PublishEvents") => EVENT_BATCH_BYTES_MAX,
             (_, "NameBlocks") => NAMES_BYTES_MAX,
-            ("/hearth.v1.Raft", _) | (_, "RelayEvents") => GRPC_MESSAGE_BYTES_MAX,
+            ("/hearth.v1.Raft", _) => GRPC_MESSAGE_BYTES_MAX,
             _ if is_of_node => NODE_BYTES_MAX,
             _ => KEYS_BYTES_MAX,
         };

@@ -28,9 +28,7 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Bytes before each message of a gRPC call: a flag, and the length.
 const PREFIX_BYTES: usize = 5;
 /// The gRPC calls whose callers send a stream of messages.
-const STREAMING_CALLS: [&str; 5] = [
-    "/hearth.router.v1.Router/PublishEvents",
-    "/hearth.router.peers.v1.RouterPeers/RelayEvents",
+const STREAMING_CALLS: [&str; 3] = [
     "/hearth.v1.Cluster/ProposeCommandsInOrder",
     "/hearth.v1.Raft/StreamEntries",
     "/hearth.v1.Raft/InstallSnapshot",
@@ -330,10 +328,9 @@ mod tests {
 
     #[tokio::test]
     async fn only_streams_may_pause_between_messages() {
-        for (path, may_pause) in [
-            ("/hearth.router.v1.Router/PlacePrompt", false),
-            ("/hearth.router.v1.Router/PublishEvents", true),
-        ] {
+        for (path, may_pause) in
+            [("/hearth.router.v1.Router/PlacePrompt", false), ("/hearth.v1.Raft/StreamEntries", true)]
+        {
             let (_memory, body) = read_open_body(&connection(20), BodyKind::of_call(path));
             assert_eq!(body.stall.is_none(), may_pause, "{path}");
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use hearth_proto::router::router_client::RouterClient;
 use hearth_proto::router::{
-    Chain, EngineWorker, LookupPrefixRequest, PlacePromptRequest, PlacePromptResponse, PublishEventsRequest,
-    ReportCompletionRequest, ReportMeasurementsRequest, StoredChain, Tier, Urgency, WorkerMatch,
+    Chain, LookupPrefixRequest, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest,
+    ReportMeasurementsRequest, StoredChain, Tier, Urgency, WorkerMatch,
 };
 use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
@@ -251,111 +251,6 @@ async fn a_restarted_router_catches_up_with_the_others() {
         terms.is_some_and(|terms| terms.affinity_s > 0.0),
         "the restarted router knows the session: {terms:?}"
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_streaming_engine_is_known_while_its_stream_is_open() {
-    let cluster = start_nodes(1).await;
-    let mut router = router(&cluster, 0).await;
-    let (sender, receiver) = tokio::sync::mpsc::channel(8);
-    let worker = EngineWorker {
-        model: "m".into(),
-        block_size: BLOCK,
-        instance: "caller".into(),
-        ..EngineWorker::default()
-    };
-    let first = PublishEventsRequest {
-        worker: Some(worker),
-        seq: 0,
-        batch: batch(&[stored(&[1, 2], None, &tokens(0..2), "GPU")]).into(),
-    };
-    sender.send(first).await.expect("the stream is open");
-    let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = router.publish_events(requests).await.expect("the stream starts").into_inner();
-    let answer = answers.message().await.expect("the stream is open").expect("the router answers");
-    assert_eq!((answer.seq, answer.needs_resync), (0, false));
-    wait_gpu(&router, &[("caller", 2)]).await;
-    // After a missing batch, the earlier state is dropped.
-    let next = batch(&[stored(&[1], None, &tokens(0..1), "GPU")]);
-    sender
-        .send(PublishEventsRequest { seq: 2, batch: next.into(), ..PublishEventsRequest::default() })
-        .await
-        .expect("the stream is open");
-    let answer = answers.message().await.expect("the stream is open").expect("the router answers");
-    assert_eq!((answer.seq, answer.needs_resync), (2, true));
-    wait_gpu(&router, &[("caller", 1)]).await;
-    let bad = PublishEventsRequest { seq: 3, batch: vec![0xc1; 9].into(), ..PublishEventsRequest::default() };
-    sender.send(bad).await.expect("the stream is open");
-    assert!(answers.message().await.expect("the stream is open").expect("the router answers").needs_resync);
-    wait_gpu(&router, &[("caller", 0)]).await;
-    drop(sender);
-    wait_gpu(&router, &[]).await;
-    // An engine that reconnects repeatedly is known by its last stream.
-    for seq in 0..30 {
-        let (sender, receiver) = tokio::sync::mpsc::channel(8);
-        let worker = Some(EngineWorker {
-            model: "m".into(),
-            block_size: BLOCK,
-            instance: "caller".into(),
-            ..EngineWorker::default()
-        });
-        sender
-            .send(PublishEventsRequest { worker, seq, ..PublishEventsRequest::default() })
-            .await
-            .expect("the stream is open");
-        let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-        let begun =
-            tokio::time::timeout(TIMEOUT, router.publish_events(requests)).await.expect("the node answers");
-        drop((sender, begun.expect("the stream starts")));
-    }
-    wait_gpu(&router, &[]).await;
-}
-
-/// Starts an engine that streams its events to one router, and repeats them when the router requests a resync. Returns
-/// after the router has received the first batch. Aborting the task stops the engine.
-async fn start_streaming_engine(mut router: RouterClient<Channel>) -> tokio::task::JoinHandle<()> {
-    let worker = EngineWorker {
-        model: "m".into(),
-        block_size: BLOCK,
-        instance: "caller".into(),
-        ..EngineWorker::default()
-    };
-    let all = batch(&[stored(&[1, 2], None, &tokens(0..2), "GPU")]);
-    let (sender, receiver) = tokio::sync::mpsc::channel(8);
-    let mut next = PublishEventsRequest { worker: Some(worker), seq: 7, batch: all.into() };
-    sender.send(next.clone()).await.expect("the stream is open");
-    let requests = tokio_stream::wrappers::ReceiverStream::new(receiver);
-    let mut answers = router.publish_events(requests).await.expect("the stream starts").into_inner();
-    answers.message().await.expect("the stream is open").expect("the stream has a first message");
-    tokio::spawn(async move {
-        while let Some(answer) = answers.message().await.expect("the stream is open") {
-            if answer.needs_resync {
-                next.seq += 1;
-                sender.send(next.clone()).await.expect("the stream is open");
-            }
-        }
-    })
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_engine_that_streams_to_one_router_is_known_to_all() {
-    let mut cluster = start_nodes(2).await;
-    let engine = start_streaming_engine(router(&cluster, 0).await).await;
-    let other = router(&cluster, 1).await;
-    wait_gpu(&other, &[("caller", 2)]).await;
-    // A restarted router has no state, so it requests a resync.
-    cluster.nodes[1].kill().expect("the node was running");
-    cluster.nodes[1].launch().expect("it starts");
-    cluster.nodes[1].wait_ready(TIMEOUT).await.expect("the node is ready");
-    let other = router(&cluster, 1).await;
-    wait_gpu(&other, &[("caller", 2)]).await;
-    // A direct stream has priority over events that another router forwards.
-    let direct = start_streaming_engine(other.clone()).await;
-    engine.abort();
-    wait_gpu(&other, &[("caller", 2)]).await;
-    direct.abort();
-    wait_gpu(&other, &[]).await;
-    wait_gpu(&router(&cluster, 0).await, &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,17 +1,14 @@
 //! gRPC front end of the `Router` service.
 
-use std::pin::Pin;
-
-use futures::Stream;
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
     ExplainMissRequest, ExplainMissResponse, LookupPrefixRequest, LookupPrefixResponse, PlacePromptRequest,
-    PlacePromptResponse, PublishEventsRequest, PublishEventsResponse, ReportCompletionRequest,
-    ReportCompletionResponse, ReportMeasurementsRequest, ReportMeasurementsResponse,
+    PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, ReportMeasurementsRequest,
+    ReportMeasurementsResponse,
 };
 use hearth_server_common::grpc::request::deadline_of;
 use prost::Message;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::place::PlacedWorker;
 use crate::ROUTER_SHORT_REQUEST_BYTES;
@@ -23,8 +20,6 @@ pub(crate) struct RouterApi(pub(crate) Routing);
 
 #[tonic::async_trait]
 impl Router for RouterApi {
-    type PublishEventsStream = Pin<Box<dyn Stream<Item = Result<PublishEventsResponse, Status>> + Send>>;
-
     async fn lookup_prefix(
         &self,
         request: Request<LookupPrefixRequest>,
@@ -71,14 +66,5 @@ impl Router for RouterApi {
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
         Ok(Response::new(self.0.explain(move || Ok(request), deadline).await?))
-    }
-
-    async fn publish_events(
-        &self,
-        request: Request<Streaming<PublishEventsRequest>>,
-    ) -> Result<Response<Self::PublishEventsStream>, Status> {
-        let mut requests = request.into_inner();
-        let first = requests.message().await?.unwrap_or_default();
-        Ok(Response::new(Box::pin(self.0.events(first, requests, None).await?)))
     }
 }

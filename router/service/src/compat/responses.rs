@@ -192,7 +192,7 @@ pub(super) fn unregister_response(
 #[derive(Serialize, ToSchema)]
 pub(crate) struct InstanceView {
     instance_id: InstanceName,
-    /// `zmq` if the engine publishes its events, `grpc` if it sends them to a router.
+    /// Transport of the events: always `zmq`.
     source: &'static str,
     /// `active`, or `pending` while one of its ranks is not connected.
     status: &'static str,
@@ -204,14 +204,14 @@ pub(crate) struct InstanceView {
     /// Tokens in a block.
     block_size: u32,
     /// Address of the publisher of each rank.
-    endpoints: BTreeMap<String, Option<String>>,
+    endpoints: BTreeMap<String, String>,
     listeners: BTreeMap<String, ListenerView>,
 }
 
 /// State of the connection to one rank.
 #[derive(Serialize, ToSchema)]
 struct ListenerView {
-    endpoint: Option<String>,
+    endpoint: String,
     replay_endpoint: Option<String>,
     status: &'static str,
     /// Reason for the last loss of the connection.
@@ -246,7 +246,7 @@ fn instance_view(ranks: &[WorkerView]) -> InstanceView {
     let of = |view: &WorkerView| view.worker.dp_rank();
     InstanceView {
         instance_id: InstanceName::new(first.worker.instance(), first.has_numeric_name),
-        source: if first.endpoint.is_some() { "zmq" } else { "grpc" },
+        source: "zmq",
         status: status_label(ranks.iter().all(|view| view.status.is_connected)),
         model_name: model.to_owned(),
         additional_salt: salt.map(str::to_owned),

@@ -1,10 +1,8 @@
-//! Ingestion of KV events: connections to the engines, over ZMQ or gRPC, and the application of their
+//! Ingestion of KV events: ZMQ connections to the engines, and the application of their
 //! events to the catalog.
 
 mod address;
-mod grpc_stream;
 mod registry;
-mod relay;
 mod status;
 mod zmq_subscriber;
 
@@ -22,7 +20,6 @@ use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
-pub(super) use self::grpc_stream::EventResponses;
 pub(super) use self::registry::{Registration, Registry, WorkerView};
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the

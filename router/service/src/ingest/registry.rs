@@ -1,14 +1,14 @@
 //! Registry of the engines whose events this router follows.
 //!
 //! Publishers are registered in the metadata of the cluster, so that every active router follows them, also after a
-//! restart of all nodes. Engines may also send their events to a router, which relays them to the others.
+//! restart of all nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_proto::{NodeId, v1};
+use hearth_proto::v1;
 use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::workers::FamilyId;
 use tokio::sync::Mutex;
@@ -64,23 +64,13 @@ struct AppliedRegistration {
 
 /// An engine whose events are followed.
 struct FollowedEngine {
-    source: EventSource,
+    endpoint: PublisherAddress,
+    replay: Option<PublisherAddress>,
     /// Whether the instance was registered with a number as its name.
     has_numeric_name: bool,
     status: Arc<SourceStatus>,
     stop: CancellationToken,
     task: JoinHandle<()>,
-}
-
-/// Transport through which the events of a worker arrive.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum EventSource {
-    /// The engine publishes over ZMQ, and every active router subscribes.
-    Publisher { endpoint: PublisherAddress, replay: Option<PublisherAddress> },
-    /// The engine sends its events to this router.
-    Stream,
-    /// The engine sends its events to another router, which relays them.
-    Relayed(NodeId),
 }
 
 /// Registration of a publisher.
@@ -102,7 +92,7 @@ pub(crate) struct WorkerView {
     pub(crate) worker: WorkerKey,
     /// Whether the instance was registered with a number as its name.
     pub(crate) has_numeric_name: bool,
-    pub(crate) endpoint: Option<String>,
+    pub(crate) endpoint: String,
     pub(crate) replay: Option<String>,
     pub(crate) status: StatusView,
 }
@@ -159,8 +149,7 @@ impl Routing {
         .await
     }
 
-    /// Unregisters all matching workers with all routers of the cluster, and returns them. Also ends the streams of
-    /// matching workers to this router.
+    /// Unregisters all matching workers with all routers of the cluster, and returns them.
     ///
     /// *Cancel safety*: the removal continues if the future is dropped.
     pub(crate) async fn unregister(
@@ -181,7 +170,7 @@ impl Routing {
         cluster.refresh_control(deadline).await;
         let mut entries = self.0.registry.entries.lock().await;
         self.apply_registrations(&mut entries).await;
-        let mut matching: BTreeSet<EngineKey> = entries
+        let matching: BTreeSet<EngineKey> = entries
             .registered
             .keys()
             .filter(|(partition, worker)| is_match(partition, worker))
@@ -191,12 +180,6 @@ impl Routing {
             cluster.remove_engine(engine_of(key), deadline).await?;
         }
         self.apply_registrations(&mut entries).await;
-        let streams =
-            entries.followed.keys().filter(|(partition, worker)| is_match(partition, worker)).cloned();
-        for key in streams.collect::<Vec<_>>() {
-            self.stop_following(&mut entries, &key).await;
-            matching.insert(key);
-        }
         Ok(matching.into_iter().collect())
     }
 
@@ -243,7 +226,7 @@ impl Routing {
                 removed.remove(&key).filter(|known| known.revision == revision && is_active == was_active);
             let mut is_followed = is_active && known.is_some_and(|known| known.is_followed);
             if !is_active {
-                self.stop_publisher(entries, &key).await;
+                self.stop_following(entries, &key).await;
             } else if !is_followed {
                 match self.follow_publisher(entries, registration).await {
                     Ok(()) => is_followed = true,
@@ -255,133 +238,72 @@ impl Routing {
             entries.registered.insert(key, AppliedRegistration { revision, is_followed });
         }
         for key in removed.into_keys() {
-            self.stop_publisher(entries, &key).await;
+            self.stop_following(entries, &key).await;
         }
         self.0.registry.was_active.store(is_active, Ordering::Release);
         failures
     }
 
-    /// Stops following a worker, unless it sends its events as a stream.
-    async fn stop_publisher(&self, entries: &mut RegistryEntries, key: &EngineKey) {
-        let is_publisher =
-            |followed: &FollowedEngine| matches!(followed.source, EventSource::Publisher { .. });
-        if entries.followed.get(key).is_some_and(is_publisher) {
-            self.stop_following(entries, key).await;
-        }
-    }
-
     /// Returns the numbers of connected and of disconnected publishers. `None` while registrations change.
     pub(crate) fn count_publishers(&self) -> Option<(usize, usize)> {
         let entries = self.0.registry.entries.try_lock().ok()?;
-        let publishers =
-            entries.followed.values().filter(|engine| matches!(engine.source, EventSource::Publisher { .. }));
-        let connected = publishers.clone().filter(|engine| engine.status.view().is_connected).count();
-        Some((connected, publishers.count() - connected))
+        let connected = entries.followed.values().filter(|engine| engine.status.view().is_connected).count();
+        Some((connected, entries.followed.len() - connected))
     }
 
     /// Returns all registered workers, sorted by name.
     pub(crate) async fn workers(&self) -> Vec<WorkerView> {
         let entries = self.0.registry.entries.lock().await;
-        let view = |((partition, worker), followed): (&EngineKey, &FollowedEngine)| {
-            let (endpoint, replay) = match &followed.source {
-                EventSource::Publisher { endpoint, replay } => (Some(endpoint), replay.as_ref()),
-                EventSource::Stream | EventSource::Relayed(_) => (None, None),
-            };
-            WorkerView {
+        let mut views = Vec::new();
+        for ((partition, worker), followed) in &entries.followed {
+            views.push(WorkerView {
                 partition: partition.clone(),
                 worker: worker.clone(),
                 has_numeric_name: followed.has_numeric_name,
-                endpoint: endpoint.map(ToString::to_string),
-                replay: replay.map(ToString::to_string),
+                endpoint: followed.endpoint.to_string(),
+                replay: followed.replay.as_ref().map(ToString::to_string),
                 status: followed.status.view(),
-            }
-        };
-        entries.followed.iter().map(view).collect()
+            });
+        }
+        views
     }
 
+    /// Starts the task that follows a publisher. It replaces an earlier task for the same worker.
     async fn follow_publisher(
         &self,
         entries: &mut RegistryEntries,
         registration: Registration,
     ) -> Result<(), FollowError> {
-        let Registration { partition, worker, has_numeric_name, endpoint, replay, .. } = registration;
-        let source = EventSource::Publisher { endpoint: endpoint.clone(), replay: replay.clone() };
-        tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
-        let (clock, routing, threads) = (self.0.clock, self.clone(), self.threads());
-        self.start_following(entries, (partition, worker), source, has_numeric_name, |feed, status, stop| {
-            threads.spawn(ZmqSubscriber { endpoint, replay, feed, clock, status, routing }.run(stop))
-        })
-        .await
-    }
-
-    /// Follows a worker that sends its events to this router, or to the router `relay`. `start` creates the
-    /// task for it. A relayed stream replaces only an earlier one from the same router.
-    pub(super) async fn follow_stream(
-        &self,
-        key: EngineKey,
-        relay: Option<NodeId>,
-        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()> + Send + 'static,
-    ) -> Result<(), FollowError> {
-        let routing = self.clone();
-        run_to_completion(async move { routing.follow_stream_now(key, relay, start).await }).await
-    }
-
-    async fn follow_stream_now(
-        &self,
-        key: EngineKey,
-        relay: Option<NodeId>,
-        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()>,
-    ) -> Result<(), FollowError> {
-        let source = relay.map_or(EventSource::Stream, EventSource::Relayed);
-        let mut entries = self.0.registry.entries.lock().await;
-        if relay.is_some() && entries.followed.get(&key).is_some_and(|followed| followed.source != source) {
-            return Err(FollowError::AlreadyFollowed);
-        }
-        self.start_following(&mut entries, key, source, false, start).await
-    }
-
-    /// Removes a worker whose stream has ended, unless a new stream has replaced it.
-    pub(super) async fn end_stream(&self, key: &EngineKey, status: &Arc<SourceStatus>) {
-        let mut entries = self.0.registry.entries.lock().await;
-        if entries.followed.get(key).is_some_and(|followed| Arc::ptr_eq(&followed.status, status)) {
-            entries.followed.remove(key);
-            // A registered publisher of the worker is followed again, and another one may have been refused before.
-            entries.registered.remove(key);
-            entries.revision = 0;
-            self.remove_unused_family(&entries, &key.0);
-        }
-    }
-
-    async fn start_following(
-        &self,
-        entries: &mut RegistryEntries,
-        key: EngineKey,
-        source: EventSource,
-        has_numeric_name: bool,
-        start: impl FnOnce(EngineFeed, Arc<SourceStatus>, CancellationToken) -> JoinHandle<()>,
-    ) -> Result<(), FollowError> {
         if self.0.stop.is_cancelled() {
             return Err(FollowError::Stopping);
         }
+        let Registration { partition, worker, has_numeric_name, endpoint, replay, .. } = registration;
+        tracing::info!(%partition, %worker, %endpoint, "following a publisher of KV events");
+        let key = (partition.clone(), worker.clone());
         if let Some(previous) = entries.followed.remove(&key) {
             previous.stop().await;
             // The worker has restarted, so its load and measurements are no longer valid.
-            self.fleet().reset_worker(FamilyId::of(&key.0).worker(&key.1).id);
+            self.fleet().reset_worker(FamilyId::of(&partition).worker(&worker).id);
         } else if entries.followed.len() >= ROUTER_PUBLISHERS_MAX {
             return Err(FollowError::TooMany);
         }
         entries.started_count += 1;
-        let (partition, worker) = key.clone();
-        let feed = EngineFeed::new(
-            Arc::clone(&self.0.catalog),
-            &partition,
-            worker,
-            entries.started_count,
-            self.now_ms(),
-        )?;
-        let (status, stop) = (Arc::new(SourceStatus::default()), self.0.stop.child_token());
-        let task = start(feed, Arc::clone(&status), stop.clone());
-        entries.followed.insert(key, FollowedEngine { source, has_numeric_name, status, stop, task });
+        let catalog = Arc::clone(self.catalog());
+        let feed = EngineFeed::new(catalog, &partition, worker, entries.started_count, self.now_ms())?;
+        let status = Arc::new(SourceStatus::default());
+        let subscriber = ZmqSubscriber {
+            endpoint: endpoint.clone(),
+            replay: replay.clone(),
+            feed,
+            clock: self.clock(),
+            status: Arc::clone(&status),
+            routing: self.clone(),
+        };
+        let stop = self.0.stop.child_token();
+        let task = self.threads().spawn(subscriber.run(stop.clone()));
+        entries
+            .followed
+            .insert(key, FollowedEngine { endpoint, replay, has_numeric_name, status, stop, task });
         Ok(())
     }
 

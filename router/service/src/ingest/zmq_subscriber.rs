@@ -319,7 +319,7 @@ impl ZmqSubscriber {
 }
 
 /// Converts the reason for the catalog.
-pub(super) fn state_loss(reason: ClearReason) -> StateLoss {
+fn state_loss(reason: ClearReason) -> StateLoss {
     match reason {
         ClearReason::Restarted => StateLoss::Restarted,
         ClearReason::Forgotten | ClearReason::ReplayLost | ClearReason::NoReplay => StateLoss::EventsLost,

@@ -90,7 +90,7 @@ pub(super) struct PeerUpdateQueue {
     receiver: Mutex<Option<mpsc::Receiver<QueuedUpdate>>>,
 }
 
-/// State of another router, for display and for calls.
+/// State of another router, for display.
 #[derive(Clone, Debug)]
 pub(super) struct PeerView {
     pub(super) node: NodeId,
@@ -98,7 +98,6 @@ pub(super) struct PeerView {
     pub(super) address: String,
     is_directory: bool,
     pub(super) is_reachable: bool,
-    pub(super) channel: Channel,
 }
 
 /// Connection to another router.
@@ -311,7 +310,6 @@ impl PeerSet {
             address: peer.address.clone(),
             is_directory: peer.is_directory,
             is_reachable: *peer.is_reachable.borrow(),
-            channel: peer.channel.clone(),
         };
         self.connected.iter().map(view).collect()
     }

@@ -2,21 +2,19 @@
 
 use std::time::Instant;
 
-use futures::StreamExt;
 use hearth_proto::router_peers::change::Kind;
 use hearth_proto::router_peers::router_peers_server::RouterPeers;
 use hearth_proto::router_peers::{
     Change, ListEvictionsRequest, ListEvictionsResponse, ListReservationsRequest, ListReservationsResponse,
-    PushChangesRequest, PushChangesResponse, RelayEventsRequest,
+    PushChangesRequest, PushChangesResponse,
 };
 use hearth_proto::{ClusterId, NodeId};
 use hearth_router::placement;
 use hearth_server_common::grpc::request::keys_of;
 use metrics::counter;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::{PEER_UPDATES_PER_CALL_MAX, PeerUpdate, wire};
-use crate::ingest::EventResponses;
 use crate::{Routing, unix_ms};
 
 /// The gRPC service.
@@ -40,8 +38,6 @@ impl RouterPeersService {
 
 #[tonic::async_trait]
 impl RouterPeers for RouterPeersService {
-    type RelayEventsStream = EventResponses;
-
     async fn push_changes(
         &self,
         request: Request<PushChangesRequest>,
@@ -86,18 +82,6 @@ impl RouterPeers for RouterPeersService {
         self.check(&cluster_id)?;
         let blocks = self.routing.eviction_records(&keys_of(&keys, 1)?);
         Ok(Response::new(ListEvictionsResponse { blocks }))
-    }
-
-    async fn relay_events(
-        &self,
-        request: Request<Streaming<RelayEventsRequest>>,
-    ) -> Result<Response<EventResponses>, Status> {
-        let mut relayed = request.into_inner();
-        let first = relayed.message().await?.unwrap_or_default();
-        self.check(&first.cluster_id)?;
-        let relayed_by = Some(NodeId(first.node_id));
-        let events = relayed.map(|message| message.map(|message| message.events.unwrap_or_default()));
-        Ok(Response::new(self.routing.events(first.events.unwrap_or_default(), events, relayed_by).await?))
     }
 }
 
