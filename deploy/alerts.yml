@@ -129,14 +129,14 @@ groups:
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "A router receives no KV events from {{ $value }} registered engines."
+          summary: "The router receives no KV events from {{ $value }} registered engines."
           runbook_url: docs/operations/runbook.md#hearthengineeventsdisconnected
       - alert: HearthRouterMemoryFull
         expr: max by (job) (rate(hearth_router_evicted_blocks_total[5m])) > 0
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "A router forgets {{ $value | humanize }} blocks per second that engines still hold."
+          summary: "The router forgets {{ $value | humanize }} blocks per second that engines still hold."
           runbook_url: docs/operations/runbook.md#hearthroutermemoryfull
       - alert: HearthGatewayEngineDown
         expr: hearth_gateway_engines{state="down"} > 0

@@ -7,7 +7,7 @@ use std::path::Path;
 use protox::prost_reflect::DescriptorPool;
 
 /// The folders of the packages.
-const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/peers/v1"];
+const PACKAGES: [&str; 3] = ["hearth/v1", "hearth/router/v1", "hearth/router/nodes/v1"];
 
 /// Package whose messages the router also serves as JSON.
 const JSON: &str = ".hearth.router.v1";

@@ -153,7 +153,7 @@ impl Client {
         self.state.get_chain(chain, block_bytes, options).await
     }
 
-    /// Returns the client of the cluster's KV-aware request routers.
+    /// Returns the client of the cluster's KV-aware request router.
     pub fn routing(&self) -> Routing {
         Routing::new(Arc::clone(&self.state))
     }

@@ -19,7 +19,7 @@
 //! A call returns by its deadline, and a slow, full or unavailable store looks like a miss (INV-HARMLESS).
 //! Lookups, gets and puts only return errors for invalid requests. Calls that change the state of the cluster
 //! return a [`CallError`], which states whether the change was applied. A caller that gets a [`RouteError`]
-//! from the request routers ([`Routing`]) chooses a worker itself.
+//! from the request router ([`Routing`]) chooses a worker itself.
 //!
 //! *Cancel safety*: any future may be dropped. Requests that were sent may still take effect, and all of them
 //! are idempotent.
@@ -31,7 +31,7 @@
 //! | `nodes/` | known nodes and the connections to them |
 //! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |
-//! | `routing/` | client of the KV-aware request routers |
+//! | `routing/` | client of the KV-aware request router |
 //! | `trace.rs` | the id of a request in logs and traces |
 
 mod blocks;

@@ -9,7 +9,7 @@
 //! | [`layout`] | the properties that decide whether engines can use each other's blocks |
 //! | [`frame`] | binary frames between clients and nodes |
 //! | [`limits`] | limits that two crates or both ends of a protocol share |
-//! | [`v1`], [`router`], [`router_peers`] | protobuf messages and services, generated from the folder `proto/` |
+//! | [`v1`], [`router`], [`router_nodes`] | protobuf messages and services, generated from the folder `proto/` |
 //! | [`hex`], [`json`], [`size`] | text formats |
 //!
 //! Read [`BlockKey`], [`Layout`] and [`ErrorKind`] first. A block key names a block by its layout and the tokens up
@@ -62,16 +62,16 @@ mod packages {
         pub mod v1 {
             tonic::include_proto!("hearth.router.v1");
         }
-        pub mod peers {
+        pub mod nodes {
             pub mod v1 {
-                tonic::include_proto!("hearth.router.peers.v1");
+                tonic::include_proto!("hearth.router.nodes.v1");
             }
         }
     }
 }
 
-/// Protobuf messages and gRPC service between routers, package `hearth.router.peers.v1`.
-pub use packages::router::peers::v1 as router_peers;
+/// Protobuf messages and gRPC service between the router and the other nodes, package `hearth.router.nodes.v1`.
+pub use packages::router::nodes::v1 as router_nodes;
 /// Protobuf messages and gRPC service of the router, package `hearth.router.v1`. The messages also have a JSON form:
 /// see [`json`].
 pub use packages::router::v1 as router;

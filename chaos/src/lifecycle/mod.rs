@@ -356,8 +356,7 @@ impl Run {
                 let workers = http_get(node.http_port, "/workers", TIMEOUT).await;
                 workers.is_ok_and(|(_, body)| body.contains("kept"))
             };
-            TestCluster::wait_until("every router follows the registered engine", TIMEOUT, has_engine)
-                .await?;
+            TestCluster::wait_until("every node lists the registered engine", TIMEOUT, has_engine).await?;
             let known = run_hearth(&node.control_address(), &["namespace", "list"])?;
             let lost =
                 self.namespaces.iter().find(|name| !known.split_whitespace().any(|word| word == *name));

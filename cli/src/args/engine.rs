@@ -28,7 +28,7 @@ pub(crate) struct VllmArgs {
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Name under which the engine is registered with the cluster's routers. The engine reports to them how
+    /// Name under which the engine is registered with the cluster's router. The engine reports to it how
     /// fast it loads blocks.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) instance: Option<String>,

@@ -1,4 +1,4 @@
-//! Measurements of block transfers to this client. Engines report them to routers, which estimate load times
+//! Measurements of block transfers to this client. Engines report them to the router, which estimates load times
 //! from them.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,9 +1,9 @@
-//! Errors of calls to the request routers.
+//! Errors of calls to the request router.
 
 use hearth_proto::{Classified, ErrorKind};
 use tonic::{Code, Status};
 
-/// A failed call to the request routers. The caller continues with a choice of its own.
+/// A failed call to the request router. The caller continues with a choice of its own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
     /// The request is invalid. The detail states the fix.
@@ -12,7 +12,7 @@ pub enum RouteError {
         /// The message of the router.
         detail: String,
     },
-    /// No router knows workers for this model, tenant, adapter and block size. Register them, or correct the
+    /// The router knows no workers for this model, tenant, adapter and block size. Register them, or correct the
     /// names.
     #[error("{detail}")]
     Unknown {
@@ -43,17 +43,9 @@ impl Classified for RouteError {
     }
 }
 
-/// Whether to ask the next router after an error.
-pub(super) enum RetryDecision {
-    /// The others would return the same error.
-    Stop(RouteError),
-    /// A router with newer information may answer. Otherwise the call returns this error.
-    TryNextOr(RouteError),
-    /// The router cannot answer, but another one may.
-    TryNext,
-}
-
-pub(super) fn retry_decision(status: &Status) -> RetryDecision {
+/// Returns the error for a status with which the router refuses a call. Every node would return that status, because
+/// all forward to the same router. `None` if another node may succeed.
+pub(super) fn refusal(status: &Status) -> Option<RouteError> {
     let detail = status.message().to_owned();
     match status.code() {
         Code::InvalidArgument
@@ -61,9 +53,9 @@ pub(super) fn retry_decision(status: &Status) -> RetryDecision {
         | Code::FailedPrecondition
         | Code::AlreadyExists
         | Code::PermissionDenied
-        | Code::Unauthenticated => RetryDecision::Stop(RouteError::Refused { detail }),
-        Code::ResourceExhausted => RetryDecision::Stop(RouteError::Full { detail }),
-        Code::NotFound => RetryDecision::TryNextOr(RouteError::Unknown { detail }),
-        _ => RetryDecision::TryNext,
+        | Code::Unauthenticated => Some(RouteError::Refused { detail }),
+        Code::ResourceExhausted => Some(RouteError::Full { detail }),
+        Code::NotFound => Some(RouteError::Unknown { detail }),
+        _ => None,
     }
 }

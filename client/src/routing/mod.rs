@@ -1,8 +1,8 @@
-//! Client of the KV-aware request routers, which know the cached prefixes of each worker and choose a worker
+//! Client of the KV-aware request router, which knows the cached prefixes of each worker and chooses a worker
 //! for a request.
 //!
-//! Routers are asked one after the other until one answers. A call never exceeds the caller's timeout
-//! (INV-HARMLESS).
+//! Every node forwards calls to the router. Nodes are asked one after the other until one answers. A call never
+//! exceeds the caller's timeout (INV-HARMLESS).
 
 mod error;
 
@@ -19,9 +19,9 @@ use tonic::{Request, Response, Status};
 use crate::rpc::{CallFailure, ClientState, NO_NODE_CALLED, RetryPolicy};
 use crate::trace::{self, with_trace};
 pub use error::RouteError;
-use error::{RetryDecision, retry_decision};
+use error::refusal;
 
-/// The request routers of a cluster. Cheap to clone.
+/// The request router of a cluster. Cheap to clone.
 ///
 /// After a [`RouteError`] the caller chooses a worker itself, so that no request depends on a router.
 #[derive(Clone)]
@@ -50,7 +50,7 @@ impl Routing {
 
     /// Chooses a worker for a request.
     ///
-    /// A request without an id gets one here, so that all routers that are asked know it by the same id. A
+    /// A request without an id gets one here, so that an attempt through another node reserves no second worker. A
     /// caller that sets the id itself can complete the request even if no answer arrived in time, and thereby
     /// release what a router has reserved. Otherwise the reservation expires.
     ///
@@ -134,7 +134,7 @@ impl Routing {
         self.call_any(request, self.state.deadline(timeout), call).await
     }
 
-    /// Asks routers until one answers, or returns an error that the others would return too.
+    /// Asks nodes until one answers, or returns an error that the others would return too.
     async fn call_any<Q: Clone, A>(
         &self,
         request: Q,
@@ -142,20 +142,17 @@ impl Routing {
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RouteError> {
         let mut detail = NO_NODE_CALLED.to_owned();
-        let mut unknown = None;
         let on_failure = |address: &str, failure: CallFailure<'_>| {
-            if let CallFailure::Status(status) = failure {
-                match retry_decision(status) {
-                    RetryDecision::Stop(error) => return ControlFlow::Break(error),
-                    RetryDecision::TryNextOr(error) => unknown = Some(error),
-                    RetryDecision::TryNext => {}
-                }
+            if let CallFailure::Status(status) = failure
+                && let Some(error) = refusal(status)
+            {
+                return ControlFlow::Break(error);
             }
             detail = failure.detail(address);
             ControlFlow::Continue(())
         };
         let outcome = self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, on_failure).await;
-        outcome.unwrap_or_else(|| Err(unknown.unwrap_or(RouteError::Unanswered { detail })))
+        outcome.unwrap_or(Err(RouteError::Unanswered { detail }))
     }
 }
 

@@ -1,5 +1,4 @@
-//! Tests of the routing client against routers that are slow, unreachable, without the information, or
-//! refuse.
+//! Tests of the routing client against nodes that are slow, unreachable, or refuse.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -228,10 +227,11 @@ async fn without_a_router_calls_fail_by_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_refused_request_goes_to_no_other_router() {
+async fn a_refused_request_goes_to_no_other_node() {
     for (code, kind) in [
         (Code::InvalidArgument, ErrorKind::FixRequest),
         (Code::AlreadyExists, ErrorKind::FixRequest),
+        (Code::NotFound, ErrorKind::FixRequest),
         (Code::ResourceExhausted, ErrorKind::Retry),
     ] {
         let (_first, second, client) = two_routers(Behavior::Refuse(code), Behavior::Answer).await;
@@ -242,16 +242,9 @@ async fn a_refused_request_goes_to_no_other_router() {
 }
 
 #[tokio::test]
-async fn a_router_that_cannot_answer_leaves_it_to_the_next() {
-    for code in [Code::NotFound, Code::Unavailable, Code::Unimplemented, Code::Internal] {
+async fn a_node_that_cannot_answer_leaves_it_to_the_next() {
+    for code in [Code::Unavailable, Code::Unimplemented, Code::Internal] {
         let (_first, _second, client) = two_routers(Behavior::Refuse(code), Behavior::Answer).await;
         assert_eq!(place(&client).await.expect("the second one answers").instance, "second", "{code}");
     }
-    // The error of the first router is returned, if it answered in time.
-    retry_if_delayed(async || {
-        let (_first, _second, client) = two_routers(Behavior::Refuse(Code::NotFound), Behavior::Silent).await;
-        let error = place_within(&client, Duration::from_millis(200)).await.expect_err("no router places it");
-        (error == RouteError::Unknown { detail: "first refuses".into() }).then_some(())
-    })
-    .await;
 }

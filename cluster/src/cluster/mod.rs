@@ -2,6 +2,7 @@
 //!
 //! The feature `sim` adds methods for the checkers of the simulation. They are in `sim/view.rs`.
 
+mod router_choice;
 #[cfg(feature = "sim")]
 pub mod sim;
 
@@ -18,6 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
+use self::router_choice::choose_router;
 use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
 use crate::blocks::{
     BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, PurgePlan, ReplicaTotals,
@@ -588,7 +590,7 @@ impl Cluster {
         self.0.namespaces()
     }
 
-    /// Registers an engine, whose KV events all routers then follow. Registering the same engine again means that it
+    /// Registers an engine, whose KV events the router then follows. Registering the same engine again means that it
     /// has restarted.
     ///
     /// # Errors
@@ -652,6 +654,25 @@ impl Cluster {
     /// The node with this id, according to this node's copy of the control state.
     pub fn node(&self, id: NodeId) -> Option<v1::Node> {
         self.0.list_nodes(|control, _| control.node(id).into_iter().collect()).pop()
+    }
+
+    /// The node that is the router, according to this node's copy of the control state: the voter that has been up
+    /// longest. `None` if no voter is up.
+    pub fn router(&self) -> Option<v1::Node> {
+        let mut chosen = self.0.list_nodes(|control, members| {
+            let voters = members.voters.iter().filter_map(|id| control.node(*id));
+            choose_router(voters).into_iter().collect()
+        });
+        chosen.pop()
+    }
+
+    /// Whether this process is the [router](Self::router). A restarted node does not inherit the role from its previous
+    /// process.
+    pub fn is_router(&self) -> bool {
+        self.router().is_some_and(|router| {
+            NodeId(router.node_id) == self.node_id()
+                && self.incarnation() == Some(Incarnation(router.incarnation))
+        })
     }
 
     /// The directory nodes, the voters first.

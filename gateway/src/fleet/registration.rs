@@ -24,7 +24,7 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 /// Timeout of reporting a cache size. It is short, because the next health check of the engine waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Makes a node's router follow the KV events of each rank of an engine, unless it does already: a second registration would
+/// Makes the router follow the KV events of each rank of an engine, unless it does already: a second registration would
 /// discard what it knows about the rank. `node` is the HTTP address of the node.
 ///
 /// # Errors
@@ -74,7 +74,7 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// Reports the sizes of each rank's cache and blocks, with which the router estimates evictions and loads. Routers lose them when they restart,
+/// Reports the sizes of each rank's cache and blocks, with which the router estimates evictions and loads. A new router lacks them,
 /// so the caller repeats the report.
 ///
 /// # Errors

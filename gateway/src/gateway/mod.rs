@@ -329,7 +329,7 @@ fn record_stage(stage: &'static str, time: Duration) {
     metrics::histogram!("hearth_gateway_stage_seconds", "stage" => stage).record(time);
 }
 
-/// Makes the current span a child of the client's, and returns the trace for calls to routers and engines.
+/// Makes the current span a child of the client's, and returns the trace for calls to the router and engines.
 fn continue_trace(of_client: Option<TraceParent>) -> TraceParent {
     let span = tracing::Span::current();
     // Setting the parent fails if the export of traces is off, which is harmless.

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 
 use crate::json::ErrorResponse;
 
-/// Largest number of event sources that one router follows.
+/// Largest number of event sources that the router follows.
 pub(crate) const ROUTER_PUBLISHERS_MAX: usize = 4_096;
 
 /// Reason why the router refuses a request. Each message names the fix.
@@ -46,7 +46,7 @@ pub(crate) enum ApiError {
     ShortPrompt { tokens: u32, blocks: usize },
     #[error("a report can have {ROUTER_MEASURES_MAX} measurements of each kind; split it")]
     TooManyMeasurements,
-    #[error("this router has reached its limit of concurrent explanations; retry, or use another router")]
+    #[error("the router has reached its limit of concurrent explanations; retry later")]
     TooManyExplanations,
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
@@ -67,7 +67,7 @@ pub(crate) enum ApiError {
 /// Reason why a source cannot be followed. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum FollowError {
-    #[error("this router already follows {ROUTER_PUBLISHERS_MAX} publishers, the maximum; unregister one")]
+    #[error("the router already follows {ROUTER_PUBLISHERS_MAX} publishers, the maximum; unregister one")]
     TooMany,
     #[error(transparent)]
     Register(#[from] RegisterError),

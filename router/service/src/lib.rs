@@ -1,17 +1,18 @@
-//! Router of a node: it selects the worker for a request from what workers hold and how busy they are.
+//! Router of a cluster: it selects the worker for a request from what workers hold and how busy they are.
 //!
 //! This crate connects the pure parts of the `hearth_router` crate with the network. The state has three
 //! owners: the catalog knows the blocks of the workers, the fleet their speed and load, and the registry the
 //! publishers whose events are followed, with one task each.
 //!
-//! The router of a directory node is always *active*: it follows all engines and receives the updates of the other
-//! routers. The router of a storage node is active only while it receives queries.
+//! One directory node is the router ([`Cluster::router`]). Only that node follows the engines and holds this state. All
+//! other nodes forward their calls to it.
 //!
 //! # Interface to the node
 //!
 //! The crate opens no port and checks no permissions; `hearth-server` does both. A node
 //!
-//! 1. creates a [`Routing`] and serves [`Routing::http_routes`], which answer before the node has joined a cluster;
+//! 1. creates a [`Routing`], and serves [`local_http_routes`] and [`Routing::http_routes`], the latter through
+//!    [`Routing::with_forwarding`];
 //! 2. after it has joined, serves [`Routing::add_grpc_services`] and spawns [`Routing::run`] with its [`Cluster`] and
 //!    an [`EvictionSource`];
 //! 3. calls [`describe_metrics`] once, and [`Routing::refresh_metrics`] before each export of the metrics;
@@ -24,22 +25,21 @@
 //! | `api` | the `Router` service, over gRPC and as JSON |
 //! | `compat` | routes of Mooncake's conductor and Dynamo's indexer |
 //! | `ingest` | connections to engines, and the application of their KV events |
-//! | `peers` | exchange of reservations and reports with the other routers |
+//! | `forwarding` | calls that reach a node which is not the router |
 //! | `usage` | recent prefixes, sessions and misses, for the web console |
 
 mod api;
 mod compat;
 mod error;
+mod forwarding;
 mod http;
 mod ingest;
 mod json;
 mod metrics;
 mod openapi;
 mod partition_names;
-mod peers;
 mod usage;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
@@ -47,9 +47,10 @@ use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
 use hearth_proto::router::router_server::RouterServer;
-use hearth_proto::router_peers::EvictionRecord;
-use hearth_proto::router_peers::router_peers_server::RouterPeersServer;
-use hearth_proto::{BlockId, ClusterId, NodeId};
+use hearth_proto::router_nodes::EvictionRecord;
+pub use hearth_proto::router_nodes::PlacedWorker;
+use hearth_proto::router_nodes::router_nodes_server::RouterNodesServer;
+use hearth_proto::{BlockId, ClusterId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::Fleet;
@@ -60,12 +61,12 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-pub use self::api::PlacedWorker;
 use self::api::RouterApi;
+use self::forwarding::{RouterConnection, RouterNodesService};
+pub use self::http::local_http_routes;
 use self::ingest::Registry;
 pub use self::metrics::describe_metrics;
 pub use self::openapi::openapi_document;
-use self::peers::{PeerUpdateQueue, PeerView, RouterPeersService};
 pub use self::usage::UsageReport;
 
 /// Largest request that is parsed on the thread that receives it. Larger ones would delay other requests.
@@ -79,7 +80,7 @@ const EXPLAINS_MAX: usize = 16;
 #[derive(Clone)]
 pub struct Routing(Arc<RoutingInner>);
 
-/// The block store of the router's node, as far as the router needs it: to explain why a block is missing.
+/// The block store of this node, as far as the router needs it: to explain why a block is missing.
 pub trait EvictionSource: Send + Sync {
     /// Returns one record for each block, in the order of `blocks`. The record is empty if the store knows of no
     /// eviction of the block. Every lookup with a miss calls this method, so it must not wait for I/O.
@@ -95,11 +96,8 @@ struct RoutingInner {
     usage: Mutex<usage::UsageTables>,
     clock: Clock,
     registry: Registry,
-    peer_updates: PeerUpdateQueue,
-    /// The other routers, with the state of the updates that they receive.
-    peers: Mutex<Vec<PeerView>>,
-    /// The storage nodes that have requested updates from this router, with the time of their latest request.
-    subscribers: Mutex<BTreeMap<NodeId, Instant>>,
+    /// The connection over which this node has last forwarded a call.
+    router_connection: Mutex<Option<Arc<RouterConnection>>>,
     /// Set once the node has joined its cluster.
     cluster: OnceLock<Cluster>,
     /// Set together with `cluster`.
@@ -162,9 +160,7 @@ impl Routing {
             usage: Mutex::default(),
             clock: Clock::start(),
             registry: Registry::default(),
-            peer_updates: PeerUpdateQueue::new(),
-            peers: Mutex::default(),
-            subscribers: Mutex::default(),
+            router_connection: Mutex::default(),
             cluster: OnceLock::new(),
             evictions: OnceLock::new(),
             explain_permits: Arc::new(Semaphore::new(EXPLAINS_MAX)),
@@ -184,25 +180,36 @@ impl Routing {
         Self::new(usize::MAX, threads.handle().clone(), CancellationToken::new())
     }
 
-    /// Connects the router with the cluster and exchanges updates with the other routers until the node
-    /// stops. From then on, answers include the blocks that the nodes hold.
+    /// Connects this node with its cluster. The returned future follows the registered engines whenever this node is
+    /// the router, until the node stops.
     pub fn run(self, cluster: Cluster, evictions: Box<dyn EvictionSource>) -> BoxFuture<'static, ()> {
+        // The node calls this function once, so the cells are empty.
+        let _ = self.0.evictions.set(evictions);
+        let _ = self.0.cluster.set(cluster);
         // An `async fn` would be compiled again in the caller's crate.
-        Box::pin(async move {
-            // The node calls this function once, so the cells are empty.
-            let _ = self.0.evictions.set(evictions);
-            let _ = self.0.cluster.set(cluster);
-            tokio::join!(self.exchange_updates(), self.follow_registrations());
-        })
+        Box::pin(async move { self.follow_registrations().await })
     }
 
-    /// Adds the gRPC services `Router` and `RouterPeers` to `routes`. They do not check the permissions of callers.
-    pub fn add_grpc_services(&self, routes: Routes, cluster_id: ClusterId) -> Routes {
+    /// Adds the gRPC services `Router` and `RouterNodes` to `routes`. They do not check the permissions of callers.
+    /// `http_routes` answer the HTTP requests that other nodes forward, and must not forward them again.
+    pub fn add_grpc_services(
+        &self,
+        routes: Routes,
+        cluster_id: ClusterId,
+        http_routes: axum::Router,
+    ) -> Routes {
         let router = RouterServer::new(RouterApi(self.clone()));
-        let peers = RouterPeersServer::new(RouterPeersService { routing: self.clone(), cluster_id });
+        let nodes =
+            RouterNodesServer::new(RouterNodesService { routing: self.clone(), cluster_id, http_routes });
         routes
             .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
-            .add_service(peers.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+            .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+    }
+
+    /// Discards all reservations, sessions, measurements and usage.
+    fn reset_placement(&self) {
+        *self.fleet() = Fleet::new(placement::PlacementSettings::default());
+        *self.0.usage.lock() = usage::UsageTables::default();
     }
 
     fn catalog(&self) -> &Arc<Catalog> {

@@ -4,11 +4,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::router::Miss;
-use hearth_router::catalog::{EvictionCounts, PartitionKey};
+use hearth_router::catalog::{EvictionCounts, PartitionKey, PartitionStats};
 use hearth_router::placement::LoadPlan;
 use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
 use hearth_server_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
+use parking_lot::Mutex;
 
 use crate::Routing;
 use crate::partition_names::model_and_salt;
@@ -18,6 +19,8 @@ pub(crate) struct RouterMetrics {
     lookup_seconds: &'static LatencyHistogram,
     place_seconds: &'static LatencyHistogram,
     models: BoundedLabel<String>,
+    /// The partitions whose gauges were set last.
+    exported_partitions: Mutex<Vec<PartitionKey>>,
 }
 
 impl RouterMetrics {
@@ -26,6 +29,7 @@ impl RouterMetrics {
             lookup_seconds: LOOKUP_SECONDS.register(&[("index", "router")]),
             place_seconds: PLACE_SECONDS.register(&[]),
             models: BoundedLabel::default(),
+            exported_partitions: Mutex::default(),
         }
     }
 
@@ -62,6 +66,7 @@ impl RouterMetrics {
 
 /// Registers the descriptions of the metrics.
 pub fn describe_metrics() {
+    describe_gauge!("hearth_router_active", "1 if this node is the router of the cluster, otherwise 0");
     describe_gauge!(
         "hearth_router_workers",
         "Workers in a partition. A partition is one model, tenant, adapter and block size"
@@ -104,15 +109,7 @@ pub fn describe_metrics() {
     );
     describe_counter!(
         "hearth_router_loaded_bytes_total",
-        "Bytes that workers loaded from nodes, as reported to this router, by transport"
-    );
-    describe_counter!(
-        "hearth_router_peer_updates_dropped_total",
-        "Updates that did not reach another router"
-    );
-    describe_counter!(
-        "hearth_router_peer_updates_rejected_total",
-        "Updates from other routers that could not be applied"
+        "Bytes that workers loaded from nodes, as reported to the router, by transport"
     );
     describe_counter!(
         "hearth_router_prompt_tokens_total",
@@ -131,19 +128,17 @@ pub fn describe_metrics() {
 impl Routing {
     /// Copies the current values of the catalog and the fleet into the exporter.
     pub fn refresh_metrics(&self) {
+        gauge!("hearth_router_active").set(f64::from(self.is_active()));
+        let mut exported = self.metrics().exported_partitions.lock();
+        for key in exported.drain(..) {
+            // The exporter keeps the last value of a gauge, so a former router would still report its index.
+            if self.0.catalog.partition(&key).is_none() {
+                set_partition_gauges(&key, &PartitionStats::default());
+            }
+        }
         for partition in self.0.catalog.partitions() {
-            let (key, stats) = (partition.key(), partition.stats());
-            let labels = [
-                ("model", key.model().to_owned()),
-                ("tenant", key.tenant().to_owned()),
-                ("lora", key.lora().unwrap_or_default().to_owned()),
-                ("block_size", key.block_size().to_string()),
-            ];
-            gauge!("hearth_router_workers", &labels).set(stats.workers as f64);
-            gauge!("hearth_router_blocks", &labels).set(stats.index.blocks as f64);
-            gauge!("hearth_router_worker_blocks", &labels).set(stats.copies as f64);
-            gauge!("hearth_router_index_bytes", &labels).set(stats.index.bytes as f64);
-            gauge!("hearth_router_memory_bytes", &labels).set(stats.bytes as f64);
+            set_partition_gauges(partition.key(), &partition.stats());
+            exported.push(partition.key().clone());
         }
         let EvictionCounts { runs, copies } = self.0.catalog.evicted();
         counter!("hearth_router_evicted_runs_total").absolute(runs);
@@ -155,4 +150,18 @@ impl Routing {
             gauge!("hearth_router_publishers", "state" => "disconnected").set(disconnected as f64);
         }
     }
+}
+
+fn set_partition_gauges(key: &PartitionKey, stats: &PartitionStats) {
+    let labels = [
+        ("model", key.model().to_owned()),
+        ("tenant", key.tenant().to_owned()),
+        ("lora", key.lora().unwrap_or_default().to_owned()),
+        ("block_size", key.block_size().to_string()),
+    ];
+    gauge!("hearth_router_workers", &labels).set(stats.workers as f64);
+    gauge!("hearth_router_blocks", &labels).set(stats.index.blocks as f64);
+    gauge!("hearth_router_worker_blocks", &labels).set(stats.copies as f64);
+    gauge!("hearth_router_index_bytes", &labels).set(stats.index.bytes as f64);
+    gauge!("hearth_router_memory_bytes", &labels).set(stats.bytes as f64);
 }

@@ -17,10 +17,10 @@ macro_rules! call {
                                                                     the fix"),
                 (status = 404, body = ErrorResponse, description = "The worker or the model is unknown"),
                 (status = 413, body = ErrorResponse, description = "The chain or the request is too large"),
-                (status = 429, body = ErrorResponse, description = "All workers are full, or this router has \
+                (status = 429, body = ErrorResponse, description = "All workers are full, or the router has \
                                                                     reached a limit"),
-                (status = 503, body = ErrorResponse, description = "No worker is available, or the node is \
-                                                                    stopping"),
+                (status = 503, body = ErrorResponse, description = "No worker is available, the router does not \
+                                                                    answer, or the node is stopping; retry"),
             )
         )]
         #[allow(dead_code, reason = "the macro `utoipa::path` needs a function")]
@@ -80,7 +80,7 @@ call!(
     "/register",
     requests::RegisterRequest,
     201 responses::RegisterResponse,
-    "Registers an engine. Every router of the cluster then follows its KV events."
+    "Registers an engine. The router then follows its KV events."
 );
 call!(
     unregister,
@@ -118,8 +118,6 @@ view!(
     dump::WorkerBlocks as "application/x-ndjson",
     "Returns all blocks of all workers, with one line for each worker."
 );
-view!(peers, "/peers", [], Vec<responses::RouterPeerView> as "application/json", "Returns the other routers \
-                                                                                  of the cluster.");
 view!(health, "/health", [], String as "text/plain", "Returns 200 if this process is running.");
 view!(metrics, "/metrics", [], String as "text/plain", "Returns the metrics of the node in the Prometheus \
                                                         format.");
@@ -143,7 +141,6 @@ view!(metrics, "/metrics", [], String as "text/plain", "Returns the metrics of t
         query_by_hash,
         workers,
         dump,
-        peers,
         health,
         metrics
     )

@@ -1,7 +1,7 @@
 //! Recent use of the router, for the console: prefixes, sessions, and the latest miss of each reason.
 //!
-//! Prefixes and sessions have too many distinct names to be metric labels. The tables are bounded, and cover only the
-//! calls that this router answers.
+//! Prefixes and sessions have too many distinct names to be metric labels. The tables are bounded, and are cleared when
+//! another node becomes the router.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};

@@ -48,7 +48,7 @@ pub use choice::{
 pub use held_prefix::{LoadSource, Origin, TooManySources, WorkerPrefix};
 pub use load_plan::{LoadPlan, LoadStep};
 pub use request::{PlacementRequest, Prompt};
-pub use reservation::{ChangeOutcome, RequestId, Reservation, ReservationChange, ReserveError};
+pub use reservation::{ChangeOutcome, RequestId, Reservation, ReserveError};
 pub use reservation_table::ReservationTable;
 pub use settings::{PlacementSettings, WhenFull};
 pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};

@@ -1,4 +1,4 @@
-//! Reservations, and the changes of reservations that routers exchange.
+//! Reservations, and the outcomes of their changes.
 
 use hearth_proto::{Classified, ErrorKind, Urgency};
 
@@ -28,21 +28,8 @@ pub struct Reservation {
     pub cached_tokens: u32,
     /// Blocks that the prompt and the expected output occupy.
     pub blocks: u32,
-    /// Time of expiry in milliseconds since 1970. It is compared with the clock of each router, so clocks may differ
-    /// only by the part of `RESERVATION_MS_MAX` that the lifetime leaves.
+    /// Time of expiry in milliseconds since 1970.
     pub expires_ms: u64,
-}
-
-/// A change that a router applies, and sends to the other routers. Changes may arrive late, repeatedly, in any order,
-/// or not at all.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReservationChange {
-    /// A request was placed.
-    Reserve(Reservation),
-    /// The prompt of a request is computed.
-    PrefillDone(RequestId),
-    /// A request is complete.
-    Complete(RequestId),
 }
 
 /// The result of applying a change.
@@ -59,14 +46,11 @@ pub enum ChangeOutcome {
 /// The reason why a reservation is refused.
 #[derive(Clone, Copy, Debug, PartialEq, thiserror::Error)]
 pub enum ReserveError {
-    /// A number is out of range, which indicates a defect of the sender.
+    /// A number is out of range.
     #[error(transparent)]
     Range(#[from] RangeError),
-    /// The reservation expired before it arrived, and has no effect. If the request was placed just now, the clock of
-    /// its router is wrong.
-    #[error(
-        "the reservation expired at {expires_ms} ms, and the time is {now_ms} ms: check the clocks of the routers"
-    )]
+    /// The reservation has expired already, and has no effect.
+    #[error("the reservation expired at {expires_ms} ms, and the time is {now_ms} ms: use a later expiry")]
     Expired {
         /// The time of expiry.
         expires_ms: u64,

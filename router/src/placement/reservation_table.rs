@@ -1,14 +1,14 @@
 //! The load that workers are expected to have from placed requests. The number of reservations is limited, and each
 //! expires.
 //!
-//! Routers exchange their changes with best effort. The result must not depend on the order in which changes arrive.
+//! A caller whose placement times out continues without it, so its later reports can overtake the placement.
 //! The table therefore remembers completed requests for as long as a reservation for them could still arrive and be
 //! valid. It does the same for requests of which it only knows that the prompt is computed. If there are too many of
 //! these marks, those that expire first are dropped. A reservation that arrives after that counts until it expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::reservation::{ChangeOutcome, RequestId, Reservation, ReservationChange, ReserveError};
+use super::reservation::{ChangeOutcome, RequestId, Reservation, ReserveError};
 use super::worker::{WorkerId, WorkerLoad};
 use super::{RESERVATION_MS_MAX, RESERVATIONS_MAX};
 use crate::cost::PrefillWork;
@@ -46,36 +46,6 @@ enum ReservationState {
 }
 
 impl ReservationTable {
-    /// Applies a change of this router or of another one. The caller sends its own changes to the other routers.
-    ///
-    /// # Errors
-    /// [`ReserveError`] for a reservation that is refused; nothing is changed.
-    pub fn apply(&mut self, change: ReservationChange, now_ms: u64) -> Result<ChangeOutcome, ReserveError> {
-        match change {
-            ReservationChange::Reserve(reservation) => self.apply_reservation(reservation, now_ms),
-            ReservationChange::PrefillDone(request) => Ok(self.prefill_done(request, now_ms)),
-            ReservationChange::Complete(request) => Ok(self.complete(request, now_ms)),
-        }
-    }
-
-    /// Applies a reservation for a request that may have been placed several times. The reservation that expires last
-    /// counts, in whatever order they arrive.
-    fn apply_reservation(
-        &mut self,
-        reservation: Reservation,
-        now_ms: u64,
-    ) -> Result<ChangeOutcome, ReserveError> {
-        self.expire(now_ms);
-        let is_earlier = |known: &Reservation| {
-            (known.expires_ms, known.worker) < (reservation.expires_ms, reservation.worker)
-        };
-        if self.get(reservation.request).is_some_and(is_earlier) {
-            reservation.validate(now_ms)?;
-            self.withdraw(reservation.request);
-        }
-        self.reserve(reservation, now_ms)
-    }
-
     /// Adds a reservation.
     ///
     /// # Errors
@@ -193,11 +163,6 @@ impl ReservationTable {
     /// Returns whether a request is known to be complete.
     pub fn is_over(&self, request: RequestId) -> bool {
         matches!(self.states.get(&request), Some(ReservationState::Completed))
-    }
-
-    /// Returns whether a request has a live reservation and its prompt is computed.
-    pub fn is_prefilled(&self, request: RequestId) -> bool {
-        matches!(self.states.get(&request), Some(ReservationState::Live { work: PrefillWork::NONE, .. }))
     }
 
     /// Removes a live reservation as if it had never been made. Returns it, and whether its prompt was computed.

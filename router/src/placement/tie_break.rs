@@ -5,7 +5,7 @@ use super::worker::WorkerId;
 /// Returns the rendezvous weight of a worker for a number. The worker with the highest weight is selected. If a
 /// worker is added or removed, only the numbers that select it change their worker.
 ///
-/// All routers must agree on the weights, also those of different builds, so the function must never change.
+/// A router that takes over must compute the same weights, also with another build, so the function must never change.
 ///
 /// *Source*: D. Thaler, C. Ravishankar, Using name-based mappings to increase hit rates, 1998.
 #[inline]

@@ -6,7 +6,7 @@ use hearth_proto::Urgency;
 
 use crate::cost::{DecodeSpeed, PrefillCurve, PrefillWork};
 
-/// Identifies a worker: an engine, or one data-parallel rank of it. The id is equal on all routers.
+/// Identifies a worker: an engine, or one data-parallel rank of it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WorkerId(pub u64);
 

@@ -1,4 +1,4 @@
-//! Ids of workers, families and sessions. They are hashes of names, so that all routers agree on them.
+//! Ids of workers, families and sessions. They are hashes of names, so they do not change when another node becomes the router.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -51,7 +51,7 @@ mod tests {
         };
         let plain = key("llama", "default", None);
         assert_eq!(worker(&plain, "a", 0), worker(&key("llama", "default", Some("sql")), "a", 0));
-        // Routers of different builds must agree.
+        // Ties are broken by the id, so it must not change with the build.
         assert_eq!(worker(&plain, "a", 0), 11_621_200_443_414_710_404);
         let others = [
             worker(&plain, "a", 1),

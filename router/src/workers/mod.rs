@@ -4,8 +4,7 @@
 //! the last worker of each session, the working sets, and the transfers in flight. It does not know which worker holds which blocks;
 //! the caller passes this with the candidates.
 //!
-//! It has no clock and no connections. The caller passes in the time in milliseconds since 1970, and sends the
-//! returned reservations to the other routers.
+//! It has no clock and no connections. The caller passes in the time in milliseconds since 1970.
 
 mod ids;
 mod load_speeds;
@@ -28,7 +27,7 @@ use self::load_speeds::LoadPaths;
 pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LoadsInFlight, RequestLoads};
 pub use self::request::{ClusterPrefix, RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
-pub use self::sessions::Sessions;
+use self::sessions::Sessions;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
 use self::worker_state::{WorkerModels, WorkerState};
 pub use self::working_sets::WorkingSets;
@@ -36,11 +35,10 @@ use crate::catalog::TierPrefix;
 use crate::placement::{
     Candidate, ChangeOutcome, DecodeSpeed, Explanation, LoadSource, LoadStep, Origin,
     PLACEMENT_BLOCK_BYTES_MAX, Placement, PlacementRequest, PlacementSettings, PrefillCurve, Prompt,
-    RequestId, Reservation, ReservationChange, ReservationTable, ReserveError, Worker, WorkerId,
-    WorkerPrefix, explain, place,
+    RequestId, Reservation, ReservationTable, Worker, WorkerId, WorkerPrefix, explain, place,
 };
 
-/// Workers whose speed and load one router remembers.
+/// Workers whose speed and load the router remembers.
 const ROUTER_WORKERS_MAX: usize = 65_536;
 /// Size of a block until a worker or a request states it.
 const BLOCK_BYTES_DEFAULT: u64 = 2 << 20;
@@ -172,64 +170,24 @@ impl Fleet {
         })
     }
 
-    /// Applies a reservation change from another router, or from the client of a request that was placed here.
-    ///
-    /// # Errors
-    /// [`ReserveError`] for a reservation that is refused; nothing is changed.
-    pub fn apply_change(
-        &mut self,
-        change: ReservationChange,
-        session: Option<u64>,
-        now_ms: u64,
-    ) -> Result<ChangeOutcome, ReserveError> {
-        self.loads_in_flight.expire(&mut self.load_paths, now_ms);
-        self.working_sets.expire(now_ms);
-        match change {
-            ReservationChange::Reserve(reservation) => {
-                if let Some(session) = session {
-                    self.record_session(session, &reservation, now_ms);
-                }
-            }
-            ReservationChange::PrefillDone(request) | ReservationChange::Complete(request) => {
-                self.loads_in_flight.end(request, &mut self.load_paths);
-            }
-        }
-        if let ReservationChange::Complete(request) = change {
-            self.working_sets.complete(request, now_ms);
-        }
-        self.reservations.apply(change, now_ms)
+    /// Records that the prompt of a request is computed.
+    pub fn prefill_done(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
+        self.expire(now_ms);
+        self.loads_in_flight.end(request, &mut self.load_paths);
+        self.reservations.prefill_done(request, now_ms)
     }
 
-    /// Returns the live reservations, ordered by time of expiry, each with whether its prompt is computed.
-    pub fn reservations(&self) -> impl Iterator<Item = (&Reservation, bool)> {
-        self.reservations.iter().map(|live| (live, self.reservations.is_prefilled(live.request)))
+    /// Records that a request is complete, successfully or not.
+    pub fn complete(&mut self, request: RequestId, now_ms: u64) -> ChangeOutcome {
+        self.expire(now_ms);
+        self.loads_in_flight.end(request, &mut self.load_paths);
+        self.working_sets.complete(request, now_ms);
+        self.reservations.complete(request, now_ms)
     }
 
     /// Returns the number of live reservations.
     pub fn reservation_count(&self) -> usize {
         self.reservations.len()
-    }
-
-    /// Returns whether a request is known to be complete.
-    pub fn is_over(&self, request: RequestId) -> bool {
-        self.reservations.is_over(request)
-    }
-
-    /// Returns the last worker of a session.
-    pub fn session_worker(&self, session: u64) -> Option<WorkerId> {
-        self.sessions.worker(session)
-    }
-
-    /// Returns the sessions with their last workers, latest first.
-    pub fn sessions(&self) -> impl Iterator<Item = (u64, WorkerId)> {
-        self.sessions.latest()
-    }
-
-    /// Adds sessions from before the start of this router. Sessions that are already known here are later ones.
-    pub fn add_earlier_sessions(&mut self, earlier: Sessions) {
-        let own = std::mem::replace(&mut self.sessions, earlier);
-        let own: Vec<_> = own.latest().collect();
-        own.into_iter().rev().for_each(|(session, worker)| self.sessions.record(session, worker));
     }
 
     /// Returns the state of a worker for placements.
@@ -261,6 +219,12 @@ impl Fleet {
         }
     }
 
+    fn expire(&mut self, now_ms: u64) {
+        self.reservations.expire(now_ms);
+        self.working_sets.expire(now_ms);
+        self.loads_in_flight.expire(&mut self.load_paths, now_ms);
+    }
+
     /// Places a request that may have been placed before. Its earlier reservation does not count as load, and its
     /// earlier worker is preferred. If it cannot be placed again, the earlier reservation is restored.
     fn replace_reservation<T>(
@@ -269,9 +233,7 @@ impl Fleet {
         now_ms: u64,
         place: impl FnOnce(&mut Self, Option<WorkerId>) -> Result<T, RoutingError>,
     ) -> Result<T, RoutingError> {
-        self.reservations.expire(now_ms);
-        self.working_sets.expire(now_ms);
-        self.loads_in_flight.expire(&mut self.load_paths, now_ms);
+        self.expire(now_ms);
         let before = if routing_request.is_dry_run {
             None
         } else {

@@ -60,7 +60,7 @@ pub struct ClusterPrefix {
 pub struct RoutingDecision {
     /// The worker, its cost, and the blocks to load and to compute.
     pub placement: Placement,
-    /// The reservation to send to the other routers. `None` for a dry run, and if the limit of reservations is
+    /// The reservation of the request. `None` for a dry run, and if the limit of reservations is
     /// reached.
     pub reservation: Option<Reservation>,
 }

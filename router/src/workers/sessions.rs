@@ -7,9 +7,9 @@ use crate::placement::WorkerId;
 /// Sessions whose last worker a router remembers.
 pub(super) const ROUTER_SESSIONS_MAX: usize = 131_072;
 
-/// A bounded map from session ids to workers. It can be collected from pairs of session and worker, the latest last.
+/// A bounded map from session ids to workers.
 #[derive(Clone, Debug, Default)]
-pub struct Sessions {
+pub(super) struct Sessions {
     /// The worker, and the value of `clock` when it was recorded.
     workers: BTreeMap<u64, (WorkerId, u64)>,
     /// Sessions by the value of `clock`.
@@ -32,19 +32,6 @@ impl Sessions {
             self.workers.remove(&oldest);
         }
         self.order.insert(self.clock, session);
-    }
-
-    /// Returns all sessions, latest first.
-    pub(super) fn latest(&self) -> impl Iterator<Item = (u64, WorkerId)> {
-        self.order.values().rev().filter_map(|session| Some((*session, self.worker(*session)?)))
-    }
-}
-
-impl FromIterator<(u64, WorkerId)> for Sessions {
-    fn from_iter<T: IntoIterator<Item = (u64, WorkerId)>>(noted: T) -> Self {
-        let mut sessions = Self::default();
-        noted.into_iter().for_each(|(session, worker)| sessions.record(session, worker));
-        sessions
     }
 }
 

@@ -44,12 +44,12 @@ fn placed_requests_count_until_they_are_over() {
     let busy = fleet.worker(worker(0), NOW_MS).load;
     assert_eq!((busy.sequences, busy.queue.total().requests()), (10, 10));
     for request in 0..40 {
-        fleet.apply_change(ReservationChange::PrefillDone(RequestId(request)), None, NOW_MS).unwrap();
+        fleet.prefill_done(RequestId(request), NOW_MS);
     }
     let decoding = fleet.worker(worker(0), NOW_MS).load;
     assert_eq!((decoding.sequences, decoding.queue.total()), (10, PrefillWork::NONE));
     for request in 0..20 {
-        fleet.apply_change(ReservationChange::Complete(RequestId(request)), None, NOW_MS).unwrap();
+        fleet.complete(RequestId(request), NOW_MS);
     }
     // The other reservations expire.
     let much_later = NOW_MS + ask(0).expires_in_ms;
@@ -72,11 +72,11 @@ fn a_dry_run_changes_nothing() {
     let (outcome, explanation) = fleet.explain(&dry, &idle(3), ClusterPrefix::default(), NOW_MS).unwrap();
     assert_eq!((outcome.reservation, explanation.candidates.len()), (None, 3));
     assert_eq!(Ok(outcome.placement), explanation.placement);
-    assert_eq!((fleet.reservation_count(), fleet.session_worker(5)), (0, None));
+    assert_eq!((fleet.reservation_count(), fleet.sessions.worker(5)), (0, None));
 }
 
 #[test]
-fn a_session_stays_with_its_worker_across_routers() {
+fn a_session_stays_with_its_worker() {
     let mut fleet = fleet();
     let first = fleet.place(
         &RoutingRequest { session: Some(7), ..ask(1) },
@@ -85,33 +85,17 @@ fn a_session_stays_with_its_worker_across_routers() {
         NOW_MS,
     );
     let first = first.unwrap().placement.worker;
-    fleet.apply_change(ReservationChange::Complete(RequestId(1)), None, NOW_MS).unwrap();
+    fleet.complete(RequestId(1), NOW_MS);
     for request in 2..20 {
         let again = RoutingRequest { session: Some(7), ..ask(request) };
         let placed = fleet.place(&again, &idle(8), ClusterPrefix::default(), NOW_MS).unwrap().placement;
         assert_eq!((placed.worker, placed.terms.affinity_s > 0.0), (first, true));
-        fleet.apply_change(ReservationChange::Complete(RequestId(request)), None, NOW_MS).unwrap();
+        fleet.complete(RequestId(request), NOW_MS);
     }
-    let elsewhere = idle(8).into_iter().find(|candidate| candidate.worker.id != first).unwrap().worker.id;
-    let placed = fleet.place(&ask(30), &idle(8), ClusterPrefix::default(), NOW_MS).unwrap();
-    let reservation =
-        Reservation { request: RequestId(31), worker: elsewhere, ..placed.reservation.unwrap() };
-    fleet.apply_change(ReservationChange::Reserve(reservation), Some(7), NOW_MS).unwrap();
-    assert_eq!(fleet.session_worker(7), Some(elsewhere));
-}
-
-#[test]
-fn sessions_of_another_router_count_as_older() {
-    let mut fleet = fleet();
-    let placed = fleet.place(&ask(9), &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
-    for (session, worker) in [(1, 10), (2, 20)] {
-        let request = RequestId(u128::from(session));
-        let reservation = Reservation { request, worker: WorkerId(worker), ..placed.reservation.unwrap() };
-        fleet.apply_change(ReservationChange::Reserve(reservation), Some(session), NOW_MS).unwrap();
-    }
-    fleet.add_earlier_sessions([(3, WorkerId(30)), (1, WorkerId(31))].into_iter().collect());
-    let latest: Vec<_> = fleet.sessions().map(|(session, worker)| (session, worker.0)).collect();
-    assert_eq!(latest, [(2, 20), (1, 10), (3, 30)]);
+    // A session that has moved stays with its new worker.
+    let elsewhere = idle(8).into_iter().find(|candidate| candidate.worker.id != first).unwrap();
+    serve(&mut fleet, 7, &[elsewhere], NOW_MS);
+    assert_eq!(fleet.sessions.worker(7), Some(elsewhere.worker.id));
 }
 
 #[test]
@@ -131,7 +115,7 @@ fn near_blocks_are_loaded_first_and_slow_ones_computed() {
             (Tier::Nvme, Origin::Cluster, 29)
         ]
     );
-    fleet.apply_change(ReservationChange::Complete(RequestId(1)), None, NOW_MS).unwrap();
+    fleet.complete(RequestId(1), NOW_MS);
     // Very slow paths are not used.
     let slow = TransferReport { bytes: 64 << 20, ahead_bytes: 0, seconds: 20.0 };
     let transfers = [Tier::Host, Tier::Nvme].map(|tier| (SourceTier { is_local: false, tier }, slow));
@@ -152,11 +136,11 @@ fn loads_in_flight_delay_later_ones_until_they_end() {
     let busy = start(&fleet);
     // 99 blocks of 2 MiB at 10 GB/s.
     assert!((busy - before - 99.0 * f64::from(2 << 20) / 10e9).abs() < 1e-6, "{before} {busy}");
-    fleet.apply_change(ReservationChange::PrefillDone(RequestId(1)), None, NOW_MS).unwrap();
+    fleet.prefill_done(RequestId(1), NOW_MS);
     assert!((start(&fleet) - before).abs() < 1e-12);
     // Transfers without a report time out.
     fleet.place(&ask(2), &idle(1), cluster, NOW_MS).unwrap();
-    fleet.apply_change(ReservationChange::Complete(RequestId(77)), None, NOW_MS + 60_000).unwrap();
+    fleet.complete(RequestId(77), NOW_MS + 60_000);
     assert!((start(&fleet) - before).abs() < 1e-12);
 }
 
@@ -282,12 +266,12 @@ fn a_repeated_request_stays_and_counts_once() {
     assert_eq!((first.placement.worker, first.reservation), (worker(0).id, again.reservation));
     assert_eq!((fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()), (load, 1));
     // If the request cannot be placed again, its reservation is unchanged.
-    fleet.apply_change(ReservationChange::PrefillDone(RequestId(1)), None, NOW_MS).unwrap();
+    fleet.prefill_done(RequestId(1), NOW_MS);
     let load = fleet.worker(worker(0), NOW_MS).load;
     fleet.place(&ask(1), &[], ClusterPrefix::default(), NOW_MS).unwrap_err();
     assert_eq!((fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()), (load, 1));
     // A complete request is not reserved again.
-    fleet.apply_change(ReservationChange::Complete(RequestId(1)), None, NOW_MS).unwrap();
+    fleet.complete(RequestId(1), NOW_MS);
     let late = fleet.place(&ask(1), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
     assert_eq!((late.reservation, fleet.reservation_count()), (None, 0));
 }
@@ -317,24 +301,12 @@ fn an_offline_worker_is_not_chosen() {
     assert_eq!(outcome.placement.worker, worker(0).id);
 }
 
-#[test]
-fn reservations_report_whether_the_prompt_is_computed() {
-    let mut fleet = fleet();
-    for request in 1..=2 {
-        fleet.place(&ask(request), &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
-    }
-    fleet.apply_change(ReservationChange::PrefillDone(RequestId(2)), None, NOW_MS).unwrap();
-    let reservations: Vec<_> =
-        fleet.reservations().map(|(live, is_prefilled)| (live.request.0, is_prefilled)).collect();
-    assert_eq!(reservations, [(1, false), (2, true)]);
-}
-
 /// Serves a request of a session at once, and returns its worker.
 fn serve(fleet: &mut Fleet, session: u64, candidates: &[WorkerCandidate], now_ms: u64) -> WorkerId {
     let request =
         RoutingRequest { session: Some(session), ..ask(u128::from(session) << 64 | u128::from(now_ms)) };
     let placed = fleet.place(&request, candidates, ClusterPrefix::default(), now_ms).unwrap();
-    fleet.apply_change(ReservationChange::Complete(request.request), None, now_ms).unwrap();
+    fleet.complete(request.request, now_ms);
     placed.placement.worker
 }
 
@@ -356,20 +328,22 @@ fn a_long_session_avoids_the_worker_of_one_that_runs_a_tool() {
 }
 
 #[test]
-fn sessions_of_other_routers_count_until_they_are_idle_or_their_worker_restarts() {
-    let placed = fleet().place(&ask(1), &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
-    let reserve = ReservationChange::Reserve(placed.reservation.unwrap());
-    let complete = ReservationChange::Complete(RequestId(1));
-    for changes in [[reserve, complete], [complete, reserve]] {
+fn sessions_count_until_they_are_idle_or_their_worker_restarts() {
+    for is_completed_first in [false, true] {
         let mut fleet = fleet();
-        for change in changes {
-            fleet.apply_change(change, Some(7), NOW_MS).unwrap();
+        if is_completed_first {
+            fleet.complete(RequestId(1), NOW_MS);
+        }
+        let request = RoutingRequest { session: Some(7), ..ask(1) };
+        fleet.place(&request, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+        if !is_completed_first {
+            fleet.complete(RequestId(1), NOW_MS);
         }
         let tokens = |fleet: &Fleet| fleet.worker(worker(0), NOW_MS).working_set_tokens;
         assert_eq!(tokens(&fleet), 6_400);
         let mut restarted = fleet.clone();
         restarted.reset_worker(worker(0).id);
-        fleet.apply_change(complete, None, NOW_MS + 60_000).unwrap();
+        fleet.complete(RequestId(1), NOW_MS + 60_000);
         assert_eq!([tokens(&fleet), tokens(&restarted)], [0, 0]);
     }
 }
@@ -377,10 +351,9 @@ fn sessions_of_other_routers_count_until_they_are_idle_or_their_worker_restarts(
 #[test]
 fn sessions_become_idle_although_a_request_id_is_reused() {
     let mut fleet = fleet();
-    let complete = ReservationChange::Complete(RequestId(1));
     for session in [1, 2, 3] {
         if session == 3 {
-            fleet.apply_change(complete, None, NOW_MS).unwrap();
+            fleet.complete(RequestId(1), NOW_MS);
         }
         let request = RoutingRequest { session: Some(session), ..ask(1) };
         fleet.place(&request, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();

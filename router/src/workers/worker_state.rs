@@ -148,7 +148,7 @@ impl WorkerState {
 
 impl ReportedLoad {
     /// Returns the maximum of the reported and the expected load. Placed requests appear in later reports too, and
-    /// requests that bypass the routers appear only there.
+    /// requests that bypass the router appear only there.
     fn max_with(self, expected: WorkerLoad) -> WorkerLoad {
         let mut load = expected;
         let queue = expected.queue.total();

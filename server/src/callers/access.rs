@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 88] = [
+pub(crate) const CALLS: [(&str, CallGroup); 87] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -90,9 +90,8 @@ pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/hearth.router.v1.Router/PlacePrompt", Router),
     ("/hearth.router.v1.Router/ReportCompletion", Router),
     ("/hearth.router.v1.Router/ReportMeasurements", Router),
-    ("/hearth.router.peers.v1.RouterPeers/ListEvictions", Membership),
-    ("/hearth.router.peers.v1.RouterPeers/ListReservations", Membership),
-    ("/hearth.router.peers.v1.RouterPeers/PushChanges", Membership),
+    ("/hearth.router.nodes.v1.RouterNodes/ForwardHttp", Membership),
+    ("/hearth.router.nodes.v1.RouterNodes/ListEvictions", Membership),
     ("/livez", Public),
     ("/readyz", Public),
     ("/health", Public),
@@ -106,12 +105,12 @@ pub(crate) const CALLS: [(&str, CallGroup); 88] = [
     ("/console/main.js", Status),
     ("/console/numbers.js", Status),
     ("/console/problems.js", Status),
+    ("/console/router", Status),
     ("/console/sections.js", Status),
     ("/console/status", Status),
     ("/console/style.css", Status),
     ("/dump", Router),
     ("/log-level", Operation),
-    ("/peers", Status),
     ("/query", Router),
     ("/query_by_hash", Router),
     ("/register", Operation),

@@ -19,9 +19,9 @@ const NAMES_BYTES_MAX: usize = 2 << 20;
 const OUTER_FIELDS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
 /// Fields of a message, with nested ones. Valid names have up to 82,000.
 const FIELDS_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
-/// Nodes may send this many times the fields of a client. Routers exchange up to 16,384 reservations in a call.
+/// Nodes may send this many times the fields of a client.
 const NODE_FIELDS_FACTOR: usize = 4;
-/// Longest request of a node, except those that carry log entries as bytes. Routers send up to 4 MiB.
+/// Longest request of a node, except those that carry log entries or an HTTP request as bytes.
 const NODE_BYTES_MAX: usize = 8 << 20;
 
 /// Checks the messages of one call while they arrive.
@@ -58,6 +58,8 @@ impl MessageLimits {
                 ROUTER_REQUEST_BYTES_MAX
             }
             (_, "NameBlocks") => NAMES_BYTES_MAX,
+            // The path of the forwarded request is at most as long as its headers.
+            (_, "ForwardHttp") => ROUTER_REQUEST_BYTES_MAX + (64 << 10),
             ("/hearth.v1.Raft", _) => GRPC_MESSAGE_BYTES_MAX,
             _ if is_of_node => NODE_BYTES_MAX,
             _ => KEYS_BYTES_MAX,
@@ -206,7 +208,7 @@ mod tests {
 
     #[test]
     fn calls_of_nodes_have_limits_too() {
-        let mut limits = MessageLimits::of_call("/hearth.router.peers.v1.RouterPeers/PushChanges");
+        let mut limits = MessageLimits::of_call("/hearth.router.nodes.v1.RouterNodes/ListEvictions");
         assert!(limits.begin(GRPC_MESSAGE_BYTES_MAX).is_err());
         assert!(limits.read(&b"\x1a\x00".repeat(1 << 16)).is_err());
     }

@@ -354,7 +354,7 @@ mod tests {
     fn every_call_with_a_stream_of_requests_is_known() {
         let files = [
             include_str!("../../../proto/proto/hearth/router/v1/router.proto"),
-            include_str!("../../../proto/proto/hearth/router/peers/v1/peers.proto"),
+            include_str!("../../../proto/proto/hearth/router/nodes/v1/nodes.proto"),
             include_str!("../../../proto/proto/hearth/v1/cluster.proto"),
             include_str!("../../../proto/proto/hearth/v1/raft.proto"),
         ];

@@ -29,6 +29,7 @@ impl Admin for DirectoryService {
                 .unwrap_or_default(),
             exhausted_node: self.cluster.exhausted_node().unwrap_or_default(),
             foreign_member: self.cluster.foreign_member().unwrap_or_default(),
+            is_router: self.cluster.is_router(),
             store: Some(v1::StoreStatus {
                 host_capacity_bytes: s.host_capacity_bytes,
                 host_used_bytes: s.host_used_bytes,

@@ -84,7 +84,8 @@ pub(crate) fn routes(state: HttpState) -> Router {
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
     let router = state
         .routing
-        .http_routes()
+        .with_forwarding(state.routing.http_routes())
+        .merge(hearth_router_service::local_http_routes())
         .route("/log-level", get(log_level).put(set_log_level))
         .layer(offload.clone())
         .layer(middleware::from_fn_with_state(state.hosts.clone(), refuse_web_pages));
@@ -98,6 +99,12 @@ pub(crate) fn routes(state: HttpState) -> Router {
         .merge(router)
         // This layer comes last, so that a route without a rule is refused.
         .layer(authorize)
+}
+
+/// Returns the routes for the requests that other nodes have authorized and forwarded to the router.
+pub(crate) fn forwarded_routes(state: &HttpState) -> Router {
+    let routes = state.routing.http_routes().merge(console::router_routes(state.clone()));
+    routes.layer(middleware::from_fn_with_state(state.handler_threads.clone(), offload))
 }
 
 /// Returns the routes for health probes.

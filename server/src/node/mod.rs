@@ -181,6 +181,8 @@ pub struct Node {
     handler_threads: ThreadPool,
     replication: ReplicationParts,
     routing: Routing,
+    /// Handlers of the HTTP requests that other nodes forward while this node is the router.
+    forwarded_routes: axum::Router,
     console: Console,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
@@ -245,6 +247,7 @@ impl Node {
             hosts: OwnHosts::new(config.own_hosts()),
             handler_threads: handler_threads.handle().clone(),
         };
+        let forwarded_routes = crate::http::forwarded_routes(&state);
         tasks.spawn(follow_settings(config.clone(), state.hosts.clone(), stop.clone()));
         tasks.spawn_on(follow_counters(state.clone(), stop.clone()), handler_threads.handle());
         tasks.spawn_on(serve_http(listeners.http, state, tls.clone(), stop.clone()), http_threads.handle());
@@ -346,6 +349,7 @@ impl Node {
             handler_threads,
             replication,
             routing,
+            forwarded_routes,
             console,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_secs(config.shutdown_timeout_s),

@@ -97,7 +97,7 @@ impl Node {
             .add_service(PoolServer::new(PoolService(Arc::clone(&self.replication.pool))))
             .add_service(view.reported.service())
             .add_service(AdminServer::new(grpc));
-        let routes = self.routing.add_grpc_services(routes, member.cluster_id);
+        let routes = self.routing.add_grpc_services(routes, member.cluster_id, self.forwarded_routes.clone());
         let served =
             serve_grpc(control, routes, self.cluster.tls().cloned(), &self.access, self.stop.clone());
         self.tasks.spawn(async move {

@@ -9,7 +9,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use hearth_cluster::{BlockSource, Cluster, DeltaStatus, RetentionTarget};
-use hearth_proto::router_peers::EvictionRecord;
+use hearth_proto::router_nodes::EvictionRecord;
 use hearth_proto::{BlockDelta, BlockId, Retention, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};

@@ -58,13 +58,11 @@ impl Engine {
                 let from = u64::from_be_bytes(from[..].try_into().expect("a number of eight bytes"));
                 let skipped: Vec<(usize, Bytes)> =
                     published.lock().iter().cloned().enumerate().skip(from as usize).collect();
+                // A router may be killed while it waits for the replay.
                 for (seq, batch) in skipped {
-                    replay
-                        .send(answer(client, (seq as u64).to_be_bytes(), batch))
-                        .await
-                        .expect("the requester is connected");
+                    let _ = replay.send(answer(client, (seq as u64).to_be_bytes(), batch)).await;
                 }
-                replay.send(answer(client, END, Bytes::new())).await.expect("the requester is connected");
+                let _ = replay.send(answer(client, END, Bytes::new())).await;
             }
         });
         Self { live, endpoint, replay_endpoint, batches, replay }

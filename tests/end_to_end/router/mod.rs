@@ -1,4 +1,4 @@
-//! Tests of the router, which every node provides.
+//! Tests of the router, which every node makes available.
 
 mod cli;
 mod engine;
@@ -6,6 +6,7 @@ mod events;
 mod explain;
 mod indexer;
 mod placement;
+mod takeover;
 
 use hearth_tests::{TIMEOUT, http_post};
 use serde_json::{Value, json};

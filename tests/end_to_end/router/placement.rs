@@ -1,4 +1,4 @@
-//! Tests of placement: choice of workers, state that routers share, and refused requests.
+//! Tests of placement: choice of workers, and refused requests.
 
 use std::collections::BTreeSet;
 
@@ -15,18 +15,18 @@ use tonic::transport::Channel;
 
 use super::engine::{Engine, batch, stored};
 use super::{BLOCK, post, register, tokens};
-use crate::support::{start_nodes, start_with_storage_nodes, wait_until};
+use crate::support::{start_nodes, wait_until};
 
-async fn router(cluster: &TestCluster, node: usize) -> RouterClient<Channel> {
+pub(super) async fn router(cluster: &TestCluster, node: usize) -> RouterClient<Channel> {
     let address = format!("http://{}", cluster.nodes[node].control_address());
     RouterClient::connect(address).await.expect("the node answers")
 }
 
-fn chain(blocks: u32) -> Chain {
+pub(super) fn chain(blocks: u32) -> Chain {
     Chain { model: "m".into(), token_ids: tokens(0..blocks), ..Chain::default() }
 }
 
-fn place(blocks: u32) -> PlacePromptRequest {
+pub(super) fn place(blocks: u32) -> PlacePromptRequest {
     PlacePromptRequest { chain: Some(chain(blocks)), ..PlacePromptRequest::default() }
 }
 
@@ -49,13 +49,13 @@ async fn wait_gpu(router: &RouterClient<Channel>, expected: &[(&str, u32)]) {
     .await;
 }
 
-async fn explain(router: &mut RouterClient<Channel>, blocks: u32) -> PlacePromptResponse {
+pub(super) async fn explain(router: &mut RouterClient<Channel>, blocks: u32) -> PlacePromptResponse {
     let request = PlacePromptRequest { explain: true, dry_run: true, ..place(blocks) };
     router.place_prompt(request).await.expect("a worker accepts the request").into_inner()
 }
 
 /// Returns the expected queueing time of a request at a worker.
-fn queue_s(answer: &PlacePromptResponse, instance: &str) -> f64 {
+pub(super) fn queue_s(answer: &PlacePromptResponse, instance: &str) -> f64 {
     let found = answer.candidates.iter().find(|candidate| candidate.instance == instance);
     found.and_then(|candidate| candidate.terms).expect("the worker is a candidate").queue_s
 }
@@ -152,105 +152,6 @@ async fn unregistering_an_engine_forgets_the_state_of_its_ranks() {
     register(port, &engine, "e").await;
     wait_gpu(&router, &[("e", 0), ("e", 2)]).await;
     assert_eq!(excluded(&explain(&mut router, 9).await), "", "the state of the old engine is gone");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn routers_of_a_cluster_share_workers_and_reservations() {
-    let cluster = start_nodes(2).await;
-    let (mut here, mut there) = (router(&cluster, 0).await, router(&cluster, 1).await);
-    let ports = [cluster.nodes[0].http_port, cluster.nodes[1].http_port];
-    let mut engine = Engine::start().await;
-    register(ports[0], &engine, "e").await;
-    engine.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
-    // The other router follows the engine too.
-    wait_gpu(&here, &[("e", 2)]).await;
-    wait_gpu(&there, &[("e", 2)]).await;
-    wait_until("each router lists the other", async || {
-        let mut are_shown = true;
-        for (port, other) in [(ports[0], 1), (ports[1], 0)] {
-            let (_, peers) = http_get(port, "/peers", TIMEOUT).await.expect("the node answers");
-            are_shown &= peers.contains(&cluster.nodes[other].control_address()) && peers.contains("active");
-        }
-        are_shown
-    })
-    .await;
-
-    let placed = here.place_prompt(place(9)).await.expect("a worker is chosen").into_inner();
-    let wait_queue = async |there: &RouterClient<Channel>, is_busy: bool| {
-        wait_until("the other router knows the reservation", async || {
-            (queue_s(&explain(&mut there.clone(), 9).await, "e") > 0.0) == is_busy
-        })
-        .await;
-    };
-    wait_queue(&there, true).await;
-    // Any router accepts the completion of a request.
-    let done =
-        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
-    assert!(there.report_completion(done).await.expect("the router answers").into_inner().changed);
-    wait_queue(&here, false).await;
-
-    let gone = json!({ "modelname": "m", "instance_id": "e" });
-    assert_eq!(post(ports[1], "/unregister", &gone).await.0, 200);
-    wait_gpu(&here, &[]).await;
-    // The engine can be registered again.
-    register(ports[0], &engine, "e").await;
-    wait_gpu(&there, &[("e", 2)]).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn routers_of_storage_nodes_share_reservations_through_directory_nodes() {
-    let cluster = start_with_storage_nodes().await;
-    let (mut here, mut there) = (router(&cluster, 3).await, router(&cluster, 4).await);
-    let mut engine = Engine::start().await;
-    register(cluster.nodes[3].http_port, &engine, "e").await;
-    engine.stored(&[1, 2], None, &tokens(0..2), "GPU").await;
-    wait_gpu(&here, &[("e", 2)]).await;
-    wait_gpu(&there, &[("e", 2)]).await;
-    let placed = here.place_prompt(place(9)).await.expect("a worker is chosen").into_inner();
-    wait_until("the other router knows the reservation", async || {
-        queue_s(&explain(&mut there, 9).await, "e") > 0.0
-    })
-    .await;
-    let done =
-        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
-    assert!(there.report_completion(done).await.expect("the router answers").into_inner().changed);
-    wait_until("the first router knows the completion", async || {
-        queue_s(&explain(&mut here, 9).await, "e") == 0.0
-    })
-    .await;
-    let (_, peers) = http_get(cluster.nodes[3].http_port, "/peers", TIMEOUT).await.expect("the node answers");
-    assert!(!peers.contains(&cluster.nodes[4].control_address()), "{peers}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_restarted_router_catches_up_with_the_others() {
-    let mut cluster = start_nodes(3).await;
-    let mut engine = Engine::start().await;
-    register(cluster.nodes[0].http_port, &engine, "e").await;
-    engine.stored(&[1, 2, 3], None, &tokens(0..3), "GPU").await;
-    wait_gpu(&router(&cluster, 2).await, &[("e", 3)]).await;
-    let mut here = router(&cluster, 0).await;
-    here.place_prompt(place(9)).await.expect("a worker is chosen");
-    let of_session = PlacePromptRequest { session: "s".into(), ..place(9) };
-    let placed = here.place_prompt(of_session.clone()).await.expect("a worker is chosen").into_inner();
-    let done =
-        ReportCompletionRequest { request_id: placed.request_id, ..ReportCompletionRequest::default() };
-    here.report_completion(done).await.expect("the router answers");
-    cluster.nodes[2].kill().expect("the node was running");
-    cluster.nodes[2].launch().expect("it starts");
-    cluster.nodes[2].wait_ready(TIMEOUT).await.expect("the node is ready");
-    let back = router(&cluster, 2).await;
-    wait_gpu(&back, &[("e", 3)]).await;
-    wait_until("the restarted router knows the reservation", async || {
-        queue_s(&explain(&mut back.clone(), 9).await, "e") > 0.0
-    })
-    .await;
-    let again = PlacePromptRequest { dry_run: true, ..of_session };
-    let terms = back.clone().place_prompt(again).await.expect("a worker is chosen").into_inner().terms;
-    assert!(
-        terms.is_some_and(|terms| terms.affinity_s > 0.0),
-        "the restarted router knows the session: {terms:?}"
-    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -371,7 +272,6 @@ async fn the_openapi_description_matches_every_path_and_response() {
         "/dump",
         "/health",
         "/metrics",
-        "/peers",
         "/query",
         "/query_by_hash",
         "/register",

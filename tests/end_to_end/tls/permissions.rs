@@ -147,3 +147,30 @@ async fn a_node_without_a_cluster_serves_no_certificate_without_a_uri() {
     let stream = connect(&client, node.control_port).await;
     assert_eq!(grpc_status(stream, "/hearth.v1.Discovery/IntroduceNode").await, Code::PermissionDenied);
 }
+
+/// INV-TENANT: the router sees the certificate of the forwarding node, which may do everything.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_forwarded_call_has_the_permissions_of_its_caller() {
+    let authority = CertificateAuthority::new().expect("keys");
+    let folder = tempfile::tempdir().expect("a folder");
+    let of_node = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let router = start_alone(&folder.path().join("a"), of_node.path()).await;
+    let other = start(&folder.path().join("b"), of_node.path(), Some(&router));
+    wait_nodes(&Client::new(config(&router, Some(of_node.path()))).expect("an address"), 2).await;
+
+    let reader = authority.issue_role("reader", "hearth://reader").expect("a certificate is issued");
+    let reader = raw_client(reader.path());
+    wait_until("the router answers the reader", async || {
+        get(connect(&reader, other.http_port).await, "/workers").await.starts_with("HTTP/1.1 200")
+    })
+    .await;
+    let lookup = "/hearth.router.v1.Router/LookupPrefix";
+    // The router refuses the empty request.
+    assert_eq!(grpc_status(connect(&reader, other.control_port).await, lookup).await, Code::InvalidArgument);
+    assert!(is_refused_by_http(connect(&reader, other.http_port).await, "/register").await);
+
+    let tenant = authority.issue_to_tenant("team-a").expect("a certificate is issued");
+    let tenant = raw_client(tenant.path());
+    assert!(is_refused_by_http(connect(&tenant, other.http_port).await, "/query").await);
+    assert_eq!(grpc_status(connect(&tenant, other.control_port).await, lookup).await, Code::PermissionDenied);
+}

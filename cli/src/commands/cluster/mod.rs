@@ -135,7 +135,7 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
                 Ok(status) => {
                     json!({ "node": node_json(node), "version": status.version, "uptime_ms": status.uptime_ms,
                             "store": status.store.map(store_json), "groups": groups_json(status),
-                            "drive_faults": status.drive_faults })
+                            "drive_faults": status.drive_faults, "is_router": status.is_router })
                 }
                 Err(error) => json!({ "node": node_json(node), "error": error.to_string() }),
             })
@@ -144,13 +144,17 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
             &json!({ "cluster_id": format_cluster_id(&listed.cluster_id), "cache": cache, "nodes": nodes }),
         )?;
     } else {
-        print_cache(&listed, &cache);
+        // During a takeover, no node or two nodes may report this role.
+        let routers = answers.iter().flatten().filter(|status| status.is_router);
+        let routers: Vec<&str> =
+            routers.filter_map(|status| Some(status.node.as_ref()?.name.as_str())).collect();
+        print_cache(&listed, &cache, &routers);
         status_tables(&listed, &answers);
     }
     Ok(if has_failures { ExitStatus::Failed } else { ExitStatus::Done })
 }
 
-fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary) {
+fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, routers: &[&str]) {
     let members = listed.nodes.iter().filter(|node| node.state() != v1::NodeState::Removed).count();
     let percent = |share: f64| format!("{:.1}%", 100.0 * share);
     let used = percent(cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64);
@@ -167,6 +171,7 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary) {
         ("hit rate", hit_rate.unwrap_or_else(|| "no recent lookups".into())),
         ("eviction age", age.unwrap_or_else(|| "no recent evictions".into())),
         ("slow nodes", slow),
+        ("router", if routers.is_empty() { "none answers".into() } else { routers.join(", ") }),
         ("cluster", format_cluster_id(&listed.cluster_id)),
     ] {
         if !text.is_empty() {

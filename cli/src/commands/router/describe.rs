@@ -1,4 +1,4 @@
-//! Texts for the answers of routers.
+//! Texts for the answers of the router.
 
 use hearth_proto::router::{CostTerms, LoadPlan, LoadStep, Miss, MissReason, Tier};
 

@@ -470,9 +470,9 @@ class Client:
         self._native.name_blocks(self._layout.id, names)
 
     def report_bandwidth(self, model: str, instance: str, dp_rank: int = 0) -> None:
-        """Starts to report the load throughput of this process to the cluster's routers.
+        """Starts to report the load throughput of this process to the cluster's router.
 
-        Returns at once. Routers identify the engine by the `instance` under which it is registered for `model`, and
+        Returns at once. The router identifies the engine by the `instance` under which it is registered for `model`, and
         ignore reports of unregistered engines.
         """
         self._native.report_bandwidth(model, instance, dp_rank)

@@ -1,4 +1,4 @@
-//! Engines whose KV events every router of the cluster follows.
+//! Engines whose KV events the router of the cluster follows.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use v1::RefusalReason;
 use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
-/// Largest number of registered engines in a cluster. A router follows as many.
+/// Largest number of registered engines in a cluster. The router follows as many.
 pub(in crate::state) const ENGINES_MAX: usize = 4_096;
 /// Largest size of the names and addresses in one registration.
 const ENGINE_BYTES_MAX: usize = 4_096;

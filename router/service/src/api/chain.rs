@@ -79,13 +79,6 @@ impl<'a> ChainQuery<'a> {
         first.or_else(hash_of_tokens).unwrap_or(0)
     }
 
-    /// Returns the keys of [`Self::stored_keys`] before the number of blocks is known. `None` if that call cannot
-    /// return any.
-    pub(super) fn unchecked_stored_keys(&self) -> Option<Vec<BlockKey>> {
-        let given = self.chain.stored.as_ref()?.prefix_hashes.len();
-        self.stored_keys(if given > 0 { given } else { self.chain.seq_hashes.len() }).ok()?
-    }
-
     /// Returns the keys under which nodes store the blocks, or `None` if the request does not ask for nodes.
     pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<Vec<BlockKey>>, ApiError> {
         let Some(StoredChain { layout_id, prefix_hashes }) = &self.chain.stored else { return Ok(None) };
@@ -148,7 +141,7 @@ mod tests {
         let with = |stored| Chain { stored, ..chain() };
         let keys = |chain: &Chain| {
             let chain_query = ChainQuery::parse(Some(chain)).expect("a valid chain");
-            chain_query.stored_keys(2).inspect(|keys| assert_eq!(*keys, chain_query.unchecked_stored_keys()))
+            chain_query.stored_keys(2)
         };
         assert!(keys(&with(None)).expect("none").is_none());
         let layout_id = bytes::Bytes::from(vec![7; 32]);

@@ -13,12 +13,13 @@ use std::time::{Duration, Instant};
 use futures::future::join_all;
 use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
 use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
-use hearth_proto::router_peers::router_peers_client::RouterPeersClient;
-use hearth_proto::router_peers::{EvictionRecord, ListEvictionsRequest};
+use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
+use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::v1;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use hearth_router::catalog::{Partition, PrefixEnd, Query, QueryResult};
 use hearth_server_common::peers::{is_serving, open_channel};
+use hearth_server_common::run_blocking;
 
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
@@ -109,19 +110,13 @@ impl Routing {
     ) -> Result<ExplainMissResponse, ApiError> {
         let _permit =
             self.explain_permits().try_acquire_owned().map_err(|_| ApiError::TooManyExplanations)?;
-        let explain_here = self.answer_chain(
-            true,
-            deadline,
-            read,
-            |request| request.chain.as_ref(),
-            |routing, request, fetched| {
-                let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-                routing.lookup_chain(&chain_query, fetched, |found| {
-                    Ok(routing.explain_locally(&chain_query, &found))
-                })
-            },
-        );
-        let explanation = explain_here.await?;
+        let routing = self.clone();
+        let explanation = run_blocking(move || {
+            let request = read()?;
+            let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+            routing.lookup_chain(&chain_query, |found| Ok(routing.explain_locally(&chain_query, &found)))
+        })
+        .await?;
         let deadline = deadline.min(Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX));
         Ok(self.query_nodes(explanation, deadline).await)
     }
@@ -223,7 +218,7 @@ impl Routing {
             };
             // The call is too rare to keep a connection open for it.
             let channel = open_channel(cluster, &end.address, Duration::from_millis(EXPLAIN_MS_MAX))?;
-            let mut peer = RouterPeersClient::new(channel);
+            let mut peer = RouterNodesClient::new(channel);
             let answer =
                 tokio::time::timeout_at(deadline.into(), peer.list_evictions(request)).await.ok()?.ok()?;
             answer.into_inner().blocks

@@ -1,4 +1,4 @@
-//! gRPC front end of the `Router` service.
+//! gRPC front end of the `Router` service. A node that is not the router forwards each call.
 
 use hearth_proto::router::router_server::Router;
 use hearth_proto::router::{
@@ -10,9 +10,9 @@ use hearth_server_common::grpc::request::deadline_of;
 use prost::Message;
 use tonic::{Request, Response, Status};
 
-use super::place::PlacedWorker;
-use crate::ROUTER_SHORT_REQUEST_BYTES;
-use crate::Routing;
+use super::place::placed_worker;
+use crate::forwarding::Destination;
+use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
 
 /// The gRPC service.
 #[derive(Clone)]
@@ -24,23 +24,41 @@ impl Router for RouterApi {
         &self,
         request: Request<LookupPrefixRequest>,
     ) -> Result<Response<LookupPrefixResponse>, Status> {
-        let (deadline, request) = (deadline_of(request.metadata()), request.into_inner());
-        let (is_long, read) = (request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES, move || Ok(request));
-        let found =
-            self.0.answer_chain(is_long, deadline, read, |request| request.chain.as_ref(), Routing::lookup);
-        Ok(Response::new(found.await?))
+        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_grpc(
+                    request,
+                    |mut client, request| async move { client.lookup_prefix(request).await },
+                )
+                .await;
+        }
+        let routing = self.0.clone();
+        let request = request.into_inner();
+        let is_long = request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES;
+        Ok(Response::new(run_request(is_long, move || routing.lookup(&request)).await?))
     }
 
     async fn place_prompt(
         &self,
         request: Request<PlacePromptRequest>,
     ) -> Result<Response<PlacePromptResponse>, Status> {
-        let (deadline, request) = (deadline_of(request.metadata()), request.into_inner());
-        let (is_long, read) = (request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES, move || Ok(request));
-        let placed =
-            self.0.answer_chain(is_long, deadline, read, |request| request.chain.as_ref(), Routing::place);
-        let mut response = Response::new(placed.await?);
-        let worker = PlacedWorker::of(response.get_ref());
+        let mut response = match self.0.grpc_destination(request.metadata()).await? {
+            Destination::Router(router) => {
+                router
+                    .forward_grpc(
+                        request,
+                        |mut client, request| async move { client.place_prompt(request).await },
+                    )
+                    .await?
+            }
+            Destination::ThisNode => {
+                let routing = self.0.clone();
+                let request = request.into_inner();
+                let is_long = request.encoded_len() > ROUTER_SHORT_REQUEST_BYTES;
+                Response::new(run_request(is_long, move || routing.place(&request)).await?)
+            }
+        };
+        let worker = placed_worker(response.get_ref());
         response.extensions_mut().insert(worker);
         Ok(response)
     }
@@ -49,6 +67,13 @@ impl Router for RouterApi {
         &self,
         request: Request<ReportCompletionRequest>,
     ) -> Result<Response<ReportCompletionResponse>, Status> {
+        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_grpc(request, |mut client, request| async move {
+                    client.report_completion(request).await
+                })
+                .await;
+        }
         Ok(Response::new(self.0.complete(request.get_ref())?))
     }
 
@@ -56,13 +81,28 @@ impl Router for RouterApi {
         &self,
         request: Request<ReportMeasurementsRequest>,
     ) -> Result<Response<ReportMeasurementsResponse>, Status> {
-        Ok(Response::new(self.0.report(request.into_inner())?))
+        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_grpc(request, |mut client, request| async move {
+                    client.report_measurements(request).await
+                })
+                .await;
+        }
+        Ok(Response::new(self.0.report(request.get_ref())?))
     }
 
     async fn explain_miss(
         &self,
         request: Request<ExplainMissRequest>,
     ) -> Result<Response<ExplainMissResponse>, Status> {
+        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+            return router
+                .forward_grpc(
+                    request,
+                    |mut client, request| async move { client.explain_miss(request).await },
+                )
+                .await;
+        }
         let deadline = deadline_of(request.metadata());
         let request = request.into_inner();
         Ok(Response::new(self.0.explain(move || Ok(request), deadline).await?))

@@ -7,16 +7,16 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use axum::routing::post;
 use axum::{Extension, Json, Router};
-use hearth_cluster::LookupResult as DirectoryAnswer;
-use hearth_proto::limits::CALL_DEADLINE_MS_DEFAULT;
-use hearth_proto::router::{Chain, LookupPrefixRequest, PlacePromptRequest};
 use serde::de::DeserializeOwned;
 
 use super::explain::EXPLAIN_MS_MAX;
-use super::place::PlacedWorker;
+use super::place::placed_worker;
 use crate::error::ApiError;
 use crate::json::parse_json;
 use crate::{ROUTER_SHORT_REQUEST_BYTES, Routing, run_request};
+
+/// Depth of the field `chain.token_ids` in a request.
+const TOKENS_DEPTH: Option<usize> = Some(2);
 
 /// Returns the routes of the service.
 pub(crate) fn routes(routing: Routing) -> Router {
@@ -30,38 +30,27 @@ pub(crate) fn routes(routing: Routing) -> Router {
 }
 
 async fn lookup(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle_chain(
-        routing,
-        body,
-        |request: &LookupPrefixRequest| request.chain.as_ref(),
-        |routing, request, fetched| Ok(Json(routing.lookup(request, fetched)?).into_response()),
-    )
-    .await
+    handle(routing, body, TOKENS_DEPTH, |routing, request| routing.lookup(&request).map(Json)).await
 }
 
 async fn place(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle_chain(
-        routing,
-        body,
-        |request: &PlacePromptRequest| request.chain.as_ref(),
-        |routing, request, fetched| {
-            let placed = routing.place(request, fetched)?;
-            Ok((Extension(PlacedWorker::of(&placed)), Json(placed)).into_response())
-        },
-    )
+    handle(routing, body, TOKENS_DEPTH, |routing, request| {
+        let placed = routing.place(&request)?;
+        Ok((Extension(placed_worker(&placed)), Json(placed)))
+    })
     .await
 }
 
 async fn complete(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle(routing, body, |routing, request| routing.complete(&request).map(Json)).await
+    handle(routing, body, None, |routing, request| routing.complete(&request).map(Json)).await
 }
 
 async fn report(State(routing): State<Routing>, body: Bytes) -> Response {
-    handle(routing, body, |routing, request| routing.report(request).map(Json)).await
+    handle(routing, body, None, |routing, request| routing.report(&request).map(Json)).await
 }
 
 async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
-    let read = move || parse_json(&body, Some(2)).map_err(ApiError::from);
+    let read = move || parse_json(&body, TOKENS_DEPTH).map_err(ApiError::from);
     let deadline = Instant::now() + Duration::from_millis(EXPLAIN_MS_MAX);
     routing
         .explain(read, deadline)
@@ -69,33 +58,18 @@ async fn explain(State(routing): State<Routing>, body: Bytes) -> Response {
         .map_or_else(IntoResponse::into_response, |response| Json(response).into_response())
 }
 
-/// Parses and handles a request that names a chain.
-async fn handle_chain<Q: DeserializeOwned + Send + 'static>(
-    routing: Routing,
-    body: Bytes,
-    chain_of: fn(&Q) -> Option<&Chain>,
-    answer: fn(&Routing, &Q, Option<DirectoryAnswer>) -> Result<Response, ApiError>,
-) -> Response {
-    let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
-    let deadline = Instant::now() + Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
-    let read = move || parse_json(&body, Some(2)).map_err(ApiError::from);
-    routing.answer_chain(is_long, deadline, read, chain_of, answer).await.into_response()
-}
-
-/// Parses and handles any other request.
+/// Parses and handles a request. `tokens_depth` is passed to [`parse_json`].
 async fn handle<Q: DeserializeOwned + 'static, A: IntoResponse + 'static>(
     routing: Routing,
     body: Bytes,
+    tokens_depth: Option<usize>,
     handler: fn(&Routing, Q) -> Result<A, ApiError>,
 ) -> Response {
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     // The content type is ignored, because some clients do not send it.
-    let work = move || match parse_json(&body, None)
-        .map_err(ApiError::from)
-        .and_then(|request| handler(&routing, request))
-    {
-        Ok(response) => response.into_response(),
-        Err(error) => error.into_response(),
-    };
-    run_request(is_long, work).await
+    run_request(is_long, move || match parse_json(&body, tokens_depth) {
+        Ok(request) => handler(&routing, request).into_response(),
+        Err(error) => ApiError::from(error).into_response(),
+    })
+    .await
 }

@@ -12,4 +12,3 @@ mod report;
 
 pub(crate) use self::grpc::RouterApi;
 pub(crate) use self::json::routes;
-pub use self::place::PlacedWorker;

@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use hearth_cluster::LookupResult as DirectoryAnswer;
 use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 use hearth_proto::router::{
     self, PlacePromptRequest, PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, Stage,
 };
+use hearth_proto::router_nodes::PlacedWorker;
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
-    ReservationChange,
 };
 use hearth_router::workers::{
     FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
@@ -18,7 +17,6 @@ use hearth_router::workers::{
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
 use crate::error::ApiError;
-use crate::peers::PeerUpdate;
 use crate::{Routing, unix_ms};
 
 /// The workers among which a request is placed, with instance and rank.
@@ -27,34 +25,18 @@ struct PlacementCandidates<'a> {
     names: Vec<(&'a str, u32)>,
 }
 
-/// The worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
-#[derive(Debug, Clone)]
-pub struct PlacedWorker {
-    /// Name of the engine.
-    pub instance: String,
-    /// Data-parallel rank within the engine.
-    pub dp_rank: u32,
-    /// Estimated cost of the request on this worker.
-    pub estimate_s: f64,
-}
-
-impl PlacedWorker {
-    pub(super) fn of(placed: &PlacePromptResponse) -> Self {
-        let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
-        Self { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
-    }
+/// Returns the worker that a placement selected. It is an extension of the gRPC or HTTP response, for logs and traces.
+pub(super) fn placed_worker(placed: &PlacePromptResponse) -> PlacedWorker {
+    let estimate_s = placed.terms.as_ref().map_or(0.0, |terms| terms.total_s);
+    PlacedWorker { instance: placed.instance.clone(), dp_rank: placed.dp_rank, estimate_s }
 }
 
 impl Routing {
     /// Answers `PlacePrompt`.
-    pub(crate) fn place(
-        &self,
-        request: &PlacePromptRequest,
-        fetched: Option<DirectoryAnswer>,
-    ) -> Result<PlacePromptResponse, ApiError> {
+    pub(crate) fn place(&self, request: &PlacePromptRequest) -> Result<PlacePromptResponse, ApiError> {
         let _timer = self.metrics().time_place();
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
-        self.lookup_chain(&chain_query, fetched, |found| {
+        self.lookup_chain(&chain_query, |found| {
             let routing_request = build_request(request, &chain_query, &found)?;
             let candidates = PlacementCandidates::of(&found, &request.instances)?;
             let cluster = found.holdings.as_ref().map(|holdings| holdings.cluster).unwrap_or_default();
@@ -68,10 +50,6 @@ impl Routing {
                     false => (fleet.place(&routing_request, &candidates.workers, cluster, now_ms)?, None),
                 }
             };
-            if let Some(reservation) = outcome.reservation {
-                let change = ReservationChange::Reserve(reservation);
-                self.send_to_peers(PeerUpdate::Placed { change, session: routing_request.session });
-            }
             let miss = self.explain_miss(&chain_query, &found);
             if !request.dry_run {
                 self.metrics().count_prompt(found.partition.key(), &outcome.placement.plan);
@@ -84,22 +62,19 @@ impl Routing {
         })
     }
 
-    /// Answers `ReportCompletion`. A request may be completed at any router, not only at the one that placed it.
+    /// Answers `ReportCompletion`.
     pub(crate) fn complete(
         &self,
         request: &ReportCompletionRequest,
     ) -> Result<ReportCompletionResponse, ApiError> {
         let id = parse_request_id(&request.request_id)
             .ok_or_else(|| ApiError::RequestId(request.request_id.clone()))?;
-        let change = match Stage::try_from(request.stage) {
-            Ok(Stage::Complete) => ReservationChange::Complete(id),
-            Ok(Stage::PrefillDone) => ReservationChange::PrefillDone(id),
+        let outcome = match Stage::try_from(request.stage) {
+            Ok(Stage::Complete) => self.fleet().complete(id, unix_ms()),
+            Ok(Stage::PrefillDone) => self.fleet().prefill_done(id, unix_ms()),
             Err(_) => return Err(ApiError::UnknownKind("`stage`")),
         };
-        // `apply_change` can reject only a new reservation, so it does not fail for this change.
-        let applied = self.fleet().apply_change(change, None, unix_ms()).unwrap_or(ChangeOutcome::Late);
-        self.send_to_peers(PeerUpdate::Placed { change, session: None });
-        Ok(ReportCompletionResponse { changed: applied == ChangeOutcome::Changed })
+        Ok(ReportCompletionResponse { changed: outcome == ChangeOutcome::Changed })
     }
 }
 

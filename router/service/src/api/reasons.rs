@@ -2,7 +2,7 @@
 
 use hearth_cluster::OfflineReplica;
 use hearth_proto::router::{Miss, MissReason, Tier};
-use hearth_proto::router_peers::EvictionRecord;
+use hearth_proto::router_nodes::EvictionRecord;
 use hearth_router::catalog::{MissCause, PartitionKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
 
 use crate::Clock;

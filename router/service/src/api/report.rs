@@ -5,41 +5,19 @@ use hearth_proto::limits::ROUTER_MEASURES_MAX;
 use hearth_proto::router::{self, ReportMeasurementsRequest, ReportMeasurementsResponse};
 use hearth_router::catalog::WorkerKey;
 use hearth_router::placement::{DecodeReport, PrefillReport, TransferReport};
-use hearth_router::workers::{FamilyId, ReportOutcome, ReportedLoad, SourceTier, WorkerReport};
+use hearth_router::workers::{FamilyId, ReportedLoad, SourceTier, WorkerReport};
 use metrics::counter;
 
 use crate::error::ApiError;
 use crate::partition_names::{model_with_salt, tenant_or_default};
-use crate::peers::PeerUpdate;
 use crate::{Routing, unix_ms};
 
 impl Routing {
-    /// Answers `ReportMeasurements` and forwards the report to the other routers.
+    /// Answers `ReportMeasurements`.
     pub(crate) fn report(
         &self,
-        request: ReportMeasurementsRequest,
-    ) -> Result<ReportMeasurementsResponse, ApiError> {
-        let outcome = match self.apply_report(&request) {
-            // An inactive router does not know the registered workers, so it only forwards the report.
-            Err(ApiError::UnknownWorker) if !self.is_active() => {
-                parse_report(&request)?;
-                ReportOutcome::default()
-            }
-            outcome => outcome?,
-        };
-        count_loads(&request.transfers);
-        self.send_to_peers(PeerUpdate::Reported(Box::new(request)));
-        Ok(ReportMeasurementsResponse {
-            accepted: outcome.accepted,
-            rejected: outcome.rejected.iter().map(ToString::to_string).collect(),
-        })
-    }
-
-    /// Applies a report from a worker or from another router.
-    pub(crate) fn apply_report(
-        &self,
         request: &ReportMeasurementsRequest,
-    ) -> Result<ReportOutcome, ApiError> {
+    ) -> Result<ReportMeasurementsResponse, ApiError> {
         let lengths = [request.prefills.len(), request.decodes.len(), request.transfers.len()];
         if lengths.into_iter().any(|len| len > ROUTER_MEASURES_MAX) {
             return Err(ApiError::TooManyMeasurements);
@@ -50,7 +28,12 @@ impl Routing {
             .find_family(&model, tenant_or_default(&request.tenant), &worker)
             .ok_or(ApiError::UnknownWorker)?;
         let report = parse_report(request)?;
-        Ok(self.fleet().apply_report(family.worker(&worker), &report, unix_ms()))
+        let outcome = self.fleet().apply_report(family.worker(&worker), &report, unix_ms());
+        count_loads(&request.transfers);
+        Ok(ReportMeasurementsResponse {
+            accepted: outcome.accepted,
+            rejected: outcome.rejected.iter().map(ToString::to_string).collect(),
+        })
     }
 
     /// Returns the family of a registered worker and records that the worker was active.
@@ -67,8 +50,7 @@ impl Routing {
     }
 }
 
-/// Counts the bytes that a worker loaded. Only the router that received the report counts them, so that the
-/// sum over all routers is correct.
+/// Counts the bytes that a worker loaded.
 fn count_loads(transfers: &[router::TransferMeasure]) {
     for transfer in transfers {
         let transport = match transfer.transport() {

@@ -82,14 +82,13 @@ pub(super) async fn dump(
     State(routing): State<Routing>,
     Parameters(filter): Parameters<DumpFilter>,
 ) -> Response {
-    routing.activate().await;
     dump_response(routing, &filter, Duration::from_millis(DUMP_CHUNK_MS_MAX))
 }
 
 /// Starts a dump, whose reader has `piece_timeout` for each piece.
 fn dump_response(routing: Routing, filter: &DumpFilter, piece_timeout: Duration) -> Response {
     let Ok(permit) = routing.dump_permits().try_acquire_owned() else {
-        let error = "this router has reached its limit of concurrent dumps; retry later".to_owned();
+        let error = "the router has reached its limit of concurrent dumps; retry later".to_owned();
         return (StatusCode::TOO_MANY_REQUESTS, Json(ErrorResponse { error })).into_response();
     };
     let workers = routing.catalog().partitions().into_iter().flat_map(|partition| {

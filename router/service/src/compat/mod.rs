@@ -1,5 +1,5 @@
 //! HTTP routes compatible with Mooncake's conductor and Dynamo's indexer: `/register /unregister /workers
-//! /query /query_by_hash /dump /peers /health`.
+//! /query /query_by_hash /dump`.
 
 pub(super) mod dump;
 pub(super) mod requests;
@@ -37,9 +37,7 @@ pub(super) fn routes(routing: Routing) -> Router {
         .route("/workers", get(workers))
         .route("/query", post(query))
         .route("/query_by_hash", post(query_by_hash))
-        .route("/health", get(|| async { "alive\n" }))
         .route("/dump", get(dump::dump))
-        .route("/peers", get(peers))
         .with_state(routing)
 }
 
@@ -117,18 +115,12 @@ pub(super) struct WorkerFilter {
 
 async fn workers(State(routing): State<Routing>, Parameters(filter): Parameters<WorkerFilter>) -> Response {
     let tenant = filter.routing_group.or(filter.tenant_id);
-    routing.activate().await;
     let mut workers = routing.workers().await;
     workers.retain(|view| {
         filter.model_name.as_deref().is_none_or(|model| model == model_and_salt(&view.partition).0)
             && tenant.as_deref().is_none_or(|tenant| tenant == view.partition.tenant())
     });
     Json(responses::instance_views(&workers)).into_response()
-}
-
-/// Handles `/peers`.
-async fn peers(State(routing): State<Routing>) -> Response {
-    Json(responses::peer_views(routing.peers())).into_response()
 }
 
 async fn query(State(routing): State<Routing>, body: Bytes) -> Result<Response, CompatError> {
@@ -146,7 +138,6 @@ async fn answer_query(
     body: Bytes,
     validate: fn(QueryRequest) -> Result<PrefixQuery, RequestError>,
 ) -> Result<Response, CompatError> {
-    routing.activate().await;
     let is_long = body.len() > ROUTER_SHORT_REQUEST_BYTES;
     let work = move || {
         let request = parse_json(&body, Some(1)).map_err(RequestError::from)?;

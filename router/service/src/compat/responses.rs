@@ -10,7 +10,6 @@ use utoipa::ToSchema;
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
 use crate::ingest::{Registration, WorkerView};
 use crate::partition_names::model_and_salt;
-use crate::peers::PeerView;
 
 /// Tokens of a chain that an instance holds. For each level, the value of its best rank counts; `ranks` has
 /// the tokens in the accelerator memory of each rank.
@@ -273,24 +272,4 @@ fn listener_view(view: &WorkerView) -> ListenerView {
 
 const fn status_label(is_active: bool) -> &'static str {
     if is_active { "active" } else { "pending" }
-}
-
-/// Another router of the cluster.
-#[derive(Serialize, ToSchema)]
-pub(crate) struct RouterPeerView {
-    node_id: u64,
-    name: String,
-    address: String,
-    /// `active`, or `pending` while the router does not answer.
-    status: &'static str,
-}
-
-pub(super) fn peer_views(peers: Vec<PeerView>) -> Vec<RouterPeerView> {
-    let view = |PeerView { node, name, address, is_reachable, .. }| RouterPeerView {
-        node_id: node.0,
-        name,
-        address,
-        status: status_label(is_reachable),
-    };
-    peers.into_iter().map(view).collect()
 }

@@ -20,7 +20,7 @@ use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
-pub(super) use self::registry::{Registration, Registry, WorkerView};
+pub(super) use self::registry::{REGISTER_TIMEOUT, Registration, Registry, WorkerView};
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the
 /// model, and one for each adapter.

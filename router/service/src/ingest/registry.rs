@@ -1,13 +1,14 @@
-//! Registry of the engines whose events this router follows.
+//! Registry of the engines whose events the router follows.
 //!
-//! Publishers are registered in the metadata of the cluster, so that every active router follows them, also after a
-//! restart of all nodes.
+//! Publishers are registered in the metadata of the cluster, so that each new router follows them, also after a
+//! restart of all nodes. A node follows them only while it is the router.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use hearth_cluster::Cluster;
 use hearth_proto::v1;
 use hearth_router::catalog::{PartitionKey, WorkerKey};
 use hearth_router::workers::FamilyId;
@@ -22,12 +23,9 @@ use crate::Routing;
 use crate::error::{FollowError, ROUTER_PUBLISHERS_MAX};
 
 /// Timeout of changing a registration in the metadata of the cluster.
-const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval at which a router looks for changed registrations.
+pub(crate) const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval at which a node looks for changed registrations, and checks whether it is the router.
 const REGISTRY_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after its last query for which the router of a storage node stays active. It is long, because a router that
-/// becomes active again lacks the blocks that engines cannot replay.
-const ACTIVE_AFTER_QUERY_MS: u64 = 3_600_000;
 
 /// Identifies a worker of a partition.
 pub(crate) type EngineKey = (PartitionKey, WorkerKey);
@@ -37,10 +35,8 @@ pub(crate) type EngineKey = (PartitionKey, WorkerKey);
 pub(crate) struct Registry {
     /// Locked during every change, so that the old source of a worker has ended before a new one starts.
     entries: Mutex<RegistryEntries>,
-    /// Time of the router's clock until which the router of a storage node is active.
-    active_until_ms: AtomicU64,
-    /// Whether the router was active when it last applied the registrations.
-    was_active: AtomicBool,
+    /// Whether this node is the router and has applied the registrations.
+    is_active: AtomicBool,
 }
 
 #[derive(Default)]
@@ -107,25 +103,21 @@ impl Routing {
         }
     }
 
-    /// Whether this router follows the registered publishers and receives the updates of the other routers.
+    /// Whether this node follows the registered publishers.
     pub(crate) fn is_active(&self) -> bool {
-        self.cluster().is_none_or(|cluster| cluster.holds_directory())
-            || self.now_ms() < self.0.registry.active_until_ms.load(Ordering::Relaxed)
+        self.0.registry.is_active.load(Ordering::Acquire)
     }
 
-    /// Makes the router of a storage node active, or keeps it active. Each query calls this method first.
-    pub(crate) async fn activate(&self) {
-        if self.cluster().is_none_or(|cluster| cluster.holds_directory()) {
-            return;
-        }
-        self.0.registry.active_until_ms.store(self.now_ms() + ACTIVE_AFTER_QUERY_MS, Ordering::Relaxed);
-        if !self.0.registry.was_active.load(Ordering::Acquire) {
+    /// Applies the registrations if this node has just become the router. Each call to the router does this first,
+    /// because a registered model would otherwise be refused as unknown.
+    pub(crate) async fn finish_takeover(&self) {
+        if !self.is_active() {
             let routing = self.clone();
             run_to_completion(async move { routing.refresh_registrations().await }).await;
         }
     }
 
-    /// Registers a publisher with all routers of the cluster. If it was registered before, it counts as
+    /// Registers a publisher in the cluster. If it was registered before, it counts as
     /// restarted, and its blocks are discarded.
     ///
     /// *Cancel safety*: the registration continues if the future is dropped.
@@ -140,7 +132,8 @@ impl Routing {
             let failures = routing.apply_registrations(&mut entries).await;
             match failures.into_iter().find(|(failed, _)| *failed == key) {
                 Some((_, error)) => Err(error),
-                None if !routing.0.registry.was_active.load(Ordering::Acquire) => Ok(()),
+                // Another node has become the router, and follows the engine.
+                None if !routing.is_active() => Ok(()),
                 // Another task has applied the registration, and logged why the engine cannot be followed.
                 None if !entries.followed.contains_key(&key) => Err(FollowError::TooMany),
                 None => Ok(()),
@@ -149,7 +142,7 @@ impl Routing {
         .await
     }
 
-    /// Unregisters all matching workers with all routers of the cluster, and returns them.
+    /// Unregisters all matching workers from the cluster, and returns them.
     ///
     /// *Cancel safety*: the removal continues if the future is dropped.
     pub(crate) async fn unregister(
@@ -166,24 +159,23 @@ impl Routing {
     ) -> Result<Vec<EngineKey>, FollowError> {
         let deadline = Instant::now() + REGISTER_TIMEOUT;
         let cluster = self.cluster().ok_or(FollowError::Starting)?;
-        // A registration through another node may not have arrived here yet.
+        // A registration through the previous router may not have arrived here yet.
         cluster.refresh_control(deadline).await;
-        let mut entries = self.0.registry.entries.lock().await;
-        self.apply_registrations(&mut entries).await;
-        let matching: BTreeSet<EngineKey> = entries
-            .registered
-            .keys()
-            .filter(|(partition, worker)| is_match(partition, worker))
-            .cloned()
-            .collect();
-        for key in &matching {
-            cluster.remove_engine(engine_of(key), deadline).await?;
+        let (_, engines) = cluster.engines(0).unwrap_or_default();
+        let mut removed = Vec::new();
+        for registration in engines.iter().filter_map(decode_engine) {
+            if is_match(&registration.partition, &registration.worker) {
+                let key = (registration.partition, registration.worker);
+                cluster.remove_engine(engine_of(&key), deadline).await?;
+                removed.push(key);
+            }
         }
-        self.apply_registrations(&mut entries).await;
-        Ok(matching.into_iter().collect())
+        self.refresh_registrations().await;
+        removed.sort();
+        Ok(removed)
     }
 
-    /// Follows the publishers that are registered in the cluster until the node stops.
+    /// Follows the registered publishers whenever this node is the router, until the node stops.
     pub(crate) async fn follow_registrations(&self) {
         let follow = async {
             loop {
@@ -200,19 +192,41 @@ impl Routing {
         }
     }
 
-    /// Follows the publishers that were registered since the last call, and no longer those that were unregistered.
-    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed. An
-    /// inactive router records the registrations, but follows no publisher.
+    /// Follows the registered publishers if this node is the router, and none otherwise. Returns the new publishers that
+    /// cannot be followed.
     async fn apply_registrations(&self, entries: &mut RegistryEntries) -> Vec<(EngineKey, FollowError)> {
-        let (is_active, was_active) = (self.is_active(), self.0.registry.was_active.load(Ordering::Acquire));
-        if is_active != was_active {
-            entries.revision = 0;
-        }
-        let Some(cluster) = self.cluster() else { return Vec::new() };
-        let Some((revision, engines)) = cluster.engines(entries.revision) else {
-            self.0.registry.was_active.store(is_active, Ordering::Release);
+        let Some(cluster) = self.cluster().filter(|cluster| cluster.is_router()) else {
+            if self.0.registry.is_active.swap(false, Ordering::AcqRel) {
+                tracing::info!("this node is no longer the router; releasing its index");
+                self.release_engines(entries).await;
+            }
             return Vec::new();
         };
+        let failures = self.follow_changes(cluster, entries).await;
+        if !self.0.registry.is_active.swap(true, Ordering::AcqRel) {
+            tracing::info!(publishers = entries.followed.len(), "this node is now the router");
+        }
+        failures
+    }
+
+    /// Stops following all publishers, which removes their blocks from the catalog, and discards their load.
+    async fn release_engines(&self, entries: &mut RegistryEntries) {
+        for followed in std::mem::take(&mut entries.followed).into_values() {
+            followed.stop().await;
+        }
+        entries.registered.clear();
+        entries.revision = 0;
+        self.reset_placement();
+    }
+
+    /// Follows the publishers that were registered since the last call, and no longer those that were unregistered.
+    /// Tries those again that could not be followed before. Returns the new ones that cannot be followed.
+    async fn follow_changes(
+        &self,
+        cluster: &Cluster,
+        entries: &mut RegistryEntries,
+    ) -> Vec<(EngineKey, FollowError)> {
+        let Some((revision, engines)) = cluster.engines(entries.revision) else { return Vec::new() };
         entries.revision = revision;
         // A newer router may accept registrations that this one cannot read.
         let registrations =
@@ -222,12 +236,9 @@ impl Routing {
         let mut failures = Vec::new();
         for (registration, revision) in registrations {
             let key = (registration.partition.clone(), registration.worker.clone());
-            let known =
-                removed.remove(&key).filter(|known| known.revision == revision && is_active == was_active);
-            let mut is_followed = is_active && known.is_some_and(|known| known.is_followed);
-            if !is_active {
-                self.stop_following(entries, &key).await;
-            } else if !is_followed {
+            let known = removed.remove(&key).filter(|known| known.revision == revision);
+            let mut is_followed = known.is_some_and(|known| known.is_followed);
+            if !is_followed {
                 match self.follow_publisher(entries, registration).await {
                     Ok(()) => is_followed = true,
                     // Later failures of the same registration have the same cause.
@@ -240,7 +251,6 @@ impl Routing {
         for key in removed.into_keys() {
             self.stop_following(entries, &key).await;
         }
-        self.0.registry.was_active.store(is_active, Ordering::Release);
         failures
     }
 

@@ -28,12 +28,30 @@ fn reservation() -> impl Strategy<Value = Reservation> {
     )
 }
 
-fn change() -> impl Strategy<Value = ReservationChange> {
+/// A call that changes the table.
+#[derive(Clone, Copy, Debug)]
+enum TableCall {
+    Reserve(Reservation),
+    PrefillDone(RequestId),
+    Complete(RequestId),
+}
+
+impl ReservationTable {
+    fn apply(&mut self, change: TableCall, now_ms: u64) -> Result<ChangeOutcome, ReserveError> {
+        match change {
+            TableCall::Reserve(reservation) => self.reserve(reservation, now_ms),
+            TableCall::PrefillDone(request) => Ok(self.prefill_done(request, now_ms)),
+            TableCall::Complete(request) => Ok(self.complete(request, now_ms)),
+        }
+    }
+}
+
+fn change() -> impl Strategy<Value = TableCall> {
     let request = || (0..12_u128).prop_map(RequestId);
     prop_oneof![
-        3 => reservation().prop_map(ReservationChange::Reserve),
-        1 => request().prop_map(ReservationChange::PrefillDone),
-        2 => request().prop_map(ReservationChange::Complete),
+        3 => reservation().prop_map(TableCall::Reserve),
+        1 => request().prop_map(TableCall::PrefillDone),
+        2 => request().prop_map(TableCall::Complete),
     ]
 }
 
@@ -55,27 +73,20 @@ fn sum<'a>(live: impl Iterator<Item = (&'a Reservation, bool)>, worker: WorkerId
 struct Oracle(BTreeMap<RequestId, (Option<Reservation>, bool, bool)>);
 
 impl Oracle {
-    fn apply(&mut self, change: ReservationChange, now_ms: u64) {
+    fn apply(&mut self, change: TableCall, now_ms: u64) {
         let is_over = |reservation: &Reservation| reservation.expires_ms <= now_ms;
         // Expired reservations have no effect.
         self.0.retain(|_, (reservation, ..)| !reservation.as_ref().is_some_and(is_over));
         match change {
-            ReservationChange::Reserve(reservation) if is_over(&reservation) => {}
-            ReservationChange::Reserve(reservation) => {
+            TableCall::Reserve(reservation) if is_over(&reservation) => {}
+            TableCall::Reserve(reservation) => {
                 let known = self.0.entry(reservation.request).or_default();
-                let end = |one: &Reservation| (one.expires_ms, one.worker);
-                match &known.0 {
-                    _ if known.2 => {}
-                    None => known.0 = Some(reservation),
-                    // The request was placed again, and its prompt is computed on the new worker.
-                    Some(before) if end(before) < end(&reservation) => {
-                        *known = (Some(reservation), false, false);
-                    }
-                    Some(_) => {}
+                if !known.2 && known.0.is_none() {
+                    known.0 = Some(reservation);
                 }
             }
-            ReservationChange::PrefillDone(request) => self.0.entry(request).or_default().1 = true,
-            ReservationChange::Complete(request) => self.0.entry(request).or_default().2 = true,
+            TableCall::PrefillDone(request) => self.0.entry(request).or_default().1 = true,
+            TableCall::Complete(request) => self.0.entry(request).or_default().2 = true,
         }
     }
 
@@ -117,7 +128,7 @@ proptest! {
     }
 
     #[test]
-    fn routers_agree_for_any_order_of_changes(
+    fn the_load_does_not_depend_on_the_order_of_calls(
         mut reserved in prop::collection::vec(reservation(), 1..12),
         ended in prop::collection::vec((any::<bool>(), any::<bool>()), 12),
         order in any::<u64>(),
@@ -125,9 +136,9 @@ proptest! {
         let mut changes = Vec::new();
         for (at, (reservation, (is_prefilled, is_over))) in reserved.iter_mut().zip(ended).enumerate() {
             reservation.request = RequestId(at as u128);
-            changes.push(ReservationChange::Reserve(*reservation));
-            changes.extend(is_prefilled.then_some(ReservationChange::PrefillDone(reservation.request)));
-            changes.extend(is_over.then_some(ReservationChange::Complete(reservation.request)));
+            changes.push(TableCall::Reserve(*reservation));
+            changes.extend(is_prefilled.then_some(TableCall::PrefillDone(reservation.request)));
+            changes.extend(is_over.then_some(TableCall::Complete(reservation.request)));
         }
         let mut one = ReservationTable::default();
         for change in &changes {
@@ -187,19 +198,6 @@ fn a_reservation_expires() {
     assert_eq!(reservations.expire(NOW_MS + 60_000), 1);
     assert_eq!(reservations.load(WorkerId(1)), WorkerLoad::default());
     assert_eq!(reservations.next_expiry_ms(), None);
-}
-
-#[test]
-fn the_last_placement_of_a_request_counts() {
-    let again = Reservation { worker: WorkerId(2), expires_ms: one(1).expires_ms + 1, ..one(1) };
-    for order in [[one(1), again], [again, one(1)]] {
-        let mut reservations = ReservationTable::default();
-        let _one_may_come_late =
-            order.map(|placed| reservations.apply(ReservationChange::Reserve(placed), NOW_MS));
-        assert_eq!(reservations.get(RequestId(1)), Some(&again));
-        assert_eq!(reservations.load(WorkerId(1)), WorkerLoad::default());
-        assert_eq!(reservations.load(WorkerId(2)).sequences, 1);
-    }
 }
 
 #[test]

@@ -33,12 +33,8 @@ pub static LOOKUP_SECONDS: LatencyMetric = LatencyMetric::new(
 /// Durations of placements.
 pub static PLACE_SECONDS: LatencyMetric =
     LatencyMetric::new("hearth_place_seconds", "Time to select a worker for a request, its lookup included");
-/// Durations of calls that send updates to another router.
-pub static PEER_UPDATE_SECONDS: LatencyMetric =
-    LatencyMetric::new("hearth_router_peer_update_seconds", "Time to send updates to another router");
 
-static METRICS: [&LatencyMetric; 5] =
-    [&GET_SECONDS, &PUT_SECONDS, &LOOKUP_SECONDS, &PLACE_SECONDS, &PEER_UPDATE_SECONDS];
+static METRICS: [&LatencyMetric; 4] = [&GET_SECONDS, &PUT_SECONDS, &LOOKUP_SECONDS, &PLACE_SECONDS];
 
 /// The histograms with one name.
 pub struct LatencyMetric {

@@ -3,13 +3,15 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use serde_json::{Value, json};
+use serde::{Deserialize, Serialize};
 
 /// Time between two samples.
 pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of samples that the console keeps, which cover ten minutes.
 const SAMPLES_MAX: usize = 121;
 
+/// Beginning of the names of the counters that only the router increases.
+const ROUTER_PREFIX: &str = "hearth_router_";
 const PROMPT_TOKENS: &str = "hearth_router_prompt_tokens_total";
 /// The recorded counters, each with the label whose values stay apart. The series of all other labels are added.
 const COUNTERS: [(&str, Option<&str>); 11] = [
@@ -27,7 +29,7 @@ const COUNTERS: [(&str, Option<&str>); 11] = [
 ];
 
 /// Values by `metric` or `metric:label value`.
-type CounterSample = BTreeMap<String, u64>;
+pub(super) type CounterSample = BTreeMap<String, u64>;
 
 /// Samples of the counters, oldest first.
 #[derive(Default)]
@@ -43,14 +45,38 @@ impl CounterHistory {
     }
 
     /// Returns the age of each sample and a column for each counter. The last row has the current `metrics`.
-    pub(super) fn report(&self, now: Instant, metrics: &str) -> Value {
+    pub(super) fn report(&self, now: Instant, metrics: &str) -> HistoryReport {
         let current = (now, sample(metrics));
         let samples = || self.0.iter().chain([&current]);
         let column = |name| samples().map(|(_, sample)| sample.get(name).copied().unwrap_or(0)).collect();
-        let counters: BTreeMap<&String, Vec<u64>> =
-            current.1.keys().map(|name| (name, column(name))).collect();
+        let counters = current.1.keys().map(|name| (name.clone(), column(name))).collect();
         let ages_ms: Vec<u64> = samples().map(|(at, _)| now.duration_since(*at).as_millis() as u64).collect();
-        json!({ "ages_ms": ages_ms, "counters": counters })
+        HistoryReport { ages_ms, counters }
+    }
+}
+
+/// The samples as the page reads them.
+#[derive(Serialize, Deserialize)]
+pub(super) struct HistoryReport {
+    ages_ms: Vec<u64>,
+    /// The value of each counter in each sample.
+    counters: BTreeMap<String, Vec<u64>>,
+}
+
+impl HistoryReport {
+    /// Replaces the counters of the router by those in the report of the router's node. Both nodes sample at the same
+    /// interval, so the columns are aligned at their ends.
+    pub(super) fn take_router_counters(&mut self, router: Self) {
+        self.counters.retain(|name, _| !name.starts_with(ROUTER_PREFIX));
+        for (name, mut column) in router.counters {
+            if name.starts_with(ROUTER_PREFIX) {
+                let oldest = column.first().copied().unwrap_or(0);
+                column.reverse();
+                column.resize(self.ages_ms.len(), oldest);
+                column.reverse();
+                self.counters.insert(name, column);
+            }
+        }
     }
 }
 
@@ -106,6 +132,8 @@ fn label(mut labels: &str, wanted: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     #[test]
@@ -126,6 +154,20 @@ mod tests {
         let column = |earlier: u64, current| [vec![earlier; SAMPLES_MAX], vec![current]].concat();
         let counters = json!({ "hearth_put_conflicts_total": column(1, 2), "hearth_transferred_bytes_total:get": column(0, 7) });
         let expected = json!({ "ages_ms": column(5_000, 0), "counters": counters });
-        assert_eq!(history.report(start + SAMPLE_INTERVAL, metrics), expected);
+        assert_eq!(json!(history.report(start + SAMPLE_INTERVAL, metrics)), expected);
+    }
+
+    #[test]
+    fn counters_of_the_router_are_aligned_with_the_latest_sample() {
+        for (of_router, expected) in [(vec![5, 6], [5, 5, 6]), (vec![1, 2, 3, 4], [2, 3, 4])] {
+            let own = [("hearth_router_old".into(), vec![9; 3]), ("hearth_puts".into(), vec![7; 3])];
+            let mut report = HistoryReport { ages_ms: vec![10, 5, 0], counters: own.into() };
+            let counters = [("hearth_router_new".into(), of_router), ("hearth_puts".into(), vec![8])];
+            report.take_router_counters(HistoryReport { ages_ms: Vec::new(), counters: counters.into() });
+            assert_eq!(
+                json!(report.counters),
+                json!({ "hearth_router_new": expected, "hearth_puts": [7, 7, 7] })
+            );
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 mod cluster_view;
 mod history;
+mod router_status;
 mod status_relay;
 
 use std::sync::{Arc, OnceLock};
@@ -24,7 +25,8 @@ use serde::Deserialize;
 use serde_json::json;
 
 pub(crate) use self::cluster_view::ClusterView;
-use self::history::{CounterHistory, SAMPLE_INTERVAL, tokens_by_model};
+use self::history::{CounterHistory, SAMPLE_INTERVAL};
+use self::router_status::RouterStatus;
 use super::{HttpState, offload};
 use crate::callers::refuse_web_pages;
 
@@ -81,7 +83,7 @@ pub(super) fn routes(state: HttpState) -> Router {
     let script = |text| file("text/javascript; charset=utf-8", text);
     Router::new()
         .route("/console/status", get(status))
-        .route("/console/explain", get(explain))
+        .merge(state.routing.with_forwarding(router_routes(state.clone())).with_state(()))
         .route_layer(from_fn_with_state(state.handler_threads.clone(), offload))
         .route_layer(from_fn_with_state(state.hosts.clone(), refuse_web_pages))
         .route("/", file("text/html; charset=utf-8", include_str!("assets/index.html")))
@@ -93,6 +95,14 @@ pub(super) fn routes(state: HttpState) -> Router {
         .route("/console/problems.js", script(include_str!("assets/problems.js")))
         .route("/console/sections.js", script(include_str!("assets/sections.js")))
         .route_layer(map_response(restrict_browser))
+        .with_state(state)
+}
+
+/// Returns the routes of the console that only the router can answer.
+pub(super) fn router_routes(state: HttpState) -> Router {
+    Router::new()
+        .route("/console/router", get(async |State(state)| Json(RouterStatus::of(&state).await)))
+        .route("/console/explain", get(explain))
         .with_state(state)
 }
 
@@ -129,15 +139,21 @@ async fn build_status(state: &HttpState) -> Bytes {
         Some(view) => Some(view.report().await),
         None => None,
     };
-    let router = state.routing.usage_report().await;
+    let (router, router_error) = match RouterStatus::fetch(state).await {
+        Ok(router) => (router, None),
+        Err(error) => (RouterStatus::of(state).await, Some(error)),
+    };
     let metrics = metrics_text(state).await;
+    let mut history = state.console.0.history.lock().report(Instant::now(), &metrics);
+    history.take_router_counters(router.history);
     let status = json!({
         "version": env!("CARGO_PKG_VERSION"),
         "not_ready": state.health.not_ready_reason(),
         "cluster": cluster,
-        "router": router,
-        "models": tokens_by_model(&metrics),
-        "history": state.console.0.history.lock().report(Instant::now(), &metrics),
+        "router": router.usage,
+        "router_error": router_error,
+        "models": router.models,
+        "history": history,
     });
     status.to_string().into()
 }

@@ -47,6 +47,7 @@ export function findProblems(status, history) {
     ...(cluster
       ? [...nodeProblems(cluster), certificate(cluster), versions(cluster), ...copyProblems(cluster, history)]
       : []),
+    cluster && !status.not_ready && router(status.router_error),
     workers(status.router),
     ...Object.entries(FAULT_COUNTERS).map(([counter, describe]) => {
       const increase = history.increase(counter);
@@ -228,6 +229,16 @@ function copyProblems({ nodes, replicas, progress }, history) {
         command: "hearth fabric probe",
       },
   ];
+}
+
+function router(error) {
+  if (!error) return null;
+  return {
+    title: "The router does not answer",
+    detail: `Requests are not placed by their cached blocks: ${error}.`,
+    fix: "Another directory node takes over within seconds, if the majority of them is up.",
+    command: "hearth status",
+  };
 }
 
 function workers({ disconnected_workers: workers }) {

@@ -6,6 +6,8 @@ import { bytes, clock, count, duration, percent, plural, sum } from "./numbers.j
 
 const ALL_NODES = "All nodes";
 const THIS_NODE = "This node only";
+const ROUTER = "Router";
+const ROUTER_AND_NODE = "Router and this node";
 /** The address that `hearth` uses without `--addr`. */
 const DEFAULT_ADDRESS = "127.0.0.1:7400";
 /** Values of the label `result`: prompt tokens that were cached, and those that were computed. */
@@ -250,7 +252,7 @@ function hitRate(history, nowMs) {
     {
       id: "hit-rate",
       title: "Hit rate",
-      scope: THIS_NODE,
+      scope: ROUTER_AND_NODE,
       note: "Share of the requested data that was cached, over 30 seconds.",
     },
     chart({
@@ -292,7 +294,7 @@ function throughput(history, nowMs) {
 
 function withoutRouting() {
   return card(
-    { id: "routing", title: "Models, prefixes and sessions", scope: THIS_NODE },
+    { id: "routing", title: "Models, prefixes and sessions", scope: ROUTER },
     element(
       "p.empty",
       {},
@@ -313,7 +315,7 @@ function models({ models, router }) {
     return { model, cached, computed, total: cached + computed };
   });
   return card(
-    { id: "models", title: "Most-used models", scope: THIS_NODE, note: "Placed requests since this node started." },
+    { id: "models", title: "Most-used models", scope: ROUTER, note: "Placed requests since the router's node started." },
     table(
       "Models",
       rows.sort((a, b) => b.total - a.total),
@@ -353,8 +355,8 @@ function misses(router, history) {
     {
       id: "misses",
       title: "Why blocks are missing",
-      scope: THIS_NODE,
-      note: "The first missing block of each request, since this node started.",
+      scope: ROUTER_AND_NODE,
+      note: "The first missing block of each request: prompts at the router, lookups at this node.",
     },
     table(
       "Reasons for misses",
@@ -375,7 +377,7 @@ function prefixes(router) {
     {
       id: "prefixes",
       title: "Most-used prefixes",
-      scope: THIS_NODE,
+      scope: ROUTER,
       note: "The longest cached prefix of each request, if used in the last 10 minutes.",
     },
     table(
@@ -386,7 +388,7 @@ function prefixes(router) {
         ["Tokens", ".number", ({ tokens }) => count(tokens)],
         ["Requests", ".number", ({ requests }) => count(requests)],
       ],
-      "No request to this node has found a cached prefix.",
+      "No request has found a cached prefix.",
     ),
   );
 }
@@ -396,7 +398,7 @@ function sessions(router) {
     {
       id: "sessions",
       title: "Sessions",
-      scope: THIS_NODE,
+      scope: ROUTER,
       note: "The latest sessions of gateways. Hit rates are those that the router expects.",
     },
     table(

@@ -1,0 +1,87 @@
+//! Forwarding of HTTP requests. They travel in the gRPC call `ForwardHttp`, because nodes reach each other only at
+//! their gRPC ports.
+
+use axum::body::{Body, Bytes};
+use axum::extract::{FromRequest, Request, State};
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use futures::TryStreamExt;
+use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
+use hearth_proto::router_nodes::{ForwardHttpRequest, HttpHead};
+use tonic::Status;
+
+use super::{Destination, FORWARD_TIMEOUT, RouterConnection, RouterUnavailable};
+use crate::Routing;
+use crate::ingest::REGISTER_TIMEOUT;
+
+/// Middleware that passes a request to its handler on the router, and forwards it on any other node.
+pub(crate) async fn forward_http(
+    State(routing): State<Routing>,
+    request: Request,
+    next: Next,
+) -> Result<Response, RouterUnavailable> {
+    let router = match routing.destination().await? {
+        Destination::ThisNode => return Ok(next.run(request).await),
+        Destination::Router(router) => router,
+    };
+    let method = request.method().to_string();
+    let uri = request.uri().clone();
+    let body = match Bytes::from_request(request, &()).await {
+        Ok(body) => body,
+        Err(rejection) => return Ok(rejection.into_response()),
+    };
+    let path_and_query = uri.path_and_query().map(ToString::to_string).unwrap_or_default();
+    let request = ForwardHttpRequest { cluster_id: router.cluster_id(), method, path_and_query, body };
+    let timeout = match uri.path() {
+        "/register" | "/unregister" => REGISTER_TIMEOUT + FORWARD_TIMEOUT,
+        _ => FORWARD_TIMEOUT,
+    };
+    let answer = if uri.path() == "/dump" {
+        // A dump is too large to collect. It has its own connection, so that a slow reader delays no other call.
+        let own_connection = RouterConnection::open(&router.cluster, router.node.clone())?;
+        tokio::time::timeout(timeout, own_connection.stream_response(request)).await
+    } else {
+        tokio::time::timeout(timeout, router.collect_response(request)).await
+    };
+    match answer {
+        Ok(Ok(response)) => Ok(response),
+        Ok(Err(status)) => Err(router.unanswered(status.message())),
+        Err(elapsed) => Err(router.unanswered(elapsed)),
+    }
+}
+
+impl RouterConnection {
+    /// Sends a request, and returns the response when its whole body has arrived.
+    async fn collect_response(&self, request: ForwardHttpRequest) -> Result<Response, Status> {
+        let (head, body) = self.stream_response(request).await?.into_parts();
+        let body = axum::body::to_bytes(body, GRPC_MESSAGE_BYTES_MAX).await;
+        let body = body.map_err(|error| Status::unavailable(error.to_string()))?;
+        Ok(Response::from_parts(head, body.into()))
+    }
+
+    /// Sends a request, and returns the response as soon as its head has arrived.
+    async fn stream_response(&self, request: ForwardHttpRequest) -> Result<Response, Status> {
+        let mut client =
+            RouterNodesClient::new(self.channel.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        let mut messages = client.forward_http(request).await?.into_inner();
+        let head = messages.message().await?.and_then(|first| first.head);
+        let body = Body::from_stream(messages.map_ok(|message| message.body));
+        head.and_then(|head| build_response(head, body))
+            .ok_or_else(|| Status::internal("the response has no valid head"))
+    }
+}
+
+/// Returns `None` if the head is not valid HTTP.
+fn build_response(head: HttpHead, body: Body) -> Option<Response> {
+    let mut response = Response::new(body);
+    *response.status_mut() = StatusCode::from_u16(u16::try_from(head.status).ok()?).ok()?;
+    if !head.content_type.is_empty() {
+        response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::try_from(head.content_type).ok()?);
+    }
+    if let Some(worker) = head.placed_worker {
+        response.extensions_mut().insert(worker);
+    }
+    Some(response)
+}

@@ -1,0 +1,178 @@
+//! Forwarding of calls to the router, by the nodes that are not the router.
+//!
+//! A call is forwarded at most once: a node that receives a forwarded call answers or refuses it. Calls therefore
+//! cannot circulate while the nodes disagree about the router.
+//!
+//! The node that receives a call from a client checks the client's permissions, and counts the call's memory for the
+//! client's connection. It then calls the router with its own certificate. This grants nothing more, because the
+//! permission for a call depends only on its path, and the answer does not depend on the caller (INV-TENANT).
+
+mod http;
+mod service;
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::Json;
+use axum::http::StatusCode;
+use axum::response::IntoResponse;
+use bytes::Bytes;
+use hearth_cluster::Cluster;
+use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, GRPC_MESSAGE_BYTES_MAX};
+use hearth_proto::router::router_client::RouterClient;
+use hearth_proto::{TraceParent, v1};
+use hearth_server_common::grpc::request::deadline_of;
+use hearth_server_common::peers::open_channel;
+use tonic::metadata::{BinaryMetadataValue, MetadataMap};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Response, Status};
+
+pub(crate) use self::http::forward_http;
+pub(crate) use self::service::RouterNodesService;
+use crate::Routing;
+use crate::json::ErrorResponse;
+
+/// Longest wait for the router. It is shorter than a takeover, so that a caller does not wait for a router that has
+/// been replaced.
+const FORWARD_TIMEOUT: Duration = Duration::from_millis(CALL_DEADLINE_MS_DEFAULT);
+/// Header that marks a forwarded gRPC call. Its value is the id of the cluster.
+const FORWARDED_HEADER: &str = "hearth-forwarded-bin";
+
+/// The node that answers a call.
+pub(crate) enum Destination {
+    ThisNode,
+    Router(Arc<RouterConnection>),
+}
+
+/// Connection to the router on another node.
+pub(crate) struct RouterConnection {
+    cluster: Cluster,
+    node: v1::Node,
+    channel: Channel,
+}
+
+/// Reason why a call does not reach a router. The caller retries: the status is `UNAVAILABLE` or 503.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RouterUnavailable {
+    #[error("this node does not belong to a cluster yet; retry later, or use another node")]
+    Starting,
+    #[error(
+        "this node knows no directory node that is up, so it has no router; retry later, or use another node"
+    )]
+    NoRouter,
+    #[error("the call was forwarded to node {name:?}, which is not the router now; retry")]
+    NotRouter { name: String },
+    #[error(
+        "the router on node {name:?} does not answer ({cause}); retry, another node takes over if it has failed"
+    )]
+    Unanswered { name: String, cause: String },
+}
+
+impl Routing {
+    /// Returns the node that answers a gRPC call.
+    pub(crate) async fn grpc_destination(
+        &self,
+        metadata: &MetadataMap,
+    ) -> Result<Destination, RouterUnavailable> {
+        let Some(cluster_id) = metadata.get_bin(FORWARDED_HEADER) else {
+            return self.destination().await;
+        };
+        self.accept_forwarded(&cluster_id.to_bytes().unwrap_or_default()).await?;
+        Ok(Destination::ThisNode)
+    }
+
+    /// Returns the node that answers the call of a client.
+    async fn destination(&self) -> Result<Destination, RouterUnavailable> {
+        let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
+        if cluster.is_router() {
+            self.finish_takeover().await;
+            return Ok(Destination::ThisNode);
+        }
+        // After a restart, this node's copy of the control state may still name its previous process.
+        let router = cluster.router().filter(|router| router.node_id != cluster.node_id().0);
+        let router = router.ok_or(RouterUnavailable::NoRouter)?;
+        let mut cached = self.0.router_connection.lock();
+        if let Some(connection) = cached.as_ref().filter(|connection| connection.node == router) {
+            return Ok(Destination::Router(Arc::clone(connection)));
+        }
+        let connection = Arc::new(RouterConnection::open(cluster, router)?);
+        *cached = Some(Arc::clone(&connection));
+        Ok(Destination::Router(connection))
+    }
+
+    /// Checks that this node is the router of the cluster from which a call was forwarded. A node of another cluster
+    /// may have taken the address of the router.
+    async fn accept_forwarded(&self, cluster_id: &[u8]) -> Result<(), RouterUnavailable> {
+        let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
+        if cluster_id != cluster.cluster_id().0 || !cluster.is_router() {
+            return Err(RouterUnavailable::NotRouter { name: cluster.name().to_owned() });
+        }
+        self.finish_takeover().await;
+        Ok(())
+    }
+}
+
+impl RouterConnection {
+    /// Creates a connection that is established by its first call.
+    fn open(cluster: &Cluster, node: v1::Node) -> Result<Self, RouterUnavailable> {
+        let channel = open_channel(cluster, &node.control_address, FORWARD_TIMEOUT);
+        Ok(Self { cluster: cluster.clone(), node, channel: channel.ok_or(RouterUnavailable::NoRouter)? })
+    }
+
+    /// Forwards a gRPC call, and returns the router's answer by the caller's deadline (INV-DEADLINE). `call` names the
+    /// method.
+    pub(crate) async fn forward_grpc<Q, A, F>(
+        &self,
+        received: Request<Q>,
+        call: impl FnOnce(RouterClient<Channel>, Request<Q>) -> F,
+    ) -> Result<Response<A>, Status>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let (metadata, _, message) = received.into_parts();
+        let timeout = deadline_of(&metadata).saturating_duration_since(Instant::now()).min(FORWARD_TIMEOUT);
+        let mut request = Request::new(message);
+        request.set_timeout(timeout);
+        request
+            .metadata_mut()
+            .insert_bin(FORWARDED_HEADER, BinaryMetadataValue::from_bytes(&self.cluster_id()));
+        if let Some(trace) = metadata.get(TraceParent::HEADER) {
+            request.metadata_mut().insert(TraceParent::HEADER, trace.clone());
+        }
+        let client =
+            RouterClient::new(self.channel.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        match tokio::time::timeout(timeout, call(client, request)).await {
+            Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
+            Ok(Err(status)) if is_from_router(&status) => Err(Status::new(status.code(), status.message())),
+            Ok(Err(status)) => Err(self.unanswered(status.message()).into()),
+            Err(elapsed) => Err(self.unanswered(elapsed).into()),
+        }
+    }
+
+    fn cluster_id(&self) -> Bytes {
+        self.cluster.cluster_id().0.to_vec().into()
+    }
+
+    fn unanswered(&self, cause: impl ToString) -> RouterUnavailable {
+        RouterUnavailable::Unanswered { name: self.node.name.clone(), cause: cause.to_string() }
+    }
+}
+
+/// Whether a status is the router's answer to a call. A failed connection has a source, and a node that is still
+/// joining its cluster does not serve the call.
+fn is_from_router(status: &Status) -> bool {
+    status.source().is_none() && !matches!(status.code(), Code::Cancelled | Code::Unimplemented)
+}
+
+impl From<RouterUnavailable> for Status {
+    fn from(error: RouterUnavailable) -> Self {
+        Self::unavailable(error.to_string())
+    }
+}
+
+impl IntoResponse for RouterUnavailable {
+    fn into_response(self) -> axum::response::Response {
+        (StatusCode::SERVICE_UNAVAILABLE, Json(ErrorResponse { error: self.to_string() })).into_response()
+    }
+}

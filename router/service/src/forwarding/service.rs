@@ -1,0 +1,71 @@
+//! gRPC service for the calls between the router and the other nodes.
+
+use axum::body::Body;
+use axum::http::header;
+use futures::stream::{self, BoxStream};
+use futures::{StreamExt, TryStreamExt};
+use hearth_proto::ClusterId;
+use hearth_proto::router_nodes::router_nodes_server::RouterNodes;
+use hearth_proto::router_nodes::{
+    ForwardHttpRequest, ForwardHttpResponse, HttpHead, ListEvictionsRequest, ListEvictionsResponse,
+};
+use hearth_server_common::grpc::request::keys_of;
+use tonic::{Request, Response, Status};
+use tower::ServiceExt;
+
+use crate::Routing;
+
+/// The gRPC service.
+pub(crate) struct RouterNodesService {
+    pub(crate) routing: Routing,
+    pub(crate) cluster_id: ClusterId,
+    /// The handlers of forwarded requests. They do not forward.
+    pub(crate) http_routes: axum::Router,
+}
+
+#[tonic::async_trait]
+impl RouterNodes for RouterNodesService {
+    type ForwardHttpStream = BoxStream<'static, Result<ForwardHttpResponse, Status>>;
+
+    async fn forward_http(
+        &self,
+        request: Request<ForwardHttpRequest>,
+    ) -> Result<Response<Self::ForwardHttpStream>, Status> {
+        let ForwardHttpRequest { cluster_id, method, path_and_query, body } = request.into_inner();
+        self.routing.accept_forwarded(&cluster_id).await?;
+        let request = axum::http::Request::builder()
+            .method(method.as_str())
+            .uri(path_and_query)
+            .body(Body::from(body))
+            .map_err(|error| Status::invalid_argument(format!("the request is not valid HTTP: {error}")))?;
+        let Ok(mut response) = self.http_routes.clone().oneshot(request).await;
+        let content_type = response.headers().get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+        let head = HttpHead {
+            status: response.status().as_u16().into(),
+            content_type: content_type.unwrap_or_default().to_owned(),
+            placed_worker: response.extensions_mut().remove(),
+        };
+        let first = ForwardHttpResponse { head: Some(head), ..ForwardHttpResponse::default() };
+        let body = response
+            .into_body()
+            .into_data_stream()
+            .map_ok(|body| ForwardHttpResponse { head: None, body })
+            .map_err(|error| Status::aborted(error.to_string()));
+        Ok(Response::new(stream::iter([Ok(first)]).chain(body).boxed()))
+    }
+
+    async fn list_evictions(
+        &self,
+        request: Request<ListEvictionsRequest>,
+    ) -> Result<Response<ListEvictionsResponse>, Status> {
+        let ListEvictionsRequest { cluster_id, keys } = request.into_inner();
+        if cluster_id[..] != self.cluster_id.0 {
+            let own_id = self.cluster_id;
+            return Err(Status::failed_precondition(format!(
+                "this node belongs to another cluster, {own_id}"
+            )));
+        }
+        let blocks = self.routing.eviction_records(&keys_of(&keys, 1)?);
+        Ok(Response::new(ListEvictionsResponse { blocks }))
+    }
+}

@@ -1,0 +1,48 @@
+//! The part of the console's status that comes from the router, which may be on another node.
+
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+use axum::body::{Body, to_bytes};
+use axum::extract::Request;
+use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tower::ServiceExt;
+
+use super::history::{CounterSample, HistoryReport, tokens_by_model};
+use super::{HttpState, metrics_text, router_routes};
+
+/// The answer to `/console/router`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct RouterStatus {
+    /// Prefixes, sessions, misses and workers.
+    pub(super) usage: Value,
+    /// Prompt tokens of each model.
+    pub(super) models: BTreeMap<String, CounterSample>,
+    pub(super) history: HistoryReport,
+}
+
+impl RouterStatus {
+    /// Returns the status of this node. Its usage is empty unless the node is the router.
+    pub(super) async fn of(state: &HttpState) -> Self {
+        let usage = json!(state.routing.usage_report().await);
+        let metrics = metrics_text(state).await;
+        let history = state.console.0.history.lock().report(Instant::now(), &metrics);
+        Self { usage, models: tokens_by_model(&metrics), history }
+    }
+
+    /// Returns the status of the router, or a message for people if the router does not answer.
+    pub(super) async fn fetch(state: &HttpState) -> Result<Self, String> {
+        let routes = state.routing.with_forwarding(router_routes(state.clone()));
+        let request = Request::get("/console/router").body(Body::empty()).expect("the path is valid");
+        let Ok(response) = routes.oneshot(request).await;
+        let body = to_bytes(response.into_body(), GRPC_MESSAGE_BYTES_MAX).await;
+        let answer: Value = body.ok().and_then(|body| serde_json::from_slice(&body).ok()).unwrap_or_default();
+        if let Some(error) = answer["error"].as_str() {
+            return Err(error.to_owned());
+        }
+        serde_json::from_value(answer)
+            .map_err(|error| format!("the answer of the router is invalid: {error}"))
+    }
+}
