@@ -150,8 +150,8 @@ DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/con
 test-deploy: deploy-environment
 	$(DEPLOY_TESTS)
 
-# Tests the chart and the image on a Kubernetes with one node. Needs root.
-test-kubernetes: dev-build
+# Tests the chart and the image on a real Kubernetes. Needs root.
+test-kubernetes: python-package
 	@scripts/setup.sh python dist
 	tests/kubernetes/install.sh "$(KUBERNETES_DIR)"
 	tests/kubernetes/run.sh "$(KUBERNETES_DIR)" "$(DEBUG_DIR)" python -m pytest $(PYTEST_FLAGS)

@@ -71,15 +71,19 @@ def client_pod(name: str) -> dict:
 
 
 class Release:
-    """The commands of an operator and of the pod `client`. `storage` has the names of the expected storage nodes."""
+    """The commands of an operator and of the pod `client`.
+
+    `storage` has the names of the storage nodes that must be up, and `lost` those of the nodes that must be down.
+    """
 
     def __init__(self, namespace: str, storage: list[str]) -> None:
         self.namespace, self.storage = namespace, storage
+        self.lost: list[str] = []
         self.folder = WORK / "volumes" / namespace
 
     @contextmanager
     def in_namespace(self, pod_security: str) -> Iterator["Release"]:
-        """Creates the namespace, secrets and volumes. At the end, saves events and logs, and deletes the pods."""
+        """Creates the namespace and volumes. At the end, saves events and logs, and deletes the pods."""
         self.kubectl("create", "namespace", self.namespace)
         self.kubectl("label", "namespace", self.namespace, f"pod-security.kubernetes.io/enforce={pod_security}")
         wait(lambda: self.kubectl("get", "serviceaccount", "default"))
@@ -89,15 +93,20 @@ class Release:
             spec = {"capacity": {"storage": "1Ti"}, "accessModes": ["ReadWriteOnce"], "local": {"path": str(path)}}
             spec["nodeAffinity"] = {"required": any_host}
             self.create({"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": path.name}, "spec": spec})
-        run("sh", "-ec", example("security.md", "openssl req -x509"), cwd=self.folder)
-        for secret, role in {"node": "node", "operator": "operator", "engine-default": "engine"}.items():
-            self.kubectl("create", "secret", "generic", f"hearth-{secret}", f"--from-file={self.folder / role}")
         try:
             yield self
         finally:
             (WORK / f"logs/{self.namespace}-events.log").write_text(self.kubectl("events"))
-            run("cp", "-r", "/var/log/pods", WORK / "logs")
+            # The kubelet deletes the logs of deleted pods.
+            for live_logs in WORK.glob("logs/*/live/pods"):
+                run("cp", "-r", live_logs, WORK / "logs")
             self.kubectl("delete", "statefulsets,daemonsets,deployments,pods", "--all", "--now")
+
+    def create_certificates(self) -> None:
+        """Creates the secrets for TLS with the commands of the guide."""
+        run("sh", "-ec", example("security.md", "openssl req -x509"), cwd=self.folder)
+        for secret, role in {"node": "node", "operator": "operator", "engine-default": "engine"}.items():
+            self.kubectl("create", "secret", "generic", f"hearth-{secret}", f"--from-file={self.folder / role}")
 
     def kubectl(self, *arguments: str, **options: object) -> str:
         return run("kubectl", "--namespace", self.namespace, *arguments, **options)
@@ -115,6 +124,10 @@ class Release:
     def pods(self, selector: str = "app.kubernetes.io/component in (voter, storage)") -> dict[str, dict]:
         pods = json.loads(self.kubectl("get", "pods", "--selector", selector, "--output=json"))["items"]
         return {pod["metadata"]["name"]: pod for pod in pods}
+
+    def storage_pod(self, host: str) -> dict:
+        [pod] = [pod for pod in self.pods("app.kubernetes.io/component=storage").values() if pod["spec"]["nodeName"] == host]
+        return pod
 
     def errors(self) -> list[str]:
         """Returns the restarted containers of the chart, and all log lines except information and warnings."""
@@ -140,10 +153,11 @@ class Release:
         return ready_count == len(VOTERS + self.storage)
 
     def wait_complete(self) -> None:
-        """Waits until all nodes are ready and up, and exactly the voters vote."""
+        """Waits until all nodes but the lost ones are ready and up, and exactly the voters vote."""
+        states = dict.fromkeys(VOTERS + self.storage, "up") | dict.fromkeys(self.lost, "down")
         wait(self.is_ready)
-        wait(lambda: self.members("state") == dict.fromkeys(VOTERS + self.storage, "up"))
-        wait(lambda: self.members("voter") == {name: name in VOTERS for name in VOTERS + self.storage})
+        wait(lambda: self.members("state") == states)
+        wait(lambda: self.members("voter") == {name: name in VOTERS for name in states})
 
     def shell(self, script: str) -> str:
         """Runs a script in the client's pod."""

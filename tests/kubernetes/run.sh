@@ -9,9 +9,9 @@ cgroups() { find /sys/fs/cgroup -maxdepth 2 -name k8s.io; }
 [ "$(id -u)" = 0 ] || fail "the kubelet needs root"
 [ -z "$(cgroups)" ] || fail "the cgroups k8s.io exist; stop the other Kubernetes on this machine, or remove them with rmdir"
 TOOLS=$(realpath "$1")
-binaries=$(realpath "$2")
+BINARIES=$(realpath "$2")
 shift 2
-export TOOLS WORK="$TOOLS/run" PYTHONDONTWRITEBYTECODE=1
+export TOOLS BINARIES WORK="$TOOLS/run" PYTHONDONTWRITEBYTECODE=1
 export PATH="$TOOLS/venv/bin:$TOOLS/conda/bin:$TOOLS/debian/usr/bin:$PATH"
 cd "$(dirname "$0")"
 
@@ -29,7 +29,7 @@ trap clean_up EXIT
 
 rm -rf "$WORK"
 mkdir -p "$WORK"/{images,logs,volumes}
-PYTHONPATH=../../deploy/dist python images.py "$binaries" "$WORK/images"
+PYTHONPATH=../../deploy/dist python cluster/images.py "$BINARIES" "$WORK/images"
 # As a job, so that a signal to this script ends the cluster at once.
-unshare --net --mount --pid --uts --fork --mount-proc --kill-child ./cluster.sh "$@" <&0 &
+unshare --net --mount --pid --uts --fork --mount-proc --kill-child cluster/start.sh "$@" <&0 &
 wait $!

@@ -13,6 +13,7 @@ STORAGE = "app.kubernetes.io/component=storage"
 @pytest.fixture(scope="module")
 def release() -> Iterator[Release]:
     with Release("hearth", [HOST]).in_namespace(pod_security="privileged") as release:
+        release.create_certificates()
         release.helm({"storage": {"hostPath": str(release.folder)}, "zone": {"label": "example.com/rack", "image": TOOLS_IMAGE}})
         stranger = client_pod("without-group")
         del stranger["spec"]["securityContext"]

@@ -15,6 +15,7 @@ ENGINE = "scripted_engine 8001 /tmp /dev/null & exec nc -ll -p 8000 -e nc 127.0.
 @pytest.fixture(scope="module")
 def release() -> Iterator[Release]:
     with Release("restricted", STORAGE).in_namespace(pod_security="restricted") as release:
+        release.create_certificates()
         pod = client_pod("client")
         [container] = pod["spec"]["containers"]
         # The first volume is the socket.
