@@ -68,8 +68,6 @@ for part in "$@"; do
       apt-cache show busybox >/dev/null 2>&1 || "${root[@]}" apt-get update -qq
       ;;
     deploy)
-      command -v busybox >/dev/null || required+=(busybox)
-      command -v ip >/dev/null || required+=(iproute2)
       command -v curl >/dev/null || required+=(curl)
       command -v openssl >/dev/null || required+=(openssl)
       command -v promtool >/dev/null || required+=(prometheus)

@@ -11,8 +11,9 @@ import pytest
 import yaml
 from cloudcoil.models.cert_manager.v1 import Certificate, Issuer
 from cloudcoil.models.prometheus_operator.v1 import ServiceMonitor
-from kubelet.helm import CHART, ROOT, Manifests, Refused, render
 
+ROOT = Path(__file__).resolve().parents[2]
+CHART = ROOT / "deploy/chart"
 # Models that are generated from the definitions of these resources.
 CUSTOM_KINDS = {"Certificate": Certificate, "Issuer": Issuer, "ServiceMonitor": ServiceMonitor}
 GATEWAY = {"enabled": True, "apiKeysSecret": "clients", "settings": {"engine": ["vllm=dns+http://vllm:8000"]}}
@@ -58,6 +59,22 @@ FEWEST_OPTIONS = {
     "serviceMonitor": {"enabled": True},
 }
 VOLUME_CLAIMS = {"storage": {"volumeClaim": {"enabled": True, "storageClassName": "nvme"}}, "serviceMonitor": {"enabled": True}}
+
+Manifests = dict[tuple[str, str], dict]
+"""Objects by kind and name."""
+
+
+class Refused(Exception):
+    """Helm has refused the values, with this message."""
+
+
+def render(values: dict, *flags: str) -> Manifests:
+    """Returns the objects of a release."""
+    command = ["helm", "template", "hearth", CHART, "--namespace", "cache", "--values", "-", *flags]
+    helm = subprocess.run(command, input=json.dumps(values), capture_output=True, text=True)
+    if helm.returncode != 0:
+        raise Refused(helm.stderr)
+    return {(item["kind"], item["metadata"]["name"]): item for item in yaml.safe_load_all(helm.stdout) if item}
 
 
 def pod_templates(manifests: Manifests) -> list[dict]:
