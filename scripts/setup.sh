@@ -78,10 +78,9 @@ for part in "$@"; do
   esac
 done
 
-# Packages for single tests, which print what they skip: clock jumps, Redis clients and, for root, network partitions.
+# Packages for single tests, which print what they skip: clock jumps and, for root, network partitions.
 optional=()
 have_library faketime/libfaketime.so.1 || have_library libfaketime.so.1 || optional+=(faketime)
-command -v redis-benchmark >/dev/null || optional+=(redis-tools)
 if [ "$(id -u)" = 0 ]; then
   command -v ip >/dev/null || optional+=(iproute2)
   command -v nft >/dev/null || optional+=(nftables)
@@ -115,7 +114,6 @@ if [ ${#optional[@]} -gt 0 ]; then
     install=(dnf install -y -q)
     optional=("${optional[@]/#faketime/libfaketime}")
     optional=("${optional[@]/#iproute2/iproute}")
-    optional=("${optional[@]/#redis-tools/redis}")
   fi
   for package in "${optional[@]}"; do
     "${root[@]}" "${install[@]}" "$package" >/dev/null 2>&1 || log "cannot install $package: the tests that need it print what they skip"

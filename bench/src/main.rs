@@ -11,7 +11,7 @@
 //! | Where | Subcommands | What |
 //! |---|---|---|
 //! | `demo/` | `demo`, `replay`, `quickstart` | a workload replayed through a cluster, and the first commands of a newcomer |
-//! | `fabric/` | `fabric`, `resp` | transfers between a node and an engine, a GPU or a Redis client |
+//! | `fabric/` | `fabric` | transfers between a node and an engine or a GPU |
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
@@ -89,8 +89,6 @@ enum Command {
     Processes(metadata::processes::ProcessesArgs),
     /// Fills a node, kills it, and reads every block back after recovery.
     Recovery(recovery::RecoveryArgs),
-    /// The Redis protocol of a node, compared with redis-server.
-    Resp(fabric::RespArgs),
     /// The router with a simulated fleet, compared with round robin, sticky sessions, prefix
     /// overlap, and the rules of SMG and Dynamo.
     RouterSimulation(simulation::SimulationArgs),
@@ -210,7 +208,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
                 .context("cannot start hearth-bench-scale")
         }
         Command::Serve(args) => serve::run(*args).await,
-        Command::Resp(args) => fabric::run_resp(args).await,
         Command::RouterSimulation(args) => simulation::run(args).await,
         Command::Store(args) => store::run(*args).await,
         Command::TcpPeer(_) => Ok(true),

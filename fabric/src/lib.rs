@@ -64,11 +64,10 @@ pub use buffer::{BlockBuf, EngineBuf};
 pub use connection::transports::rdma::serve_rdma;
 pub use connection::transports::shm::serve_shm;
 pub use connection::transports::tcp::{serve_tcp, serve_tcp_with_timeouts};
-pub use connection::transports::tls::{serve_tls, split_tls_stream};
+pub use connection::transports::tls::serve_tls;
 pub use connection::{
     AcceptGuard, ConnectError, Connection, ConnectionError, ConnectionOptions, ConnectionOwner,
-    ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, ReadHalf, TransferMemory, TransportKind,
-    WriteBatch, WriteHalf,
+    ConnectionSlot, ConnectionSlots, ConnectionTimeouts, HeldBytes, TransferMemory, TransportKind,
 };
 pub use drivers::counters::ProcessCounters;
 pub use gpu::{

@@ -11,7 +11,6 @@
 //! | `peers` | connections to the block services of other nodes |
 //! | `replication` | replicas of new blocks, repairs, drains |
 //! | `kv_events` | publisher of KV events for the blocks of this node |
-//! | `redis` | service for Redis clients |
 //!
 //! The router of a node is the crate `hearth-router-service`.
 //!
@@ -51,7 +50,6 @@ mod http;
 mod kv_events;
 mod node;
 mod peers;
-mod redis;
 mod replication;
 pub mod telemetry;
 

@@ -26,7 +26,6 @@ pub(crate) struct OwnRails {
 }
 
 /// The other nodes to which this node has sent blocks or requests.
-#[derive(Default)]
 pub(crate) struct BlockPeers {
     peers: Mutex<FxHashMap<NodeId, Arc<BlockPeer>>>,
     own_rails: Option<OwnRails>,
@@ -175,7 +174,7 @@ impl BlockPeer {
         *self.paused_until.lock() = Some(now + PEER_PAUSE);
     }
 
-    pub(crate) fn is_paused(&self, now: Instant) -> bool {
+    fn is_paused(&self, now: Instant) -> bool {
         self.paused_until.lock().is_some_and(|until| until > now)
     }
 }

@@ -8,7 +8,6 @@ mod cli;
 mod cluster;
 mod demo;
 mod examples;
-mod redis;
 mod router;
 mod storage;
 mod support;

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Types to know first: [`TestCluster`], [`NodeProcess`] and [`NodeOptions`]. [`blocks`] has chains whose bytes can be
-//! verified, and [`resp`] is a Redis client.
+//! verified.
 
 pub mod blocks;
 mod certificates;
@@ -22,7 +22,6 @@ mod network;
 mod node;
 mod operator;
 mod ports;
-pub mod resp;
 
 pub use certificates::CertificateAuthority;
 pub use cluster::{ClusterOptions, TestCluster};

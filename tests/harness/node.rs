@@ -26,8 +26,6 @@ pub struct NodeOptions {
     pub host_capacity: String,
     /// Value of `--nvme-capacity`. Empty if `extra` contains the slabs.
     pub nvme_capacity: String,
-    /// Whether the node serves Redis clients.
-    pub resp: bool,
     /// Additional flags.
     /// `{data}` stands for the data folder.
     pub extra: Vec<String>,
@@ -56,7 +54,6 @@ impl Default for NodeOptions {
         Self {
             host_capacity: "256MiB".into(),
             nvme_capacity: "1GiB".into(),
-            resp: false,
             extra: Vec::new(),
             on_all_addresses: false,
             network: None,
@@ -89,8 +86,6 @@ pub struct NodeProcess {
     pub data_port: u16,
     /// Port of health and metrics.
     pub http_port: u16,
-    /// Port for Redis clients, if the node serves them.
-    pub resp_port: u16,
     /// Value of `--join`, if any.
     pub join: Option<String>,
     /// Value of `--name`, if any. With it, a node whose disk is lost replaces its old record also at another address.
@@ -126,7 +121,6 @@ impl NodeProcess {
             control_port: free_port(),
             data_port: free_port(),
             http_port: free_port(),
-            resp_port: free_port(),
             folder,
             join,
             name: None,
@@ -181,9 +175,6 @@ impl NodeProcess {
             .stderr(log);
         if !self.options.nvme_capacity.is_empty() {
             command.args(["--nvme-capacity", &self.options.nvme_capacity]);
-        }
-        if self.options.resp {
-            command.args(["--resp-listen", &format!("{}:{}", self.host, self.resp_port)]);
         }
         if let Some(seed) = &self.join {
             command.args(["--join", seed]);

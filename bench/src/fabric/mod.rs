@@ -6,7 +6,6 @@
 
 mod compare;
 mod gpu;
-mod resp;
 mod transports;
 
 use std::time::{Duration, Instant};
@@ -20,7 +19,6 @@ use hearth_workload::{Figure, Goal};
 use serde_json::json;
 
 use self::compare::{TransferDirection, TransferPlan, TransferResult, compare};
-pub(crate) use self::resp::{RespArgs, run as run_resp};
 use self::transports::hearth::HearthTransport;
 pub(crate) use self::transports::tcp_peer;
 use self::transports::{BlockTransport, TestBlocks, limits, redis};
@@ -216,7 +214,7 @@ async fn measure_tcp(
             Box::new(default),
         ];
         if let Ok(server) = &redis {
-            sides.push(Box::new(redis::RedisTransport::fill(server.flush()?, stored, new)?));
+            sides.push(Box::new(redis::RedisTransport::fill(server, stored, new)?));
         }
         let measured = compare(&mut sides, &plan).await?;
         results.wrong += sides.iter_mut().map(|side| side.take_wrong_blocks()).sum::<u64>();

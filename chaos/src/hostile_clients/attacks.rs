@@ -17,7 +17,7 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
 use super::connection::{AttackScript, HostileConnection};
-use super::target::TargetPort::{self, Blocks, Events, Gateway, Grpc, Http, Redis, Unix};
+use super::target::TargetPort::{self, Blocks, Events, Gateway, Grpc, Http, Unix};
 use super::target::{COUNT_PATH, count_request, post_head, zmtp_handshake};
 use TlsUse::{Certified, Off, Unfinished};
 
@@ -30,7 +30,6 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const ENTRIES: &str = "hearth.v1.Raft/StreamEntries";
 const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";
 const NAME_BLOCKS: &str = "hearth.v1.Events/NameBlocks";
-const LARGE_SET: &str = "*3\r\n$3\r\nSET\r\n$1\r\na\r\n$67108864\r\n";
 
 /// One way to exhaust a node or a gateway.
 pub(super) struct Attack {
@@ -87,11 +86,6 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Blocks, Unfinished, "handshake flood", 256, |c| repeat_handshake(c).boxed()),
     attack(Unix, Off, "idle connections", 6_000, |c| c.stall_after(hello()).boxed()),
     attack(Unix, Off, "unread gets", 200, |c| unread_gets(c).boxed()),
-    attack(Redis, Off, "idle connections", 6_000, |c| c.idle().boxed()),
-    attack(Redis, Off, "one slow SET of 64 MiB", 1, |c| c.trickle(LARGE_SET, &FILLER[..1_024]).boxed()),
-    attack(Redis, Off, "stalled SETs of 64 MiB", 20, |c| c.stall_after(LARGE_SET).boxed()),
-    attack(Redis, Off, "unread values", 200, |c| unread_values(c).boxed()),
-    attack(Redis, Unfinished, "handshake flood", 256, |c| repeat_handshake(c).boxed()),
     attack(Events, Off, "idle subscribers", 6_000, |c| c.stall_after(zmtp_handshake("SUB")).boxed()),
     attack(Events, Off, "unread replays", 200, |c| unread_replays(c).boxed()),
     attack(Gateway, Off, "unfinished long headers", 12_000, |c| long_headers(c).boxed()),
@@ -296,11 +290,4 @@ async fn unread_gets(mut connection: HostileConnection) -> Option<()> {
         connection.request(frame(request_id + 1, &Body::Get(get), 0)).await?;
     }
     std::future::pending().await
-}
-
-async fn unread_values(mut connection: HostileConnection) -> Option<()> {
-    let key = format!("$8\r\n{:08}\r\n", connection.number);
-    connection.request(format!("*3\r\n$3\r\nSET\r\n{key}${MIB}\r\n")).await?;
-    connection.send([&FILLER[..], b"\r\n"].concat()).await?;
-    connection.flood(format!("*2\r\n$3\r\nGET\r\n{key}")).await
 }

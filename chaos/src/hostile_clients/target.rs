@@ -7,7 +7,6 @@ use anyhow::{Context, ensure};
 use hearth_client::{Client, ClientConfig, Tls, TransportKind};
 use hearth_proto::AckLevel;
 use hearth_tests::blocks::{chain, get_all, put_all};
-use hearth_tests::resp::{Reply, RespClient};
 use hearth_tests::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, free_port, sibling_binary};
 use serde_json::json;
 use tempfile::TempDir;
@@ -16,7 +15,7 @@ use tokio::net::TcpListener;
 use tokio::process::{Child, Command};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::connection::{ByteStream, ListenerAddress};
+use super::connection::ListenerAddress;
 
 /// Blocks of one operation of the normal traffic, and their size.
 const CHAIN_BLOCKS: usize = 4;
@@ -31,7 +30,6 @@ pub(super) enum TargetPort {
     Grpc,
     Blocks,
     Unix,
-    Redis,
     Events,
     Gateway,
 }
@@ -61,7 +59,7 @@ impl TargetNode {
             extra.push(format!("--tls-dir={}", own.path().display()));
             certificates = Some((authority, own));
         }
-        let options = NodeOptions { resp: true, nvme_capacity: "512MiB".into(), extra, ..Default::default() };
+        let options = NodeOptions { nvme_capacity: "512MiB".into(), extra, ..Default::default() };
         let process = NodeProcess::start(folder.path().to_owned(), None, options)?;
         let node = Self { process, events_port, probe_port, certificates, folder };
         node.wait_ready().await?;
@@ -88,12 +86,11 @@ impl TargetNode {
     }
 
     pub(super) fn address(&self, port: TargetPort, tls: Option<Tls>) -> ListenerAddress {
-        let NodeProcess { http_port, control_port, data_port, resp_port, .. } = self.process;
+        let NodeProcess { http_port, control_port, data_port, .. } = self.process;
         let number = match port {
             TargetPort::Http | TargetPort::Gateway => http_port,
             TargetPort::Grpc => control_port,
             TargetPort::Blocks => data_port,
-            TargetPort::Redis => resp_port,
             TargetPort::Events => self.events_port,
             TargetPort::Unix => {
                 return ListenerAddress::Unix(self.folder.path().join(format!("127.0.0.1:{data_port}.sock")));
@@ -160,7 +157,6 @@ pub(super) struct Target {
     /// The address and the request of the readiness probe.
     pub(super) probe: (ListenerAddress, String),
     client: Option<Client>,
-    redis: Option<RespClient<Box<dyn ByteStream>>>,
     operations: u64,
     _process: Box<dyn Send>,
 }
@@ -182,9 +178,9 @@ impl Target {
             (client, process_id, process) =
                 (Some(Client::new(config)?), node.process.process_id(), Box::new(node));
         }
-        let (process_id, redis, operations) = (process_id.context("the process has ended")?, None, 0);
+        let process_id = process_id.context("the process has ended")?;
         let mut target =
-            Self { port, address, reader, process_id, probe, client, redis, operations, _process: process };
+            Self { port, address, reader, process_id, probe, client, operations: 0, _process: process };
         ensure!(target.is_serving().await?, "normal traffic on the port {port:?} fails without an attack");
         Ok(target)
     }
@@ -203,7 +199,6 @@ impl Target {
         self.operations += 1;
         Ok(match self.port {
             TargetPort::Gateway => is_answered(&self.address, &count_request("modest", 1_000)).await,
-            TargetPort::Redis => self.set_and_get().await.is_some(),
             TargetPort::Http => {
                 is_answered(&self.address, &get("/version")).await && self.put_and_get().await?
             }
@@ -221,19 +216,6 @@ impl Target {
         let got = get_all(client, &chain, BLOCK_BYTES, TIMEOUT).await?;
         Ok(got.misses.is_empty()
             && got.transports.contains(&TransportKind::Shm) == (self.port == TargetPort::Unix))
-    }
-
-    async fn set_and_get(&mut self) -> Option<()> {
-        let mut redis = match self.redis.take() {
-            Some(redis) => redis,
-            None => RespClient::new(self.address.connect().await?),
-        };
-        let key = format!("normal {}", self.operations).into_bytes();
-        let value = key.repeat(BLOCK_BYTES / key.len());
-        redis.call(&[b"SET", &key, &value]).await.ok()?;
-        let reply = redis.call(&[b"GET", &key]).await.ok()?;
-        self.redis = Some(redis);
-        (reply == Reply::Bulk(value)).then_some(())
     }
 
     /// Requests the events from a number in the future, and waits for the end of the replay.

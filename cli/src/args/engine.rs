@@ -8,8 +8,8 @@ pub(crate) enum EngineCommand {
     Vllm(VllmArgs),
     /// Prints the flags for `sglang serve`. The Python package `hearth-kv` must be installed with SGLang.
     Sglang(SglangArgs),
-    /// Prints the flag for `lmcache server`. The Python package `hearth-kv` must be installed with LMCache,
-    /// except with --resp. To connect vLLM to that server, use `hearth engine-config vllm --lmcache`.
+    /// Prints the flag for `lmcache server`. The Python package `hearth-kv` must be installed with LMCache.
+    /// To connect vLLM to that server, use `hearth engine-config vllm --lmcache`.
     Lmcache(LmcacheArgs),
 }
 
@@ -82,16 +82,12 @@ pub(crate) struct LmcacheArgs {
     pub(crate) adapter: LmcacheAdapter,
     /// Data type of the engines' KV cache, such as `bfloat16`. LMCache does not report it to a native client,
     /// and servers must not share chunks of different types.
-    #[arg(long, required_if_eq("adapter", "native"), conflicts_with = "resp", value_name = "NAME")]
+    #[arg(long, required_if_eq("adapter", "native"), value_name = "NAME")]
     pub(crate) dtype: Option<String>,
     /// Separates servers whose engines have different weights under the same name or path, which LMCache does
     /// not report. Only servers with the same value share chunks.
-    #[arg(long, conflicts_with = "resp", value_name = "NAME")]
+    #[arg(long, value_name = "NAME")]
     pub(crate) revision: Option<String>,
-    /// Connects LMCache to a node over the Redis protocol, at the address of its `--resp-listen`. All engines
-    /// of a model must then use the same cache data type.
-    #[arg(long, value_parser = host_and_port, conflicts_with = "adapter", value_name = "HOST:PORT")]
-    pub(crate) resp: Option<(String, u16)>,
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -109,11 +105,4 @@ pub(crate) struct KvEventsArgs {
     /// missed events.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..u16::MAX.into()), value_name = "PORT")]
     pub(crate) kv_events_port: Option<u16>,
-}
-
-fn host_and_port(text: &str) -> Result<(String, u16), String> {
-    let parts = text.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse().ok()?)));
-    let (host, port) =
-        parts.filter(|(host, port)| !host.is_empty() && *port != 0).ok_or("write HOST:PORT")?;
-    Ok((host.trim_start_matches('[').trim_end_matches(']').to_owned(), port))
 }

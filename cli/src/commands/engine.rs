@@ -169,7 +169,7 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
 
 /// The flag for `lmcache server`.
 ///
-/// *Source*: `PluginL2AdapterConfig`, `NativePluginL2AdapterConfig` and `RESPL2AdapterConfig` of LMCache 0.5.
+/// *Source*: `PluginL2AdapterConfig` and `NativePluginL2AdapterConfig` of LMCache 0.5.
 fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<(String, Value)> {
     let (kind, class) = match args.adapter {
         LmcacheAdapter::Plugin => ("plugin", "HearthL2Adapter"),
@@ -181,18 +181,9 @@ fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<(String, Value)> {
         let unnamed: Vec<String> = std::iter::once(revision).chain(args.dtype).collect();
         store["revision"] = json!(unnamed.join(" "));
     }
-    let adapter = match args.resp {
-        Some((host, port)) => {
-            eprintln!(
-                "hearth: LMCache's chunk names in Redis do not include the data type, so all engines of a model must use \
-                 the same --dtype and --kv-cache-dtype, or they load wrong bytes; omit --resp to avoid this restriction"
-            );
-            json!({ "type": "resp", "host": host, "port": port })
-        }
-        None => json!({
-            "type": kind, "module_path": "hearth.lmcache", "class_name": class, "adapter_params": store,
-        }),
-    };
+    let adapter = json!({
+        "type": kind, "module_path": "hearth.lmcache", "class_name": class, "adapter_params": store,
+    });
     vec![("l2_adapter".to_owned(), adapter)]
 }
 

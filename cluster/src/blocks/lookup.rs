@@ -223,10 +223,8 @@ impl LocalNode {
             _ => lookup_in_groups(&mut result, control, set, fingerprints),
         };
         // Searching the announcements for listed blocks too would take longer than the lookup itself.
-        // A single key may be a Redis value, whose new version is announced while the old one is still listed.
         let unlisted = fingerprints.iter().zip(result.replicas.iter()).map(|(name, listed)| {
-            (fingerprints.len() == 1 || listed.iter().all(|replica| Some(replica.node) == announced_except))
-                .then_some(name)
+            listed.iter().all(|replica| Some(replica.node) == announced_except).then_some(name)
         });
         let announced = announced_except.map(|_| self.announcements.find(unlisted)).unwrap_or_default();
         if announced.iter().any(Option::is_some) {
@@ -235,7 +233,6 @@ impl LocalNode {
                 // An announced block is in the arena of its node.
                 let announced = announced.filter(|replica| {
                     Some(replica.node) != announced_except
-                        && listed.iter().all(|listed| listed.node != replica.node)
                         && control.serving_incarnation(replica.node) == Some(replica.incarnation)
                 });
                 let announced = announced.map(|found| ReplicaLocation {

@@ -6,7 +6,7 @@ use std::io::{self, IoSlice, IoSliceMut};
 use tokio::net::{tcp, unix};
 
 /// The half of a stream that is read. Without data it fails with `WouldBlock`; zero bytes mean the end of the stream.
-pub trait ReadHalf: Send + Sync + 'static {
+pub(crate) trait ReadHalf: Send + Sync + 'static {
     /// Reads the available bytes, as many as fit.
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize>;
 
@@ -23,7 +23,7 @@ pub trait ReadHalf: Send + Sync + 'static {
 
 /// The half of a stream that is written. It fails with `WouldBlock` if it accepts no data now. Dropping it ends the
 /// stream.
-pub trait WriteHalf: Send + Sync + 'static {
+pub(crate) trait WriteHalf: Send + Sync + 'static {
     /// Writes as many bytes as the stream accepts at once.
     fn try_write_vectored(&self, bytes: &[IoSlice<'_>]) -> io::Result<usize>;
 

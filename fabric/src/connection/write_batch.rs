@@ -17,9 +17,8 @@ const WRITEV_BUFFERS_MAX: usize = 64;
 /// Payload bytes after which a batch of frames is written out.
 const WRITE_BATCH_BYTES: usize = 4 << 20;
 
-/// Frames, or other data with payloads, that are being written. A payload is dropped as soon as the kernel has all of
-/// it.
-pub struct WriteBatch<P> {
+/// Frames that are being written. A payload is dropped as soon as the kernel has all of it.
+pub(super) struct WriteBatch<P> {
     heads: Vec<u8>,
     parts: VecDeque<Part<P>>,
     /// Where the next part's head begins in `heads`.
@@ -44,7 +43,7 @@ impl<P: AsRef<[u8]>> Part<P> {
 
 impl<P: AsRef<[u8]>> WriteBatch<P> {
     /// Creates an empty batch.
-    pub fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             heads: Vec::new(),
             parts: VecDeque::new(),
@@ -56,7 +55,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
     }
 
     /// Whether everything was written.
-    pub fn is_empty(&self) -> bool {
+    pub(super) fn is_empty(&self) -> bool {
         self.parts.is_empty()
     }
 
@@ -66,7 +65,7 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
     }
 
     /// Whether it has as much data as one write takes.
-    pub fn is_full(&self) -> bool {
+    pub(super) fn is_full(&self) -> bool {
         self.parts.len() * 2 >= WRITEV_BUFFERS_MAX
             || self.payload_bytes >= WRITE_BATCH_BYTES
             || self.heads.len() >= FRAME_BODY_BYTES_MAX
@@ -80,11 +79,10 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.append(payload, payload_len);
     }
 
-    /// Appends any bytes, and an optional payload behind them.
-    pub fn push_bytes(&mut self, bytes: &[u8], payload: Option<P>) {
-        let payload_len = payload.as_ref().map_or(0, |payload| payload.as_ref().len());
-        self.heads.extend_from_slice(bytes);
-        self.append(payload, payload_len);
+    /// Appends frames without payloads that are already encoded.
+    pub(super) fn push_encoded(&mut self, frames: &[u8]) {
+        self.heads.extend_from_slice(frames);
+        self.append(None, 0);
     }
 
     /// Appends a frame whose payload the peer reads from elsewhere. Its length still counts for
@@ -115,7 +113,11 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
     /// [`ConnectionError::Stalled`] and [`ConnectionError::Io`]: the connection is unusable.
     ///
     /// *Cancel safety*: the batch records what the kernel has taken. Call this again to continue.
-    pub async fn write(&mut self, socket: &impl WriteHalf, stall: Duration) -> Result<(), ConnectionError> {
+    pub(super) async fn write(
+        &mut self,
+        socket: &impl WriteHalf,
+        stall: Duration,
+    ) -> Result<(), ConnectionError> {
         while !self.parts.is_empty() {
             match self.write_once(socket) {
                 Ok(0) => return Err(io::Error::from(io::ErrorKind::WriteZero).into()),
@@ -169,11 +171,5 @@ impl<P: AsRef<[u8]>> WriteBatch<P> {
         self.head_end = 0;
         self.payload_bytes = 0;
         self.deadline = None;
-    }
-}
-
-impl<P: AsRef<[u8]>> Default for WriteBatch<P> {
-    fn default() -> Self {
-        Self::new()
     }
 }

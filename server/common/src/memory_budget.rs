@@ -18,7 +18,9 @@ pub struct MemoryBudget {
 
 /// Part of a memory budget. Dropping it returns the memory.
 #[derive(Debug)]
-pub struct BudgetPermit(OwnedSemaphorePermit);
+pub struct BudgetPermit {
+    _permit: OwnedSemaphorePermit,
+}
 
 impl MemoryBudget {
     /// Creates a budget of at least the largest possible block, so that every block can be transferred.
@@ -39,21 +41,15 @@ impl MemoryBudget {
 
     /// Takes memory without waiting. `None` if too little is free.
     pub fn try_acquire(&self, bytes: usize) -> Option<BudgetPermit> {
-        Arc::clone(&self.permits).try_acquire_many_owned(permits_for(bytes)).ok().map(BudgetPermit)
+        let permit = Arc::clone(&self.permits).try_acquire_many_owned(permits_for(bytes)).ok()?;
+        Some(BudgetPermit { _permit: permit })
     }
 
     /// Waits until enough memory is free. `None` if the deadline passes first.
     pub async fn acquire(&self, bytes: usize, deadline: Instant) -> Option<BudgetPermit> {
-        let permit = Arc::clone(&self.permits).acquire_many_owned(permits_for(bytes));
-        tokio::time::timeout_at(deadline.into(), permit).await.ok()?.ok().map(BudgetPermit)
-    }
-}
-
-impl BudgetPermit {
-    /// Returns the memory beyond `bytes` to the budget.
-    pub fn shrink(&mut self, bytes: usize) {
-        let spare = self.0.num_permits().saturating_sub(permits_for(bytes) as usize);
-        drop(self.0.split(spare));
+        let acquiring = Arc::clone(&self.permits).acquire_many_owned(permits_for(bytes));
+        let permit = tokio::time::timeout_at(deadline.into(), acquiring).await.ok()?.ok()?;
+        Some(BudgetPermit { _permit: permit })
     }
 }
 
@@ -77,14 +73,14 @@ mod tests {
     #[tokio::test]
     async fn a_budget_is_bounded_and_permits_return() {
         let budget = MemoryBudget::new(0);
-        let mut all = budget.try_acquire(BLOCK_BYTES_MAX).expect("one block fits");
+        let all = budget.try_acquire(BLOCK_BYTES_MAX).expect("one block fits");
         assert!(budget.try_acquire(1).is_none());
         let soon = Instant::now() + Duration::from_millis(1);
         assert!(budget.acquire(1, soon).await.is_none());
-        all.shrink(BLOCK_BYTES_MAX / 2);
+        drop(all);
+        let half = budget.try_acquire(BLOCK_BYTES_MAX / 2).expect("the memory was given back");
         assert_eq!((budget.used_bytes(), budget.limit_bytes()), (BLOCK_BYTES_MAX / 2, BLOCK_BYTES_MAX));
-        let half = budget.try_acquire(BLOCK_BYTES_MAX / 2).expect("half was given back");
-        drop((all, half));
+        drop(half);
         assert!(budget.acquire(BLOCK_BYTES_MAX, Instant::now() + Duration::from_secs(5)).await.is_some());
     }
 }

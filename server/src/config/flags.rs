@@ -60,13 +60,6 @@ pub(super) struct Settings {
     /// with --tls-dir uses it only with this flag.
     #[arg(long, env = "HEARTH_RDMA_TRUSTED", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub(super) rdma_trusted: Option<bool>,
-    /// Address for Redis clients (GET, SET and similar commands). It uses TLS if --tls-dir is set. `off`
-    /// disables it. Default: off.
-    #[arg(long, env = "HEARTH_RESP_LISTEN", value_name = "IP:PORT")]
-    pub(super) resp_listen: Option<String>,
-    /// File whose first line is the password for Redis clients.
-    #[arg(long, env = "HEARTH_RESP_PASSWORD_FILE", value_name = "FILE")]
-    pub(super) resp_password_file: Option<PathBuf>,
     /// Address where this node publishes and replays KV events of its blocks, over ZMQ in vLLM's format,
     /// without TLS. `off` disables it. Default: off.
     #[arg(long, env = "HEARTH_KV_EVENTS_LISTEN", value_name = "IP:PORT")]
@@ -181,9 +174,6 @@ pub(super) struct Settings {
     /// not put as durable may be lost. Default: 20.
     #[arg(long, env = "HEARTH_SHUTDOWN_TIMEOUT_S", value_name = "S")]
     pub(super) shutdown_timeout_s: Option<u64>,
-    /// Longest time for one command of a Redis client, in milliseconds. Default: 1000.
-    #[arg(long, env = "HEARTH_RESP_TIMEOUT_MS", value_name = "MS", hide = true)]
-    pub(super) resp_timeout_ms: Option<u64>,
     /// Folder with ca.crt, tls.crt and tls.key. Enables mutual TLS: nodes and clients need certificates of
     /// this authority. Those of nodes need the DNS name `hearth` and the URI `hearth://node`. The files may change
     /// while the node runs.
@@ -221,8 +211,6 @@ impl Settings {
             data_listen: self.data_listen.or(fallback.data_listen),
             rdma_listen: self.rdma_listen.or(fallback.rdma_listen),
             rdma_trusted: self.rdma_trusted.or(fallback.rdma_trusted),
-            resp_listen: self.resp_listen.or(fallback.resp_listen),
-            resp_password_file: self.resp_password_file.or(fallback.resp_password_file),
             kv_events_listen: self.kv_events_listen.or(fallback.kv_events_listen),
             socket_dir: self.socket_dir.or(fallback.socket_dir),
             writable_arena: self.writable_arena.or(fallback.writable_arena),
@@ -253,7 +241,6 @@ impl Settings {
             repair_grace_ms: self.repair_grace_ms.or(fallback.repair_grace_ms),
             announce_timeout_ms: self.announce_timeout_ms.or(fallback.announce_timeout_ms),
             shutdown_timeout_s: self.shutdown_timeout_s.or(fallback.shutdown_timeout_s),
-            resp_timeout_ms: self.resp_timeout_ms.or(fallback.resp_timeout_ms),
             tls_dir: self.tls_dir.or(fallback.tls_dir),
             encryption_key_file: self.encryption_key_file.or(fallback.encryption_key_file),
             encryption_key_command: self.encryption_key_command.or(fallback.encryption_key_command),

@@ -42,8 +42,6 @@ const _: () = assert!(REPAIR_GRACE_MS > NODE_DOWN_AFTER_MS);
 
 /// Default for `--remove-down-after-s`: a week.
 const REMOVE_DOWN_AFTER_S: u64 = 7 * 24 * 3_600;
-/// Default for `--resp-timeout-ms`.
-const RESP_TIMEOUT_MS: u64 = 1_000;
 const SHUTDOWN_TIMEOUT_S: u64 = 20;
 
 /// Checked settings of a node.
@@ -61,10 +59,6 @@ pub struct Config {
     pub rdma_listen: Vec<SocketAddr>,
     /// Whether the operator has declared the RDMA network trusted, so that a node with TLS uses it.
     pub rdma_trusted: bool,
-    /// Address for Redis clients, if enabled.
-    pub resp_listen: Option<SocketAddr>,
-    /// File with the password for Redis clients.
-    pub resp_password_file: Option<PathBuf>,
     /// Address where KV events are published, if enabled.
     pub kv_events_listen: Option<SocketAddr>,
     /// Folder of the socket for clients on this host, if shared memory is enabled.
@@ -119,8 +113,6 @@ pub struct Config {
     pub announce_timeout_ms: u64,
     /// Time after a signal for requests in flight and for writing blocks to disk.
     pub shutdown_timeout_s: u64,
-    /// Longest time for one command of a Redis client.
-    pub resp_timeout_ms: u64,
     /// Folder of the TLS certificates, if TLS is enabled.
     pub tls_dir: Option<PathBuf>,
     /// Where the encryption keys come from, if data on disk is encrypted.
@@ -215,8 +207,6 @@ impl Config {
             data_listen: parse_address("--data-listen", s.data_listen, "127.0.0.1:7401")?,
             rdma_listen: parse_rdma_addresses(s.rdma_listen)?,
             rdma_trusted: s.rdma_trusted.unwrap_or(false),
-            resp_listen: parse_optional_address("--resp-listen", s.resp_listen)?,
-            resp_password_file: s.resp_password_file,
             kv_events_listen: parse_optional_address("--kv-events-listen", s.kv_events_listen)?,
             writable_arena: s.writable_arena.unwrap_or(false),
             socket_dir: match s.socket_dir {
@@ -264,7 +254,6 @@ impl Config {
             repair_grace_ms: s.repair_grace_ms.unwrap_or(REPAIR_GRACE_MS),
             announce_timeout_ms: s.announce_timeout_ms.unwrap_or(ANNOUNCE_WAIT_MS),
             shutdown_timeout_s: s.shutdown_timeout_s.unwrap_or(SHUTDOWN_TIMEOUT_S).min(1 << 32),
-            resp_timeout_ms: s.resp_timeout_ms.unwrap_or(RESP_TIMEOUT_MS),
             tls_dir: s.tls_dir,
             encryption_keys: match (s.encryption_key_file, s.encryption_key_command) {
                 (Some(_), Some(_)) => {
@@ -331,10 +320,8 @@ impl Config {
     fn exposed_listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
         let rdma =
             self.rdma_listen.iter().filter(|_| !self.rdma_trusted).map(|address| ("--rdma-listen", *address));
-        let resp = self.resp_listen.map(|address| ("--resp-listen", address));
         [("--listen", self.listen), ("--data-listen", self.data_listen), ("--http-listen", self.http_listen)]
             .into_iter()
-            .chain(resp)
             .chain(rdma)
             .filter(|_| self.tls_dir.is_none())
             .chain(self.kv_events_listen.map(|address| ("--kv-events-listen", address)))
@@ -364,10 +351,6 @@ impl Config {
             "rdma_listen",
             if self.rdma_listen.is_empty() { "off".into() } else { join_addresses(&self.rdma_listen) },
         );
-        text("resp_listen", self.resp_listen.map_or("off".into(), |address| address.to_string()));
-        if let Some(file) = &self.resp_password_file {
-            text("resp_password_file", file.display().to_string());
-        }
         text("kv_events_listen", self.kv_events_listen.map_or("off".into(), |address| address.to_string()));
         text("socket_dir", self.socket_dir.as_ref().map_or("off".into(), |dir| dir.display().to_string()));
         text("log_format", if self.log_format == LogFormat::Json { "json" } else { "text" }.into());
@@ -424,7 +407,6 @@ impl Config {
             ("repair_grace_ms", self.repair_grace_ms),
             ("announce_timeout_ms", self.announce_timeout_ms),
             ("shutdown_timeout_s", self.shutdown_timeout_s),
-            ("resp_timeout_ms", self.resp_timeout_ms),
         ] {
             table.insert(name.into(), i64::try_from(duration).unwrap_or(i64::MAX).into());
         }
@@ -482,10 +464,6 @@ mod tests {
         assert!(!resolve(&[&rdma[..], &["--rdma-trusted"]].concat()).expect("accepted").is_rdma_untrusted());
         let error = resolve(&rdma[..2]).expect_err("must be refused");
         assert!(matches!(error, ConfigError::Exposed { setting: "--rdma-listen", .. }), "{error}");
-        let resp = ["--resp-listen", "0.0.0.0:6379"];
-        let error = resolve(&resp).expect_err("must be refused");
-        assert!(matches!(error, ConfigError::Exposed { setting: "--resp-listen", .. }), "{error}");
-        assert!(!resolve(&[&resp[..], &["--tls-dir", "d"]].concat()).expect("accepted").is_exposed());
         let events = ["--kv-events-listen", "0.0.0.0:5557", "--tls-dir", "d"];
         let error = resolve(&events).expect_err("must be refused");
         assert!(matches!(error, ConfigError::Exposed { setting: "--kv-events-listen", .. }), "{error}");
@@ -500,7 +478,6 @@ mod tests {
             ("--rdma-listen", "10.0.0.5:0"),
             ("--rdma-listen", "10.0.0.5:7403,"),
             ("--rdma-listen", "10.0.0.5:7403,0.0.0.0:7403"),
-            ("--resp-listen", "6379"),
             ("--kv-events-listen", "tcp://*:5557"),
             ("--cluster-id", "xyz"),
             ("--host-capacity", "lots"),
@@ -538,10 +515,6 @@ mod tests {
             "--insecure",
             "--rdma-listen",
             "10.0.0.5:7403,10.0.1.5:7403",
-            "--resp-listen",
-            "127.0.0.1:6379",
-            "--resp-password-file",
-            "p",
             "--kv-events-listen",
             "127.0.0.1:5557",
             "--tls-dir",
@@ -551,7 +524,7 @@ mod tests {
             "--nvme-reuse-failed-extents",
             "--log-format=json",
             "--log-level=warn,hearth_store=debug",
-            "--resp-timeout-ms",
+            "--announce-timeout-ms",
             "7",
             "--http-hosts",
             "hearth.example.com,h.example.com",

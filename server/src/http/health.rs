@@ -75,10 +75,10 @@ impl NodeHealth {
         self.parts.get().is_some_and(|(cluster, _)| cluster.needs_restart())
     }
 
-    /// Exports the usage of budgets of the open parts.
-    pub(crate) fn add_budgets(&self, budgets: &[(&'static str, MemoryBudget)]) {
+    /// Exports the usage of a budget of the open parts.
+    pub(crate) fn add_budget(&self, name: &'static str, budget: MemoryBudget) {
         if let Some((_, metrics)) = self.parts.get() {
-            metrics.add_budgets(budgets);
+            metrics.add_budget(name, budget);
         }
     }
 

@@ -70,7 +70,7 @@ impl DataPlane {
 
     /// Registers the listener with this runtime, which must drive the listener because it serves
     /// its connections.
-    pub(crate) fn adopt(&self, listener: TcpListener) -> Result<TcpListener, NodeError> {
+    fn adopt(&self, listener: TcpListener) -> Result<TcpListener, NodeError> {
         let listener = listener.into_std().map_err(|e| failed(&e))?;
         let _runtime = self.threads.handle().enter();
         TcpListener::from_std(listener).map_err(|e| failed(&e))

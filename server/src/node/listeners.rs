@@ -2,7 +2,6 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 use std::ops::Range;
-use std::path::Path;
 use std::time::Duration;
 
 use hearth_cluster::NodeAddresses;
@@ -14,7 +13,6 @@ use super::data_plane::DataPlane;
 use super::{Endpoints, NodeError};
 use crate::config::Config;
 use crate::peers::OwnRails;
-use crate::redis::Password;
 
 /// Timeout of resolving a seed.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -32,7 +30,6 @@ pub(crate) struct BlockListeners {
     pub(crate) data: TcpListener,
     /// `None` without an RDMA device. Clients then use TCP (INV-HARMLESS).
     pub(crate) rdma: Option<RdmaListener>,
-    pub(crate) redis: Option<RedisListener>,
     /// The publisher of KV events.
     pub(crate) events: Option<TcpListener>,
 }
@@ -77,25 +74,10 @@ impl BlockListeners {
     }
 }
 
-/// Listener for Redis clients, with their password and the timeout of one command.
-pub(crate) struct RedisListener {
-    pub(crate) listener: TcpListener,
-    pub(crate) password: Option<Password>,
-    pub(crate) timeout: Duration,
-}
-
 impl Listeners {
     pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
         let bind =
             |setting, address| listen(address).map_err(|source| NodeError::Bind { setting, address, source });
-        let redis = match config.resp_listen {
-            Some(address) => {
-                let password = config.resp_password_file.as_deref().map(read_password).transpose()?;
-                let timeout = Duration::from_millis(config.resp_timeout_ms);
-                Some(RedisListener { listener: bind("--resp-listen", address)?, password, timeout })
-            }
-            None => None,
-        };
         let events = match config.kv_events_listen {
             Some(address) => Some(bind("--kv-events-listen", address)?),
             None => None,
@@ -111,7 +93,6 @@ impl Listeners {
             blocks: BlockListeners {
                 data: bind("--data-listen", config.data_listen)?,
                 rdma: bind_rdma(data_plane, config),
-                redis,
                 events,
             },
         })
@@ -157,10 +138,6 @@ fn listen(address: SocketAddr) -> std::io::Result<TcpListener> {
     socket.set_reuseaddr(true)?;
     socket.bind(address)?;
     socket.listen(CONNECTIONS_MAX as u32)
-}
-
-fn read_password(path: &Path) -> Result<Password, NodeError> {
-    Password::read(path).map_err(|source| NodeError::Password { path: path.to_owned(), source })
 }
 
 /// Listens on each address where RDMA is available, and logs a warning for the others.

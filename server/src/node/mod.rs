@@ -87,9 +87,6 @@ pub enum NodeError {
         /// The address in the configuration.
         address: SocketAddr,
     },
-    /// The file with the password for Redis clients cannot be read.
-    #[error("--resp-password-file: cannot read {}: {source}; check the path and its permissions", path.display())]
-    Password { path: PathBuf, source: std::io::Error },
     /// The TLS certificates cannot be used.
     #[error("--tls-dir: {0}")]
     Tls(#[from] TlsError),

@@ -131,8 +131,7 @@ fn permissions_page_is_current() {
             "# Permissions\n\nWhat the owner of a certificate may call, by the role in its URI (`hearth://node`, \
              `hearth://operator`, `hearth://reader`, `hearth://namespace/NAME`). `none` is a client without a certificate, or \
              with one that names no role. [Security](../operations/security.md) explains how to issue certificates. Blocks over \
-             the data port and values over the Redis port follow the rule of `/hearth.v1.Directory/LookupBlocks`; values belong to the \
-             default namespace.\n\n{calls}"
+             the data port follow the rule of `/hearth.v1.Directory/LookupBlocks`.\n\n{calls}"
         ),
     );
 }

@@ -1,4 +1,4 @@
-//! Startup of the services of a node (gRPC, blocks, HTTP, Redis and KV events) and of its background tasks.
+//! Startup of the services of a node (gRPC, blocks, HTTP and KV events) and of its background tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -21,14 +21,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
 use super::block_service::{StoreService, durable_budget};
-use super::listeners::{BlockListeners, RedisListener};
+use super::listeners::BlockListeners;
 use super::store_adapters::StoreEvictions;
 use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
 use crate::kv_events::{EventPublisher, EventsService};
-use crate::redis::{RedisServer, Values};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
 use crate::replication::pool::PoolService;
 use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
@@ -47,7 +46,7 @@ const PROBE_REQUEST_BYTES_MAX: usize = 8 << 20;
 const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
-    /// Starts the gRPC, block and Redis services and the background tasks.
+    /// Starts the gRPC and block services and the background tasks.
     pub(super) fn spawn_services(
         &mut self,
         control: TcpListener,
@@ -122,11 +121,7 @@ impl Node {
             duties.await;
             Ok(())
         });
-        let BlockListeners { data, rdma, redis, .. } = listeners;
-        if let Some(listener) = redis {
-            self.spawn_redis_service(listener)?;
-        }
-        self.spawn_block_services(data, rdma, member)?;
+        self.spawn_block_services(listeners.data, listeners.rdma, member)?;
         self.spawn_replication();
         Ok(())
     }
@@ -178,7 +173,7 @@ impl Node {
         member: Member,
     ) -> Result<(), NodeError> {
         let durable_budget = durable_budget(&self.store);
-        self.health.add_budgets(&[("durable_puts", durable_budget.clone())]);
+        self.health.add_budget("durable_puts", durable_budget.clone());
         let blocks = |transport: TransportKind| {
             Arc::new(StoreService {
                 transport,
@@ -220,27 +215,6 @@ impl Node {
                 ),
             }
         }
-        Ok(())
-    }
-
-    /// Starts the service for Redis clients.
-    fn spawn_redis_service(
-        &mut self,
-        RedisListener { listener, password, timeout }: RedisListener,
-    ) -> Result<(), NodeError> {
-        let failed = |error| listener_failed("Redis", &error);
-        let port = listener.local_addr().map_err(failed)?.port();
-        let (store, admission, cluster) = (self.store.clone(), self.admission.clone(), self.cluster.clone());
-        let values = Values::new(store, admission, cluster, self.announce_timeout, timeout);
-        self.health.add_budgets(&values.budgets());
-        let listener = self.data_plane.adopt(listener)?;
-        let serving = RedisServer::new(values, password, port, self.access.clone()).serve(
-            listener,
-            self.cluster.tls().cloned(),
-            self.stop.clone(),
-        );
-        let ended = self.data_plane.spawn(serving);
-        self.tasks.spawn(async move { ended.await.map_err(|error| listener_failed("Redis", &error)) });
         Ok(())
     }
 

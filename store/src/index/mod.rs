@@ -162,11 +162,6 @@ impl Index {
         ControlFlow::Continue(())
     }
 
-    /// Blocks that any tier holds.
-    pub(crate) fn block_count(&self) -> u64 {
-        self.shards().map(|shard| u64::from(shard.allocated) - shard.free.len() as u64).sum()
-    }
-
     /// Memory of all entries and lookup tables in bytes, unused capacity included.
     pub(crate) fn memory_bytes(&self) -> u64 {
         self.shards().map(|shard| shard.memory_bytes() as u64).sum()

@@ -54,15 +54,6 @@ pub struct Store {
     inner: Arc<Inner>,
 }
 
-/// Length and checksum of a stored payload.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BlockMetadata {
-    /// Length of the payload in bytes.
-    pub payload_len: u32,
-    /// Checksum of the payload.
-    pub crc32: u32,
-}
-
 /// The tiers of this store that hold a block.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tiers {
@@ -199,12 +190,6 @@ impl Store {
             host: entry.is_in_arena(),
             nvme: matches!(entry.nvme(), NvmeReplica::Stored(_)),
         })
-    }
-
-    /// Length and checksum of a stored block; `None` if no tier holds it. Does not count as a use.
-    pub fn metadata(&self, id: &BlockId) -> Option<BlockMetadata> {
-        let shard = self.core().index.shard(id);
-        shard.get(id).map(|entry| BlockMetadata { payload_len: entry.payload_len(), crc32: entry.crc32() })
     }
 
     /// Length of a block's payload in bytes; `None` if no tier holds it. Does not count as a use.

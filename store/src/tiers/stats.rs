@@ -9,8 +9,6 @@ use super::Core;
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreStats {
-    /// Blocks readable from any tier.
-    pub blocks: u64,
     /// Size of the arena.
     pub host_capacity_bytes: u64,
     /// Allocated slots of the arena in bytes, footers and padding included.
@@ -139,7 +137,6 @@ impl Core {
         let index_bytes = self.index.memory_bytes();
         let gets_host = self.index.shards().map(|shard| shard.gets_host).sum();
         StoreStats {
-            blocks: self.index.block_count(),
             host_capacity_bytes: self.arena.len_bytes(),
             host_used_bytes,
             host_blocks: counters.host_blocks.value(),

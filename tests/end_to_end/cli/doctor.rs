@@ -84,12 +84,12 @@ fn a_host_is_checked_without_a_node_and_stays_unchanged() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let used = listener.local_addr().expect("bound");
     let file = folder.path().join("hearthd.toml");
-    std::fs::write(&file, format!("router_memory = '1000TiB'\nresp_listen = '{used}'")).expect("writable");
+    std::fs::write(&file, format!("router_memory = '1000TiB'\nprobe_listen = '{used}'")).expect("writable");
     let variables =
         "export HEARTH_NVME_CAPACITY=1000TiB HEARTH_RDMA_LISTEN=192.0.2.1:7403 HEARTH_INSECURE=true";
     doctor(variables, &format!("--config {} {node}", file.display()))
         .expect("memory", "error", "needs at least")
-        .expect("ports", "error", &format!("--resp-listen {used}"))
+        .expect("ports", "error", &format!("--probe-listen {used}"))
         .expect("disk", "warning", "lower --nvme-capacity")
         .expect("rdma", "warning", "clients use TCP")
         .expect_code(1);

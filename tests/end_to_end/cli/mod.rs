@@ -325,15 +325,8 @@ async fn engine_config_prints_settings_for_every_engine() {
         );
         assert_eq!(adapter["adapter_params"]["addr"][0], address.as_str());
     }
-    let resp = adapter(&["--resp", "[::1]:6379"]);
-    assert_eq!(resp, serde_json::json!({ "type": "resp", "host": "::1", "port": 6379 }));
-    let warning = hearth(&address, &["engine-config", "lmcache", "--resp", "[::1]:6379"]).error;
-    assert!(warning.contains("--kv-cache-dtype") && warning.contains("vllm --lmcache"), "{warning}");
-    let unsupported = ["--resp", "[::1]:6379", "--revision", "7"];
-    for arguments in [&["--resp", "nowhere"][..], &["--adapter", "native"][..], &unsupported[..]] {
-        let refused = hearth(&address, &[&["engine-config", "lmcache"], arguments].concat());
-        assert_eq!(refused.code, Some(2), "{arguments:?}");
-    }
+    let refused = hearth(&address, &["engine-config", "lmcache", "--adapter", "native"]);
+    assert_eq!(refused.code, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

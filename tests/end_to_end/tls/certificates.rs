@@ -70,7 +70,7 @@ async fn both_ends_explain_a_refused_certificate() {
         let error = connect_for_blocks(&node, &tls).await.err().expect("the node refuses it");
         let refusal = CertificateRefusal::find(&error);
         assert!(refusal.is_some_and(|refusal| is_explained(&refusal.to_string())), "{error:?}");
-        for port in [node.http_port, node.resp_port] {
+        for port in [node.http_port, node.control_port] {
             let stream = TcpStream::connect(("127.0.0.1", port)).await.expect("the node listens");
             let mut stream = tls.connect(stream).await.expect("the node has a valid certificate");
             let error = stream.read(&mut [0]).await.expect_err("the node refuses it");
@@ -113,7 +113,7 @@ async fn a_node_ends_the_connections_of_a_removed_authority() {
     trust(new.pem());
     removed.wait_until_closed().await;
     wait_for_log(&node, &format!("the certificate of the client {UNKNOWN_AUTHORITY}")).await;
-    assert_eq!(remaining.answered().await, [true; 3]);
+    assert_eq!(remaining.answered().await, [true; 2]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

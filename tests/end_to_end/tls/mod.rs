@@ -15,7 +15,6 @@ use hearth_client::{
 use hearth_fabric::{Connection, ConnectionOptions, Transport};
 use hearth_proto::{AckLevel, BlockKey, Priority, v1};
 use hearth_tests::blocks::{chain, get_all, get_until_found, put_all};
-use hearth_tests::resp::RespClient;
 use hearth_tests::{CertificateAuthority, NodeOptions, NodeProcess, TIMEOUT, TestCluster};
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
@@ -33,7 +32,7 @@ fn start(folder: &Path, certificates: &Path, join: Option<&NodeProcess>) -> Node
     let dir = certificates.to_str().expect("a printable path").to_owned();
     let extra = vec!["--tls-dir".into(), dir];
     let join = join.map(NodeProcess::control_address);
-    NodeProcess::start(folder.to_owned(), join, NodeOptions { extra, resp: true, ..NodeOptions::default() })
+    NodeProcess::start(folder.to_owned(), join, NodeOptions { extra, ..NodeOptions::default() })
         .expect("it starts")
 }
 
@@ -123,7 +122,6 @@ async fn is_answered(blocks: &Connection) -> bool {
 /// A connection to each kind of listener. gRPC has the same one as HTTP.
 struct OpenConnections {
     http: BufReader<TlsStream<TcpStream>>,
-    redis: RespClient<TlsStream<TcpStream>>,
     blocks: Connection,
 }
 
@@ -132,23 +130,22 @@ impl OpenConnections {
         let (client, tls) = (raw_client(certificates), Tls::read(certificates).expect("valid files"));
         let mut connections = Self {
             http: BufReader::new(connect(&client, node.http_port).await),
-            redis: RespClient::new(connect(&client, node.resp_port).await),
             blocks: connect_for_blocks(node, &tls).await.expect("the certificate gives access"),
         };
-        assert_eq!(connections.answered().await, [true; 3]);
+        assert_eq!(connections.answered().await, [true; 2]);
         connections
     }
 
     /// Sends a request over each connection, so that none is idle.
-    async fn answered(&mut self) -> [bool; 3] {
+    async fn answered(&mut self) -> [bool; 2] {
         let _ = self.http.write_all(b"GET /livez HTTP/1.1\r\nHost: hearth\r\n\r\n").await;
         let mut answer = String::new();
         while !answer.ends_with("alive\n") && matches!(self.http.read_line(&mut answer).await, Ok(1..)) {}
-        [!answer.is_empty(), self.redis.call(&[b"PING"]).await.is_ok(), is_answered(&self.blocks).await]
+        [!answer.is_empty(), is_answered(&self.blocks).await]
     }
 
     async fn wait_until_closed(mut self) {
-        wait_until("all connections end", async || self.answered().await == [false; 3]).await;
+        wait_until("all connections end", async || self.answered().await == [false; 2]).await;
     }
 }
 

@@ -5,7 +5,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hearth_proto::frame::{Body, GoodbyeReason, Header, Hello, VERSION, VERSION_MIN};
 use hearth_proto::limits::FRAME_HEADER_BYTES;
-use hearth_tests::resp::Reply;
 use http_body_util::Full;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use tonic::Code;
@@ -56,17 +55,6 @@ async fn refusal_of_blocks(mut stream: TlsStream<TcpStream>) -> Option<String> {
     }
 }
 
-/// Sends a PING to the Redis port, and returns the error that refuses it; `None` if the port answers.
-async fn refusal_of_redis(stream: TlsStream<TcpStream>) -> Option<String> {
-    let mut client = RespClient::new(stream);
-    let _ = client.write_command(&[b"PING"]).await;
-    match client.read_reply().await {
-        Ok(Reply::Error(reason)) => Some(reason),
-        Ok(_) => None,
-        Err(error) => Some(format!("{error:#}")),
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn every_role_has_exactly_the_documented_permissions() {
     let (authority, folder) =
@@ -106,12 +94,9 @@ async fn every_role_has_exactly_the_documented_permissions() {
     for (index, (certificate, column, reason)) in callers.iter().enumerate() {
         let client = raw_client(certificate.path());
         let has_blocks = lookup[1 + column] == "yes";
-        let blocks = refusal_of_blocks(connect(&client, node.data_port).await).await;
-        let values = refusal_of_redis(connect(&client, node.resp_port).await).await;
-        for (refusal, is_allowed) in [(blocks, has_blocks), (values, has_blocks && *column != 4)] {
-            assert_eq!(refusal.is_none(), is_allowed, "caller {index}: {refusal:?}");
-            assert!(refusal.as_ref().is_none_or(|text| text.contains(reason)), "caller {index}: {refusal:?}");
-        }
+        let refusal = refusal_of_blocks(connect(&client, node.data_port).await).await;
+        assert_eq!(refusal.is_none(), has_blocks, "caller {index}: {refusal:?}");
+        assert!(refusal.as_ref().is_none_or(|text| text.contains(reason)), "caller {index}: {refusal:?}");
         for row in &rows {
             let (path, is_allowed) = (row[0], row[1 + column] == "yes");
             let call = async {

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 from adapters import Adapter, adapter_config
-from nodes import Node, free_port
+from nodes import Node
 
 CAPACITIES = "1GiB", "1GiB"
 
@@ -20,20 +20,12 @@ def hearthd(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.fixture(scope="session")
-def resp_ports() -> list[int]:
-    """The ports of the cluster's nodes for Redis clients."""
-    return [free_port(), free_port()]
-
-
-@pytest.fixture(scope="session")
-def cluster(hearthd: Path, resp_ports: list[int], tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
+def cluster(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
     """Two nodes that all tests share and no test stops."""
     folder, nodes = tmp_path_factory.mktemp("cluster"), []
     try:
-        for index, port in enumerate(resp_ports):
-            os.environ["HEARTH_RESP_LISTEN"] = f"127.0.0.1:{port}"
+        for index in range(2):
             nodes.append(Node(hearthd, folder / str(index), nodes[0].addr if nodes else None, *CAPACITIES))
-        del os.environ["HEARTH_RESP_LISTEN"]
         yield nodes
     finally:
         for node in nodes:

@@ -1,4 +1,4 @@
-"""LMCache's benchmark of adapters with two nodes: as a plugin, as a native client, and with the protocol of Redis."""
+"""LMCache's benchmark of adapters with two nodes: as a plugin and as a native client."""
 
 import json
 import subprocess
@@ -25,14 +25,9 @@ def run_bench(adapter: dict[str, Any], report: Path, *flags: str) -> tuple[dict[
     return {part["operation"]: part["total_success"] for part in parts if "operation" in part}, result.stdout
 
 
-@pytest.mark.parametrize("kind", ["plugin", "native_plugin", "resp"])
-def test_both_nodes_return_what_one_has_stored(
-    cluster: list[Node], resp_ports: list[int], tmp_path: Path, kind: str
-) -> None:
-    if kind == "resp":
-        first, second = ({"type": kind, "host": "127.0.0.1", "port": port} for port in resp_ports)
-    else:
-        first, second = (adapter_config(kind, [node.addr], revision=kind) for node in cluster)
+@pytest.mark.parametrize("kind", ["plugin", "native_plugin"])
+def test_both_nodes_return_what_one_has_stored(cluster: list[Node], tmp_path: Path, kind: str) -> None:
+    first, second = (adapter_config(kind, [node.addr], revision=kind) for node in cluster)
     found, output = run_bench(first, tmp_path / "first", "--no-skip-verify", "--lookup-max-hit-rate", "0.5")
     assert found == {"Store": KEYS, "Lookup": KEYS // 2, "Load": KEYS}, output
     assert "All 64 keys data verified OK" in output

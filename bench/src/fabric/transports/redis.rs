@@ -1,4 +1,4 @@
-//! Redis, or another server with its protocol. The client has minimal overhead: it pipelines commands, sends
+//! Redis as a peer. The client has minimal overhead: it pipelines commands, sends
 //! values without copying them, and receives into reused buffers.
 
 use std::io::{IoSlice, IoSliceMut, Read, Write};
@@ -24,14 +24,6 @@ pub(in crate::fabric) struct RedisServer {
     child: Child,
     port: u16,
     version: String,
-}
-
-/// A server with the Redis protocol.
-#[derive(Clone, Debug)]
-pub(in crate::fabric) struct RedisEndpoint {
-    pub(in crate::fabric) name: String,
-    pub(in crate::fabric) process: u32,
-    pub(in crate::fabric) port: u16,
 }
 
 impl RedisServer {
@@ -62,19 +54,6 @@ impl RedisServer {
         server.version = output.split("v=").nth(1).and_then(|v| v.split(' ').next()).unwrap_or("?").into();
         Ok(server)
     }
-
-    /// Removes all values from the server.
-    pub(in crate::fabric) fn flush(&self) -> anyhow::Result<RedisEndpoint> {
-        let endpoint = RedisEndpoint {
-            name: format!("Redis {}", self.version),
-            process: self.child.id(),
-            port: self.port,
-        };
-        let mut connection = RedisConnection::to(&endpoint)?;
-        connection.send_command(&[b"FLUSHALL"])?;
-        connection.expect_line(b"+OK")?;
-        Ok(endpoint)
-    }
 }
 
 impl Drop for RedisServer {
@@ -98,21 +77,24 @@ pub(in crate::fabric) struct RedisTransport {
 }
 
 impl RedisTransport {
+    /// Replaces all values of the server with the blocks of `stored`.
     pub(in crate::fabric) fn fill(
-        endpoint: RedisEndpoint,
+        server: &RedisServer,
         stored: TestBlocks,
         new: TestBlocks,
     ) -> anyhow::Result<Self> {
         let mut side = Self {
-            connection: RedisConnection::to(&endpoint)?,
-            name: endpoint.name,
-            server: endpoint.process,
+            connection: RedisConnection::to(server.port)?,
+            name: format!("Redis {}", server.version),
+            server: server.child.id(),
             stored,
             new,
             buffers: Vec::new(),
             unverified_puts: Vec::new(),
             wrong: 0,
         };
+        side.connection.send_command(&[b"FLUSHALL"])?;
+        side.connection.expect_line(b"+OK")?;
         for number in 0..side.stored.count() {
             let payload = side.stored.payloads(number..number + 1).remove(0);
             side.connection.send_command(&[b"SET", &side.stored.key(number).0, &payload])?;
@@ -190,21 +172,6 @@ impl BlockTransport for RedisTransport {
     }
 }
 
-/// Returns the memory that a server reports to use, in bytes.
-pub(in crate::fabric) fn used_memory(endpoint: &RedisEndpoint) -> anyhow::Result<u64> {
-    let mut connection = RedisConnection::to(endpoint)?;
-    connection.send_command(&[b"INFO", b"memory"])?;
-    let mut text = Vec::new();
-    while !text.ends_with(b"\r\nmaxmemory:") {
-        let mut next = [0];
-        connection.stream.read_exact(&mut next)?;
-        text.push(next[0]);
-    }
-    let text = String::from_utf8(text)?;
-    let used = text.lines().find_map(|line| line.strip_prefix("used_memory:"));
-    Ok(used.context("the server does not report used_memory")?.parse()?)
-}
-
 /// A connection whose reader works like that of Hearth's client: headers go through a small buffer, and
 /// values directly to their destination.
 struct RedisConnection {
@@ -215,8 +182,8 @@ struct RedisConnection {
 }
 
 impl RedisConnection {
-    fn to(endpoint: &RedisEndpoint) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(("127.0.0.1", endpoint.port))?;
+    fn to(port: u16) -> anyhow::Result<Self> {
+        let stream = TcpStream::connect(("127.0.0.1", port))?;
         stream.set_nodelay(true)?;
         Ok(Self { stream, read_ahead: vec![0; HEAD_BYTES], start: 0, end: 0 })
     }

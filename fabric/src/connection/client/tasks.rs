@@ -346,7 +346,7 @@ fn handle_command(
     stall: Duration,
 ) {
     match command {
-        ClientCommand::Frame(frame) => batch.push_bytes(&frame, None),
+        ClientCommand::Frame(frame) => batch.push_encoded(&frame),
         ClientCommand::Put(job) if job.is_durable() => state.durable_window().push(job),
         ClientCommand::Put(job) => puts.push_back(job),
         ClientCommand::Cancel(request_id) => {
@@ -357,7 +357,7 @@ fn handle_command(
                 tokio::spawn(end_unless_confirmed(Arc::clone(state), request_id, stall));
             }
         }
-        ClientCommand::ReturnLeases => batch.push_bytes(&state.returns.take_frames(), None),
+        ClientCommand::ReturnLeases => batch.push_encoded(&state.returns.take_frames()),
         ClientCommand::ReportReceived(bytes) => batch.push(0, &Body::Received(ReceivedBytes { bytes }), None),
     }
 }

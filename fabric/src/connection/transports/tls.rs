@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_tls::{Connection as TlsConnection, NodeCertificate, PeerCertificate, ServerStream, Tls};
+use hearth_tls::{Connection as TlsConnection, NodeCertificate, PeerCertificate, Tls};
 use parking_lot::Mutex;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
@@ -136,12 +136,6 @@ impl Connection {
             error => error,
         })
     }
-}
-
-/// Splits an accepted TLS stream into its two halves.
-pub fn split_tls_stream(stream: ServerStream) -> (impl ReadHalf, impl WriteHalf) {
-    let (stream, connection) = stream.into_inner();
-    split_stream(stream, connection.into(), None)
 }
 
 /// The TLS state. Each half locks it for some microseconds at a time.

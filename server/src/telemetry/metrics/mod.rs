@@ -59,9 +59,9 @@ impl NodeMetrics {
         }
     }
 
-    /// Exports the usage of budgets under their names.
-    pub(crate) fn add_budgets(&self, budgets: &[(&'static str, MemoryBudget)]) {
-        self.budgets.lock().extend_from_slice(budgets);
+    /// Exports the usage of a budget under its name.
+    pub(crate) fn add_budget(&self, name: &'static str, budget: MemoryBudget) {
+        self.budgets.lock().push((name, budget));
     }
 
     /// Records the time of the faults that occurred since the previous call.
@@ -195,10 +195,7 @@ pub(crate) fn describe_metrics() {
         "hearth_last_fault_timestamp_seconds",
         "When this node last observed a fault of a kind, in seconds since 1970; 0 if there was none since its start"
     );
-    describe_gauge!(
-        "hearth_budget_used_bytes",
-        "Memory in use of a budget: durable_puts, redis_replies, redis_remote_values or router"
-    );
+    describe_gauge!("hearth_budget_used_bytes", "Memory in use of a budget: durable_puts or router");
     describe_gauge!("hearth_budget_limit_bytes", "Size of a memory budget, in bytes");
 }
 
