@@ -180,7 +180,7 @@ lint-rust: setup
 	cargo fmt --all --check
 	cargo clippy $(CARGO_FLAGS) --workspace --all-targets $(CLIPPY_FLAGS)
 	cargo clippy $(CARGO_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)
-	RUSTDOCFLAGS="-D warnings" cargo doc $(CARGO_FLAGS) --workspace --no-deps --exclude hearth-python --exclude hearth-c
+	RUSTDOCFLAGS="-D warnings" cargo doc $(CARGO_FLAGS) --workspace --no-deps --exclude hearth-python
 	for crate in proto store; do \
 		cargo check --locked -j$(JOBS) --manifest-path $$crate/fuzz/Cargo.toml --target-dir "$(CARGO_TARGET_DIR)/fuzz" || exit 1; \
 	done

@@ -5,7 +5,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 
 features="$(cargo tree --locked --edges normal,build --prefix none --format '{p} {f}' \
-  -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python -p hearth-c)"
+  -p hearth-server -p hearth-cli -p hearth-bench -p hearth-gateway -p hearth-python)"
 if grep -E '^hearth-.*[ ,](sim|planted-bugs|shuttle)([ ,]|$)' <<<"$features"; then
   echo "the programs contain test code: remove these features from the dependencies of the product's crates" >&2
   exit 1

@@ -1,9 +1,10 @@
 //! The outcomes of a job's blocks.
 
-use hearth_ffi::BlockOutcome;
 use pyo3::exceptions::PyIndexError;
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyList};
+
+use crate::jobs::BlockOutcome;
 
 /// The outcomes of a job's blocks, in the order of its keys: a sequence of `bool`.
 #[pyclass(frozen, module = "hearth")]

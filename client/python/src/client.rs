@@ -8,7 +8,6 @@ use hearth_client::{
     ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent, TransportKind,
     Urgency,
 };
-use hearth_ffi::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{AckLevel, Layout, LayoutId, NodeId, PrefixHash, Priority, Retention, Tier, router};
@@ -18,13 +17,14 @@ use pyo3::types::PyBytes;
 use crate::error::ClientError;
 use crate::gpu::{Gpu, GpuBlock};
 use crate::job::Job;
+use crate::jobs::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
 use crate::kv_events::BlockNames;
-use crate::memory::{AccessMode, FloatType, MemoryRequirements, PythonMemory};
+use crate::memory::{AccessMode, FloatType, MemoryRequirements, memory_of};
 
 /// A client of one cluster, shared by all Python clients that differ only in their layout.
 #[pyclass(frozen, module = "hearth._hearth")]
 pub(crate) struct NativeClient {
-    jobs: Arc<JobClient<PythonMemory>>,
+    jobs: Arc<JobClient>,
     /// The trace of all jobs. Without it, each has a new id.
     trace: Option<TraceParent>,
     /// The parts of segments that keys stand for.
@@ -171,12 +171,12 @@ impl NativeClient {
 
     fn name_blocks(&self, py: Python<'_>, layout: [u8; 32], names: BlockNames) -> Result<(), ClientError> {
         let request = py.detach(|| names.request(LayoutId(layout), &self.parts))?;
-        Ok(self.jobs.name_blocks(request)?)
+        self.jobs.name_blocks(request)
     }
 
     fn report_bandwidth(&self, model: String, instance: String, dp_rank: u32) -> Result<(), ClientError> {
         let worker = router::ReportMeasurementsRequest { model, instance, dp_rank, ..Default::default() };
-        Ok(self.jobs.report_bandwidth(worker)?)
+        self.jobs.report_bandwidth(worker)
     }
 
     fn submit_lookup(
@@ -325,22 +325,22 @@ fn job_request(layout: &[u8], keys: &Bound<'_, PyAny>, deadline_ms: u64) -> Resu
         let key = key.map_err(|_| not_bytes())?;
         hashes.push(PrefixHash::new(key.cast::<PyBytes>().map_err(|_| not_bytes())?.as_bytes())?);
     }
-    Ok(JobRequest::new(layout, hashes, deadline_ms)?)
+    JobRequest::new(layout, hashes, deadline_ms)
 }
 
 /// Converts the buffers of `count` blocks. There may be fewer or one more, which the job rejects.
 fn block_memory(
-    jobs: &JobClient<PythonMemory>,
+    jobs: &JobClient,
     buffers: &Bound<'_, PyAny>,
     count: usize,
     block_bytes: Option<usize>,
     requirements: MemoryRequirements,
-) -> Result<Vec<PythonMemory>, ClientError> {
+) -> Result<Vec<BlockMemory>, ClientError> {
     let not_a_list = |_| ClientError::Memory("buffers must be a list with the memory of each block".into());
     let mut memory = Vec::with_capacity(count);
     for buffer in buffers.try_iter().map_err(not_a_list)? {
         let index = memory.len();
-        let block = PythonMemory::of(&buffer.map_err(not_a_list)?, requirements, jobs);
+        let block = memory_of(&buffer.map_err(not_a_list)?, requirements, jobs);
         let block = block.map_err(|problem| problem.for_block(index))?;
         let len = block.block_bytes();
         if let Some(expected) = block_bytes.filter(|expected| *expected != len) {

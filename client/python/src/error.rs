@@ -1,7 +1,6 @@
 //! Errors of the native client, and their conversion to the exceptions of `hearth.errors`.
 
-use hearth_client::{GpuError, TlsError};
-use hearth_ffi::JobError;
+use hearth_client::{DiscoveryError, GpuError, TlsError};
 use hearth_proto::IdError;
 use pyo3::exceptions::PyRuntimeError;
 use pyo3::prelude::*;
@@ -51,19 +50,9 @@ impl From<ClientError> for PyErr {
     }
 }
 
-impl From<JobError> for ClientError {
-    fn from(error: JobError) -> Self {
-        match error {
-            JobError::Config(_) | JobError::Threads(_) => Self::Config(error.to_string()),
-            JobError::Deadline(_)
-            | JobError::TooManyKeys
-            | JobError::Parts(..)
-            | JobError::SeveralParts
-            | JobError::Buffers(_) => Self::Request(error.to_string()),
-            JobError::BlockTooLarge { .. } => Self::Memory(error.to_string()),
-            JobError::Gpu(error) => error.into(),
-            JobError::Closed => Self::Closed,
-        }
+impl From<DiscoveryError> for ClientError {
+    fn from(error: DiscoveryError) -> Self {
+        Self::Config(error.to_string())
     }
 }
 

@@ -5,12 +5,11 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_ffi::{CompletedJobs, JobHandle};
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use pyo3::prelude::*;
 
 use crate::block_results::BlockResults;
-use crate::memory::PythonMemory;
+use crate::jobs::{CompletedJobs, JobHandle};
 
 /// Interval at which a waiting thread checks for signals, such as Ctrl+C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(100);
@@ -22,7 +21,7 @@ const SIGNALS_EVERY: Duration = Duration::from_millis(100);
 /// a block that changes during its put is rejected. The job does not access them after its end.
 #[pyclass(frozen, eq, hash, module = "hearth")]
 pub(crate) struct Job {
-    handle: Arc<JobHandle<PythonMemory>>,
+    handle: Arc<JobHandle>,
 }
 
 impl PartialEq for Job {
@@ -38,7 +37,7 @@ impl std::hash::Hash for Job {
 }
 
 impl Job {
-    pub(crate) fn new(handle: Arc<JobHandle<PythonMemory>>) -> Self {
+    pub(crate) fn new(handle: Arc<JobHandle>) -> Self {
         Self { handle }
     }
 
@@ -141,7 +140,7 @@ impl Job {
 /// Pass it to `submit_*`. `drain()` never blocks. `fileno()` is an eventfd for `select`, `poll` and `epoll`.
 #[pyclass(frozen, module = "hearth")]
 pub(crate) struct CompletionQueue {
-    completed: Arc<CompletedJobs<PythonMemory>>,
+    completed: Arc<CompletedJobs>,
 }
 
 #[pymethods]

@@ -1,12 +1,12 @@
 //! Conversion of block names, which identify blocks in KV events.
 
-use hearth_ffi::SegmentParts;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
 use hearth_proto::{LayoutId, PrefixHash, v1};
 use pyo3::FromPyObject;
 use pyo3::pybacked::PyBackedBytes;
 
 use crate::error::ClientError;
+use crate::jobs::SegmentParts;
 
 /// Names of consecutive blocks of a prompt. The Python class `BlockNames` has the documentation.
 #[derive(FromPyObject)]

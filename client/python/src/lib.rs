@@ -7,7 +7,8 @@
 //! | Where | What |
 //! |---|---|
 //! | `client.rs`, `kv_events.rs` | conversion of arguments, and submission of jobs |
-//! | `job.rs`, `block_results.rs` | jobs, completion queues and results |
+//! | `job.rs`, `block_results.rs` | the Python classes of jobs, completion queues and results |
+//! | `jobs/` | execution of jobs on threads of this library |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
 //! | `gpu.rs` | GPUs, their paged caches, and snapshots of blocks |
 //! | `error.rs` | exceptions |
@@ -17,6 +18,7 @@ mod client;
 mod error;
 mod gpu;
 mod job;
+mod jobs;
 mod kv_events;
 mod memory;
 

@@ -46,6 +46,12 @@ class Memory:
         self._content = content
         self.driver.cuMemcpyHtoDAsync_v2(c_uint64(self.address), content, c_size_t(self.length), self._stream)
 
+    def free(self) -> None:
+        """Releases the memory and its stream."""
+        self.driver.cuStreamSynchronize(self._stream)
+        self.driver.cuMemFree_v2(c_uint64(self.address))
+        self.driver.cuStreamDestroy_v2(self._stream)
+
     def __bytes__(self) -> bytes:
         buffer = ctypes.create_string_buffer(self.length)
         self.driver.cuMemcpyDtoHAsync_v2(buffer, c_uint64(self.address), c_size_t(self.length), self._stream)

@@ -1,6 +1,8 @@
 """Blocks in GPU memory, with the CUDA driver that `HEARTH_CUDA` names, which may be the fake one."""
 
 import os
+import subprocess
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -173,3 +175,41 @@ def test_a_cancelled_job_no_longer_writes_to_its_buffers(client, blocks, driver)
         left = [bytes(buffer) for buffer in memory]
         assert client.get_into(keys, [bytearray(BLOCK_BYTES) for _ in keys]).prefix == 8, "earlier transfers have ended"
         assert [bytes(buffer) for buffer in memory] == left
+
+
+RELEASE_PROGRAM = """
+import ctypes, os, sys
+from cuda import Driver, Tensor
+from nodes import until
+import hearth
+
+control = ctypes.CDLL(os.environ["HEARTH_CUDA"]).hearth_fake_cuda_control
+driver = Driver(os.environ["HEARTH_CUDA"])
+keys = [os.urandom(32) for _ in range(6)]
+memory = [Tensor(driver, bytes(200_000)) for _ in keys]
+with hearth.Client(sys.argv[1], deadline_ms=20_000) as client:
+    assert client.put_from(keys, memory).prefix == client.get_into(keys, memory).prefix == len(keys)
+    for turn in range(12):
+        job = client.submit_get(keys, memory)
+        job.wait(turn * turn / 5_000)
+        job.cancel()
+    assert control(b"ContextReferences", ctypes.c_uint64(0)) > 1
+del job, client
+until(lambda: control(b"ContextReferences", ctypes.c_uint64(0)) == 1)
+
+# The fake driver ends the process if objects are left when the last user releases the context.
+for buffer in memory:
+    buffer.free()
+driver.cuCtxPopCurrent_v2(ctypes.byref(ctypes.c_void_p()))
+driver.cuDevicePrimaryCtxRelease_v2(ctypes.c_int(0))
+"""
+
+
+@pytest.mark.parametrize("transport", ["shm", "tcp"])
+def test_a_closed_client_leaves_nothing_on_the_gpu(cluster: list[Node], transport: str, monkeypatch):
+    """INV-LEAK, also after cancelled jobs. A process of its own has no other users of the GPU."""
+    if "fake" not in Path(os.environ["HEARTH_CUDA"]).name:
+        pytest.skip("only the fake driver reports its objects")
+    if transport == "tcp":
+        monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")
+    subprocess.run([sys.executable, "-c", RELEASE_PROGRAM, cluster[0].addr], cwd=Path(__file__).parent, check=True)

@@ -61,7 +61,7 @@ async fn both_ends_explain_a_refused_certificate() {
             matches!(error, DiscoveryError::Certificate { .. }) && is_explained(&error.to_string()),
             "{error}"
         );
-        // Engines log this reason, in Python and C too.
+        // Engines log this reason, in Python too.
         let breaker = StoreBreaker::new(client);
         breaker.report_failure();
         let has_reason =

@@ -4,12 +4,12 @@
 #![allow(unsafe_code)] // Trusts the producer's description of its memory.
 
 use hearth_client::Gpu;
-use hearth_ffi::JobClient;
 use pyo3::prelude::*;
 use pyo3::types::PyDict;
 
-use super::{AccessMode, FloatType, MemoryPart, MemoryRequirements, PythonMemory};
+use super::{AccessMode, FloatType, MemoryPart, MemoryRequirements};
 use crate::error::ClientError;
+use crate::jobs::JobClient;
 
 /// The driver's default stream, which is used for arrays that do not name one.
 const LEGACY_STREAM: u64 = 1;
@@ -21,7 +21,7 @@ const STREAM_SINCE: u32 = 3;
 pub(super) fn memory_part(
     object: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
-    jobs: &JobClient<PythonMemory>,
+    jobs: &JobClient,
 ) -> Option<Result<MemoryPart, ClientError>> {
     let interface = object.getattr("__cuda_array_interface__").ok()?;
     Some(of_array(object, &interface, requirements, jobs))
@@ -31,7 +31,7 @@ fn of_array(
     object: &Bound<'_, PyAny>,
     interface: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
-    jobs: &JobClient<PythonMemory>,
+    jobs: &JobClient,
 ) -> Result<MemoryPart, ClientError> {
     let unusable = |error: PyErr| ClientError::Memory(error.value(object.py()).to_string());
     let CudaArrayInterface { shape, element_bytes, float, address, is_read_only, strides, stream } =

@@ -5,12 +5,12 @@
 
 use std::ffi::c_void;
 
-use hearth_ffi::JobClient;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyCapsule};
 
-use super::{FloatType, HostMemory, MemoryPart, MemoryRequirements, PythonMemory};
+use super::{FloatType, MemoryPart, MemoryRequirements};
 use crate::error::ClientError;
+use crate::jobs::JobClient;
 
 /// Device types with memory that the host can access: CPU, CUDA pinned and ROCm pinned memory.
 const HOST_DEVICES: [i32; 3] = [1, 3, 11];
@@ -42,7 +42,7 @@ struct DlTensor {
 pub(super) fn memory_part(
     object: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
-    jobs: &JobClient<PythonMemory>,
+    jobs: &JobClient,
 ) -> Option<Result<MemoryPart, ClientError>> {
     let device = object.call_method0("__dlpack_device__").ok()?;
     Some(of_tensor(object, &device, requirements, jobs))
@@ -52,7 +52,7 @@ fn of_tensor(
     object: &Bound<'_, PyAny>,
     device: &Bound<'_, PyAny>,
     requirements: MemoryRequirements,
-    jobs: &JobClient<PythonMemory>,
+    jobs: &JobClient,
 ) -> Result<MemoryPart, ClientError> {
     let unusable = |error: PyErr| ClientError::Memory(error.value(object.py()).to_string());
     let (device_type, device_id): (i32, u32) = device.extract().map_err(unusable)?;
@@ -97,7 +97,7 @@ fn of_tensor(
         // Tensors in this form are writable by definition.
         Some(gpu) => unsafe { MemoryPart::on_gpu(gpu, start.addr() as u64, len, keeper) },
         // SAFETY: as above.
-        None => unsafe { HostMemory::new(start.cast(), len, keeper) }.map(MemoryPart::Host),
+        None => unsafe { MemoryPart::on_host(start.cast(), len, keeper) },
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
-use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -17,11 +16,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinHandle;
 
-use crate::executor::JobExecutor;
-use crate::job::JobHandle;
-use crate::memory::BlockMemory;
-use crate::request::{BlockOperation, JobError, JobRequest, PutJobOptions};
-use crate::runtime::runtime;
+use super::executor::JobExecutor;
+use super::handle::JobHandle;
+use super::memory::BlockMemory;
+use super::request::{BlockOperation, JobRequest, PutJobOptions};
+use super::runtime::runtime;
+use crate::error::ClientError;
 
 /// Limit of jobs in flight per client. Further jobs end at once with misses.
 const CLIENT_JOBS_MAX: usize = 1_024;
@@ -30,18 +30,16 @@ const TRANSFER_REPORT_INTERVAL_MS: u64 = 10_000;
 /// Limit of concurrent calls that send block names.
 const NAME_CALLS_MAX: usize = 8;
 
-/// A client of one cluster that executes jobs on memory of the type `M`.
+/// A client of one cluster that executes jobs.
 ///
-/// Clients in other languages are built on it. After a fork, the child process gets its own connections on
-/// the first call.
-pub struct JobClient<M> {
+/// After a fork, the child process gets its own connections on the first call.
+pub(crate) struct JobClient {
     config: ClientConfig,
     state: Mutex<Option<ProcessState>>,
     /// The worker whose load throughput is reported, if any.
     worker: Mutex<Option<router::ReportMeasurementsRequest>>,
     /// The availability that [`JobClient::take_outage_change`] last returned.
     was_unavailable: AtomicBool,
-    memory: PhantomData<fn(M)>,
 }
 
 /// Connections and threads, which belong to one process.
@@ -60,8 +58,9 @@ struct ProcessState {
 }
 
 impl ProcessState {
-    fn new(config: &ClientConfig) -> Result<Self, JobError> {
-        let runtime = runtime()?;
+    fn new(config: &ClientConfig) -> Result<Self, ClientError> {
+        let runtime =
+            runtime().map_err(|error| ClientError::Config(format!("cannot start threads: {error}")))?;
         let _entered = runtime.enter();
         let executor = Arc::new(JobExecutor { breaker: StoreBreaker::new(Client::new(config.clone())?) });
         let job_permits = Arc::new(Semaphore::new(CLIENT_JOBS_MAX));
@@ -114,41 +113,40 @@ struct JobResources {
     permit: OwnedSemaphorePermit,
 }
 
-impl<M: BlockMemory> JobClient<M> {
+impl JobClient {
     /// Creates a client that connects on first use, so that an engine starts without waiting for the store.
     ///
     /// # Errors
-    /// [`JobError::Config`] and [`JobError::Threads`].
-    pub fn new(config: ClientConfig) -> Result<Self, JobError> {
+    /// [`ClientError::Config`] if no address is valid, or the system cannot start threads.
+    pub(crate) fn new(config: ClientConfig) -> Result<Self, ClientError> {
         let state = Mutex::new(Some(ProcessState::new(&config)?));
-        let (worker, was_unavailable) = (Mutex::default(), AtomicBool::new(false));
-        Ok(Self { config, state, worker, was_unavailable, memory: PhantomData })
+        Ok(Self { config, state, worker: Mutex::default(), was_unavailable: AtomicBool::new(false) })
     }
 
     /// Closes the connections after the running jobs have ended.
-    pub fn close(&self) {
+    pub(crate) fn close(&self) {
         *self.state.lock() = None;
     }
 
     /// Whether the store is unavailable, so that every block is a miss.
-    pub fn is_unavailable(&self) -> bool {
+    pub(crate) fn is_unavailable(&self) -> bool {
         self.with_breaker(StoreBreaker::outage).flatten().is_some()
     }
 
     /// Returns a change of availability since the last call: `Ok` if the store is available again, or the
     /// reason of the outage.
-    pub fn take_outage_change(&self) -> Option<Result<(), Outage>> {
+    pub(crate) fn take_outage_change(&self) -> Option<Result<(), Outage>> {
         let outage = self.with_breaker(StoreBreaker::outage).flatten();
         let has_changed = self.was_unavailable.swap(outage.is_some(), Ordering::Relaxed) != outage.is_some();
         has_changed.then(|| outage.map_or(Ok(()), Err))
     }
 
-    /// Returns the GPU with this ordinal, for [`BlockMemory::gpu`]. The first call takes as long as
+    /// Returns the GPU with this ordinal. The first call takes as long as
     /// [`Gpu::open`].
     ///
     /// # Errors
-    /// [`JobError::Closed`] and [`JobError::Gpu`].
-    pub fn gpu(&self, ordinal: u32) -> Result<Gpu, JobError> {
+    /// [`ClientError::Closed`] and [`ClientError::Device`].
+    pub(crate) fn gpu(&self, ordinal: u32) -> Result<Gpu, ClientError> {
         let mut state = self.state.lock();
         let gpu = match self.current_state(&mut state)?.gpus.entry(ordinal) {
             Entry::Occupied(open) => open.get().clone(),
@@ -162,8 +160,8 @@ impl<M: BlockMemory> JobClient<M> {
     /// Prepares transfers to and from a GPU that the caller has opened, unless that was done before.
     ///
     /// # Errors
-    /// [`JobError::Closed`], and [`JobError::Gpu`] in a process that was forked from the one that opened the GPU.
-    pub fn attach(&self, gpu: &Gpu) -> Result<(), JobError> {
+    /// [`ClientError::Closed`], and [`ClientError::Device`] in a process that was forked from the one that opened the GPU.
+    pub(crate) fn attach(&self, gpu: &Gpu) -> Result<(), ClientError> {
         gpu.check_process()?;
         let mut state = self.state.lock();
         let ProcessState { gpus, executor, .. } = self.current_state(&mut state)?;
@@ -178,7 +176,10 @@ impl<M: BlockMemory> JobClient<M> {
     ///
     /// # Errors
     /// As [`JobClient::attach`].
-    pub fn probe_gpu(&self, probe: &GpuProbe) -> Result<Option<Result<GpuPath, ProbeError>>, JobError> {
+    pub(crate) fn probe_gpu(
+        &self,
+        probe: &GpuProbe,
+    ) -> Result<Option<Result<GpuPath, ProbeError>>, ClientError> {
         self.attach(&probe.gpu)?;
         let mut state = self.state.lock();
         let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
@@ -190,14 +191,14 @@ impl<M: BlockMemory> JobClient<M> {
     /// Starts an operation that needs no memory of the caller.
     ///
     /// # Errors
-    /// [`JobError::Closed`] and [`JobError::SeveralParts`].
-    pub fn submit(
+    /// [`ClientError::Closed`] and the error of [`JobRequest::check_single_part`].
+    pub(crate) fn submit(
         &self,
         request: JobRequest,
         operation: BlockOperation,
-    ) -> Result<Arc<JobHandle<M>>, JobError> {
-        if matches!(operation, BlockOperation::Claim { .. }) && request.parts.selected() > 1 {
-            return Err(JobError::SeveralParts);
+    ) -> Result<Arc<JobHandle>, ClientError> {
+        if matches!(operation, BlockOperation::Claim { .. }) {
+            request.check_single_part()?;
         }
         self.start(request, Vec::new(), async |executor, chain, job, until| {
             executor.execute(&chain, operation, &job, until).await;
@@ -208,13 +209,13 @@ impl<M: BlockMemory> JobClient<M> {
     /// it afterwards.
     ///
     /// # Errors
-    /// [`JobError::Closed`], [`JobError::SeveralParts`], [`JobError::Buffers`] and [`JobError::BlockTooLarge`].
-    pub fn submit_get(
+    /// [`ClientError::Closed`], and the errors of [`JobRequest::check`].
+    pub(crate) fn submit_get(
         &self,
         request: JobRequest,
-        memory: Vec<M>,
+        memory: Vec<BlockMemory>,
         urgency: Urgency,
-    ) -> Result<Arc<JobHandle<M>>, JobError> {
+    ) -> Result<Arc<JobHandle>, ClientError> {
         request.check(&memory)?;
         let options = GetOptions { urgency, ..GetOptions::default() };
         self.start(request, memory, async move |executor, chain, job, until| {
@@ -227,12 +228,12 @@ impl<M: BlockMemory> JobClient<M> {
     ///
     /// # Errors
     /// As [`JobClient::submit_get`].
-    pub fn submit_put(
+    pub(crate) fn submit_put(
         &self,
         request: JobRequest,
-        memory: Vec<M>,
+        memory: Vec<BlockMemory>,
         options: PutJobOptions,
-    ) -> Result<Arc<JobHandle<M>>, JobError> {
+    ) -> Result<Arc<JobHandle>, ClientError> {
         request.check(&memory)?;
         self.start(request, Vec::new(), async move |executor, chain, job, until| {
             executor.put(&chain.starting_at(options.depth), memory, &job, options, until).await;
@@ -240,15 +241,15 @@ impl<M: BlockMemory> JobClient<M> {
     }
 
     /// Whether any node may need block names.
-    pub fn needs_block_names(&self) -> bool {
+    pub(crate) fn needs_block_names(&self) -> bool {
         self.with_breaker(|breaker| breaker.client().needs_block_names()).unwrap_or(false)
     }
 
     /// Sends block names to nodes in the background. Failures are ignored.
     ///
     /// # Errors
-    /// [`JobError::Closed`].
-    pub fn name_blocks(&self, names: v1::NameBlocksRequest) -> Result<(), JobError> {
+    /// [`ClientError::Closed`].
+    pub(crate) fn name_blocks(&self, names: v1::NameBlocksRequest) -> Result<(), ClientError> {
         let mut state = self.state.lock();
         let ProcessState { runtime, executor, name_permits, .. } = self.current_state(&mut state)?;
         if executor.breaker.admits()
@@ -267,8 +268,11 @@ impl<M: BlockMemory> JobClient<M> {
     /// background. Failures are ignored.
     ///
     /// # Errors
-    /// [`JobError::Closed`].
-    pub fn report_bandwidth(&self, worker: router::ReportMeasurementsRequest) -> Result<(), JobError> {
+    /// [`ClientError::Closed`].
+    pub(crate) fn report_bandwidth(
+        &self,
+        worker: router::ReportMeasurementsRequest,
+    ) -> Result<(), ClientError> {
         let mut state = self.state.lock();
         self.current_state(&mut state)?.start_reports(worker.clone());
         *self.worker.lock() = Some(worker);
@@ -279,9 +283,9 @@ impl<M: BlockMemory> JobClient<M> {
     fn start<F: Future<Output = ()> + Send + 'static>(
         &self,
         request: JobRequest,
-        memory: Vec<M>,
-        work: impl FnOnce(Arc<JobExecutor>, Chain, Arc<JobHandle<M>>, Instant) -> F + Send + 'static,
-    ) -> Result<Arc<JobHandle<M>>, JobError> {
+        memory: Vec<BlockMemory>,
+        work: impl FnOnce(Arc<JobExecutor>, Chain, Arc<JobHandle>, Instant) -> F + Send + 'static,
+    ) -> Result<Arc<JobHandle>, ClientError> {
         let JobRequest { layout, hashes, parts, until, trace } = request;
         let resources = self.reserve_resources()?;
         // The outcome of blocks without a response.
@@ -311,7 +315,7 @@ impl<M: BlockMemory> JobClient<M> {
     }
 
     /// Reserves the resources of the next job, or returns the reason why it is not executed.
-    fn reserve_resources(&self) -> Result<Result<JobResources, MissReason>, JobError> {
+    fn reserve_resources(&self) -> Result<Result<JobResources, MissReason>, ClientError> {
         let mut state = self.state.lock();
         let ProcessState { runtime, executor, job_permits, .. } = self.current_state(&mut state)?;
         Ok(match Arc::clone(job_permits).try_acquire_owned() {
@@ -334,8 +338,8 @@ impl<M: BlockMemory> JobClient<M> {
     fn current_state<'a>(
         &self,
         state: &'a mut Option<ProcessState>,
-    ) -> Result<&'a mut ProcessState, JobError> {
-        let current_state = state.as_mut().ok_or(JobError::Closed)?;
+    ) -> Result<&'a mut ProcessState, ClientError> {
+        let current_state = state.as_mut().ok_or(ClientError::Closed)?;
         if current_state.process_id != std::process::id() {
             // The staging memory is shared with the parent process, which still allocates from it.
             *current_state = ProcessState::new(&ClientConfig {

@@ -15,7 +15,7 @@ static PROCESS_RUNTIME: Mutex<Option<(u32, &'static Runtime)>> = Mutex::new(None
 ///
 /// The lock cannot be held by another thread during a fork: Python code calls this function with the
 /// interpreter's lock, and forks with it too.
-pub(crate) fn runtime() -> io::Result<&'static Runtime> {
+pub(super) fn runtime() -> io::Result<&'static Runtime> {
     let mut current = PROCESS_RUNTIME.lock();
     let process_id = std::process::id();
     if let Some((owner_id, runtime)) = *current

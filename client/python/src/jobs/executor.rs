@@ -11,9 +11,9 @@ use hearth_client::{
 };
 use hearth_proto::AckLevel;
 
-use crate::job::{BlockOutcome, JobHandle, WRONG_SIZE};
-use crate::memory::{BlockMemory, Payload, PayloadRelease, gpus_of, payload_lease};
-use crate::request::{BlockOperation, PutJobOptions};
+use super::handle::{BlockOutcome, JobHandle, WRONG_SIZE};
+use super::memory::{BlockMemory, PayloadRelease, gpus_of, host_payload, payload_lease};
+use super::request::{BlockOperation, PutJobOptions};
 
 /// Maximum total size of the payload copies that one put holds at a time. A single block may exceed the limit.
 const COPIES_BYTES_MAX: usize = 64 << 20;
@@ -22,17 +22,17 @@ const COPIES_BYTES_MAX: usize = 64 << 20;
 const RELEASE_WAIT_MS: u64 = 25;
 
 /// The state that all jobs of a client share.
-pub(crate) struct JobExecutor {
-    pub(crate) breaker: StoreBreaker,
+pub(super) struct JobExecutor {
+    pub(super) breaker: StoreBreaker,
 }
 
 impl JobExecutor {
     /// Executes an operation that needs no memory of the caller.
-    pub(crate) async fn execute<M>(
+    pub(super) async fn execute(
         &self,
         chain: &Chain,
         operation: BlockOperation,
-        job: &JobHandle<M>,
+        job: &JobHandle,
         until: Instant,
     ) {
         let (client, timeout) = (self.breaker.client(), Some(left_until(until)));
@@ -61,7 +61,7 @@ impl JobExecutor {
     }
 
     /// Looks up which blocks are stored.
-    async fn lookup<M>(&self, chain: &Chain, job: &JobHandle<M>, until: Instant) {
+    async fn lookup(&self, chain: &Chain, job: &JobHandle, until: Instant) {
         for (index, replicas) in self.lookup_blocks(chain, job, until).await.replicas().iter().enumerate() {
             if let Some(tier) = replicas.iter().map(|replica| replica.tier).min() {
                 job.set_outcome(index, Ok(tier.as_str()));
@@ -70,13 +70,7 @@ impl JobExecutor {
     }
 
     /// Reads the stored blocks into the caller's memory.
-    pub(crate) async fn get<M: BlockMemory>(
-        &self,
-        chain: &Chain,
-        job: &JobHandle<M>,
-        options: GetOptions,
-        until: Instant,
-    ) {
+    pub(super) async fn get(&self, chain: &Chain, job: &JobHandle, options: GetOptions, until: Instant) {
         let lookup = self.lookup_blocks(chain, job, until).await;
         if !wait_for_gpus(job.gpus(), job, chain.len(), until).await {
             return;
@@ -108,40 +102,34 @@ impl JobExecutor {
 
     /// Stores blocks. Returns when the connection has released the caller's memory, or shortly after the
     /// deadline.
-    pub(crate) async fn put<M: BlockMemory>(
+    pub(super) async fn put(
         &self,
         chain: &Chain,
-        memory: Vec<M>,
-        job: &JobHandle<M>,
+        memory: Vec<BlockMemory>,
+        job: &JobHandle,
         options: PutJobOptions,
         until: Instant,
     ) {
         if !wait_for_gpus(gpus_of(&memory), job, memory.len(), until).await {
             return;
         }
-        let block = |index, payload: Bytes, crc32| PutBlock {
-            retention: options.retention,
-            crc32: Some(crc32),
-            ..PutBlock::new(index, payload)
-        };
-        let mut memory = memory.into_iter().enumerate().peekable();
-        while memory.peek().is_some() {
+        for batch in put_batches(memory) {
             let (payload_lease, release) = payload_lease();
-            let (mut blocks, mut on_gpus, mut snapshots, mut copied_bytes) =
-                (Vec::new(), Vec::new(), Vec::new(), 0);
-            while let Some((index, place)) = memory.next_if(|(_, place)| {
-                copied_bytes += if place.is_copied() { place.block_bytes() } else { 0 };
-                (blocks.is_empty() && on_gpus.is_empty()) || copied_bytes <= COPIES_BYTES_MAX
-            }) {
-                let payload =
-                    if Instant::now() < until { place.into_payload(payload_lease.clone()) } else { None };
-                match payload {
-                    Some(Payload::Host(bytes)) => {
-                        blocks.push(block(index, bytes.clone(), crc32fast::hash(&bytes)));
+            let mut blocks = Vec::new();
+            let mut on_gpus = Vec::new();
+            let mut snapshots = Vec::new();
+            for (index, place) in batch {
+                if Instant::now() >= until {
+                    return;
+                }
+                match place {
+                    BlockMemory::Host(pieces) => {
+                        let payload = host_payload(pieces, &payload_lease);
+                        let crc32 = crc32fast::hash(&payload);
+                        blocks.push(put_block(index, payload, crc32, options));
                     }
-                    Some(Payload::Gpu(gpu, list)) => on_gpus.push((index, gpu, list)),
-                    Some(Payload::Snapshot(snapshot)) => snapshots.push((index, Ok(snapshot))),
-                    None => return,
+                    BlockMemory::Gpu(gpu, list) => on_gpus.push((index, gpu, list)),
+                    BlockMemory::Snapshot(snapshot) => snapshots.push((index, Ok(snapshot))),
                 }
             }
             drop(payload_lease);
@@ -151,7 +139,7 @@ impl JobExecutor {
             };
             for (index, snapshot) in snapshots.into_iter().chain(taken) {
                 match tokio::time::timeout_at(until.into(), async { snapshot?.into_payload().await }).await {
-                    Ok(Ok((bytes, crc32))) => blocks.push(block(index, bytes, crc32)),
+                    Ok(Ok((bytes, crc32))) => blocks.push(put_block(index, bytes, crc32, options)),
                     Ok(Err(error)) => {
                         tracing::warn!(%error, "cannot copy a block from its GPU");
                         job.set_outcome(index, Err(NotStoredReason::Failed.as_str()));
@@ -189,11 +177,11 @@ impl JobExecutor {
 
     /// Stores blocks with known checksums. If the caller changes the memory before it is sent, the node
     /// rejects the block (INV-BYTES).
-    async fn put_blocks<M>(
+    async fn put_blocks(
         &self,
         chain: &Chain,
         blocks: Vec<PutBlock>,
-        job: &JobHandle<M>,
+        job: &JobHandle,
         ack: AckLevel,
         until: Instant,
         mut release: PayloadRelease,
@@ -217,7 +205,7 @@ impl JobExecutor {
     }
 
     /// Brings blocks to a tier of a node.
-    async fn prefetch<M>(&self, chain: &Chain, target: PrefetchTarget, job: &JobHandle<M>, until: Instant) {
+    async fn prefetch(&self, chain: &Chain, target: PrefetchTarget, job: &JobHandle, until: Instant) {
         let results = self.breaker.client().prefetch(chain, target, Some(left_until(until))).await;
         let results = results.map_err(|error| match error {
             RequestError::UnknownNode { .. } => "unknown_node",
@@ -234,7 +222,7 @@ impl JobExecutor {
         }
     }
 
-    fn record_changes<M>(&self, results: Vec<ChangeResult>, success: &'static str, job: &JobHandle<M>) {
+    fn record_changes(&self, results: Vec<ChangeResult>, success: &'static str, job: &JobHandle) {
         if results.iter().all(|result| *result == ChangeResult::Unknown) {
             self.breaker.report_failure();
         }
@@ -249,7 +237,7 @@ impl JobExecutor {
     }
 
     /// Looks the blocks up, and records the reason of each miss.
-    async fn lookup_blocks<M>(&self, chain: &Chain, job: &JobHandle<M>, until: Instant) -> LookupResult {
+    async fn lookup_blocks(&self, chain: &Chain, job: &JobHandle, until: Instant) -> LookupResult {
         let lookup = self.breaker.client().lookup(chain, Some(left_until(until))).await;
         if lookup.source().is_none() {
             self.breaker.report_failure();
@@ -261,8 +249,29 @@ impl JobExecutor {
     }
 }
 
+/// Divides the blocks of a put, each with its position, so that no batch copies more than [`COPIES_BYTES_MAX`].
+fn put_batches(memory: Vec<BlockMemory>) -> Vec<Vec<(usize, BlockMemory)>> {
+    let mut batches = Vec::new();
+    let mut batch = Vec::new();
+    let mut copied_bytes = 0;
+    for (index, block) in memory.into_iter().enumerate() {
+        if !batch.is_empty() && copied_bytes + block.copied_bytes() > COPIES_BYTES_MAX {
+            batches.push(std::mem::take(&mut batch));
+            copied_bytes = 0;
+        }
+        copied_bytes += block.copied_bytes();
+        batch.push((index, block));
+    }
+    batches.push(batch);
+    batches
+}
+
+fn put_block(index: usize, payload: Bytes, crc32: u32, options: PutJobOptions) -> PutBlock {
+    PutBlock { retention: options.retention, crc32: Some(crc32), ..PutBlock::new(index, payload) }
+}
+
 /// Records the result of a call that concerns all blocks.
-fn record_call<M>(result: Result<&'static str, CallError>, blocks: usize, job: &JobHandle<M>) {
+fn record_call(result: Result<&'static str, CallError>, blocks: usize, job: &JobHandle) {
     let outcome = result.map_err(|error| {
         tracing::debug!(%error, "a call about stored blocks failed");
         match error {
@@ -275,7 +284,7 @@ fn record_call<M>(result: Result<&'static str, CallError>, blocks: usize, job: &
 }
 
 /// Records who computes the first missing block.
-fn record_decision<M>(decision: &PrefillDecision, blocks: usize, job: &JobHandle<M>) {
+fn record_decision(decision: &PrefillDecision, blocks: usize, job: &JobHandle) {
     let (present_blocks, next) = match decision {
         PrefillDecision::Load => (blocks, Ok("stored")),
         PrefillDecision::Compute { present_blocks, .. } => (*present_blocks, Ok("claimed")),
@@ -294,7 +303,7 @@ fn record_decision<M>(decision: &PrefillDecision, blocks: usize, job: &JobHandle
 
 /// Waits until the GPUs have finished the engine's earlier work on the memory. Returns false if that fails or
 /// takes too long. The `count` blocks of the job fail with the GPU.
-async fn wait_for_gpus<M>(gpus: Vec<Gpu>, job: &JobHandle<M>, count: usize, until: Instant) -> bool {
+async fn wait_for_gpus(gpus: Vec<Gpu>, job: &JobHandle, count: usize, until: Instant) -> bool {
     for gpu in gpus {
         match tokio::time::timeout_at(until.into(), gpu.wait_for_engine()).await {
             Ok(Ok(())) => {}

@@ -14,15 +14,15 @@ use rustix::event::{EventfdFlags, eventfd};
 use tokio::runtime::Runtime;
 use tokio::task::AbortHandle;
 
-use crate::memory::{BlockMemory, gpus_of};
+use super::memory::{BlockMemory, gpus_of};
 
 /// The outcome of one block. Success is the tier of the block, or `stored`, `existed`, `removed`, `demoted`, `retained`,
 /// `pinned` or `claimed`. A failure is the reason, such as `not_stored`, `unknown`, `deadline`, `unreachable`,
 /// `overloaded`, `full`, `corrupt`, `refused`, `claimed_by_other` or [`WRONG_SIZE`].
-pub type BlockOutcome = Result<&'static str, &'static str>;
+pub(crate) type BlockOutcome = Result<&'static str, &'static str>;
 
 /// Outcome reported for a block whose length differs from the length of the caller's memory.
-pub const WRONG_SIZE: &str = "wrong_size";
+pub(super) const WRONG_SIZE: &str = "wrong_size";
 
 static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
@@ -31,41 +31,41 @@ static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 /// *Invariants*: nothing is written to the caller's memory once the job has ended (INV-HARMLESS). Before the
 /// end becomes visible, the job revokes access to the memory, which waits for copies in progress. A GPU that
 /// hangs therefore keeps its jobs from ending.
-pub struct JobHandle<M> {
+pub(crate) struct JobHandle {
     id: u64,
     trace_id: TraceId,
     deadline: Instant,
     /// Number of consecutive outcomes that belong to one key of the caller.
     parts: usize,
-    block_state: Mutex<BlockState<M>>,
-    status: Mutex<JobStatus<M>>,
+    block_state: Mutex<BlockState>,
+    status: Mutex<JobStatus>,
     ended: Condvar,
 }
 
-struct BlockState<M> {
+struct BlockState {
     is_closed: bool,
     outcomes: Vec<BlockOutcome>,
     /// Write access to `memory`. Declared before `memory`, so that it is dropped and thereby revoked first.
     bufs: Arc<[EngineBuf]>,
     /// The destination of each block of a get. Empty for other jobs, and after the caller has taken it back.
-    memory: Vec<M>,
+    memory: Vec<BlockMemory>,
 }
 
-struct JobStatus<M> {
+struct JobStatus {
     has_ended: bool,
     /// Queues to notify when the job ends.
-    queues: Vec<Arc<CompletedJobs<M>>>,
+    queues: Vec<Arc<CompletedJobs>>,
     /// The task that executes the job.
     task: Option<AbortHandle>,
 }
 
-impl<M> JobHandle<M> {
+impl JobHandle {
     /// Creates a job for `keys` keys with `parts` blocks each, and with an initial outcome.
-    pub(crate) fn new(
+    pub(super) fn new(
         keys: usize,
         parts: usize,
         outcome: BlockOutcome,
-        memory: Vec<M>,
+        memory: Vec<BlockMemory>,
         deadline: Instant,
         trace_id: TraceId,
     ) -> Arc<Self> {
@@ -86,27 +86,27 @@ impl<M> JobHandle<M> {
     }
 
     /// An id that is unique in this process.
-    pub fn id(&self) -> u64 {
+    pub(crate) fn id(&self) -> u64 {
         self.id
     }
 
     /// The id of the job's request in logs and traces.
-    pub fn trace_id(&self) -> TraceId {
+    pub(crate) fn trace_id(&self) -> TraceId {
         self.trace_id
     }
 
     /// The deadline. The job may end slightly later.
-    pub fn deadline(&self) -> Instant {
+    pub(crate) fn deadline(&self) -> Instant {
         self.deadline
     }
 
     /// Whether the job has ended and the caller may use the memory again. Never blocks.
-    pub fn has_ended(&self) -> bool {
+    pub(crate) fn has_ended(&self) -> bool {
         self.status.lock().has_ended
     }
 
     /// The outcome of each key so far. With several parts it is the first failure, or else the slowest tier.
-    pub fn outcomes(&self) -> Vec<BlockOutcome> {
+    pub(crate) fn outcomes(&self) -> Vec<BlockOutcome> {
         let worse = |first: BlockOutcome, next: BlockOutcome| match (first, next) {
             (Ok(_), Err(_)) => next,
             (Ok(_), Ok(tier)) if tier == Tier::Nvme.as_str() => next,
@@ -121,26 +121,26 @@ impl<M> JobHandle<M> {
     }
 
     /// Returns the memory of a get after the job has ended.
-    pub fn take_memory(&self) -> Vec<M> {
+    pub(crate) fn take_memory(&self) -> Vec<BlockMemory> {
         std::mem::take(&mut self.block_state.lock().memory)
     }
 
     /// Waits for the end of the job until `until`. Returns whether it has ended.
-    pub fn wait_until(&self, until: Instant) -> bool {
+    pub(crate) fn wait_until(&self, until: Instant) -> bool {
         let mut status = self.status.lock();
         self.ended.wait_while_until(&mut status, |status| !status.has_ended, until);
         status.has_ended
     }
 
     /// Ends the job now. Later outcomes are ignored, and nothing more is written to the memory.
-    pub fn cancel(self: &Arc<Self>) {
+    pub(crate) fn cancel(self: &Arc<Self>) {
         self.end();
         let task = self.status.lock().task.take();
         task.iter().for_each(AbortHandle::abort);
     }
 
     /// Adds the job to `queue` when it ends, or at once if it has ended.
-    pub fn notify(self: &Arc<Self>, queue: &Arc<CompletedJobs<M>>) {
+    pub(crate) fn notify(self: &Arc<Self>, queue: &Arc<CompletedJobs>) {
         let mut status = self.status.lock();
         if status.has_ended {
             drop(status);
@@ -151,14 +151,14 @@ impl<M> JobHandle<M> {
     }
 
     /// Records the outcome of one block.
-    pub(crate) fn set_outcome(&self, index: usize, outcome: BlockOutcome) {
+    pub(super) fn set_outcome(&self, index: usize, outcome: BlockOutcome) {
         let mut block_state = self.block_state.lock();
         if !block_state.is_closed {
             block_state.outcomes[index] = outcome;
         }
     }
 
-    pub(crate) fn end(self: &Arc<Self>) {
+    pub(super) fn end(self: &Arc<Self>) {
         let mut block_state = self.block_state.lock();
         block_state.is_closed = true;
         let bufs = Arc::clone(&block_state.bufs);
@@ -172,17 +172,15 @@ impl<M> JobHandle<M> {
         self.ended.notify_all();
         queues.into_iter().for_each(|queue| queue.push(Arc::clone(self)));
     }
-}
 
-impl<M: BlockMemory> JobHandle<M> {
     /// The GPUs with memory of this job.
-    pub(crate) fn gpus(&self) -> Vec<Gpu> {
+    pub(super) fn gpus(&self) -> Vec<Gpu> {
         gpus_of(&self.block_state.lock().memory)
     }
 
     /// Returns buffers for the blocks at `indices` that write directly to the caller's memory. Empty if the
     /// job has ended.
-    pub(crate) fn buffers(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, BlockBuf)> {
+    pub(super) fn buffers(&self, indices: impl Iterator<Item = usize>) -> Vec<(usize, BlockBuf)> {
         let mut block_state = self.block_state.lock();
         let BlockState { is_closed: false, bufs, memory, .. } = &mut *block_state else { return Vec::new() };
         let (blocks, leased): (Vec<_>, Vec<_>) = indices
@@ -196,7 +194,7 @@ impl<M: BlockMemory> JobHandle<M> {
     }
 
     /// Records that a block has arrived in the caller's memory, unless the job has ended.
-    pub(crate) fn record_hit(&self, index: usize, hit: &Hit) {
+    pub(super) fn record_hit(&self, index: usize, hit: &Hit) {
         let mut block_state = self.block_state.lock();
         if block_state.is_closed {
             return;
@@ -206,7 +204,7 @@ impl<M: BlockMemory> JobHandle<M> {
     }
 
     /// Runs `future` on `runtime`. The job ends with the future, also if that panics or is aborted.
-    pub(crate) fn spawn(
+    pub(super) fn spawn(
         self: &Arc<Self>,
         runtime: &Runtime,
         future: impl Future<Output = ()> + Send + 'static,
@@ -220,31 +218,31 @@ impl<M: BlockMemory> JobHandle<M> {
     }
 }
 
-struct EndOnDrop<M>(Arc<JobHandle<M>>);
+struct EndOnDrop(Arc<JobHandle>);
 
-impl<M> Drop for EndOnDrop<M> {
+impl Drop for EndOnDrop {
     fn drop(&mut self) {
         self.0.end();
     }
 }
 
 /// Queue of completed jobs. Its eventfd is readable while the queue is not empty.
-pub struct CompletedJobs<M> {
-    ended: Mutex<Vec<Arc<JobHandle<M>>>>,
+pub(crate) struct CompletedJobs {
+    ended: Mutex<Vec<Arc<JobHandle>>>,
     event: File,
 }
 
-impl<M> CompletedJobs<M> {
+impl CompletedJobs {
     /// Creates an empty queue.
     ///
     /// # Errors
     /// The error of the system call: the process has too many open files.
-    pub fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         let event = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         Ok(Self { ended: Mutex::default(), event: event.into() })
     }
 
-    pub(crate) fn push(&self, job: Arc<JobHandle<M>>) {
+    pub(super) fn push(&self, job: Arc<JobHandle>) {
         let mut ended = self.ended.lock();
         ended.push(job);
         if ended.len() == 1 {
@@ -254,7 +252,7 @@ impl<M> CompletedJobs<M> {
     }
 
     /// Returns the jobs that have ended since the last call, in the order of their ends. Never blocks.
-    pub fn drain(&self) -> Vec<Arc<JobHandle<M>>> {
+    pub(crate) fn drain(&self) -> Vec<Arc<JobHandle>> {
         let mut ended = self.ended.lock();
         // Fails if the caller has read the eventfd itself, which is harmless.
         let _count = (&self.event).read(&mut [0; 8]);
@@ -262,7 +260,7 @@ impl<M> CompletedJobs<M> {
     }
 }
 
-impl<M> AsFd for CompletedJobs<M> {
+impl AsFd for CompletedJobs {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.event.as_fd()
     }

@@ -1,0 +1,180 @@
+//! Arguments of jobs, and their validation.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use hearth_client::{PrefetchTarget, TraceParent, new_trace};
+use hearth_proto::limits::{BLOCK_BYTES_MAX, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX, SEGMENT_PARTS_MAX};
+use hearth_proto::{AckLevel, BlockKey, LayoutId, PrefixHash, Retention};
+
+use super::memory::BlockMemory;
+use crate::error::ClientError;
+
+/// Settings that apply to all blocks of one put job.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PutJobOptions {
+    /// Number of blocks before the first of these in the prompt.
+    pub(crate) depth: u32,
+    /// The acknowledgement that the job waits for.
+    pub(crate) ack: AckLevel,
+    /// Priority of the blocks in eviction.
+    pub(crate) retention: Retention,
+}
+
+/// What a job does with the blocks of a chain, apart from reading and storing them.
+#[derive(Debug, Clone)]
+pub(crate) enum BlockOperation {
+    /// Finds out which blocks are stored.
+    Lookup,
+    /// Removes the blocks from all nodes, for all users of the namespace.
+    Remove,
+    /// Marks the blocks as no longer needed until their next use.
+    Demote,
+    /// Brings the blocks to a tier of a node before they are requested.
+    Prefetch(PrefetchTarget),
+    /// Changes the eviction priority of the stored blocks.
+    Retain(Retention),
+    /// Keeps the blocks from being evicted, within the pin quota of the namespace. The same id renews the pin.
+    Pin {
+        /// Random bytes that identify the pin.
+        id: [u8; 16],
+        /// Time after which the pin ends.
+        ttl: Duration,
+    },
+    /// Claims the first missing block, so that other workers wait for it, or waits for the worker that has claimed it.
+    Claim {
+        /// Identifies the worker and its request, in 1 to 128 bytes.
+        claimant: Vec<u8>,
+        /// Time after which the claim ends if the block is not stored.
+        ttl: Duration,
+    },
+}
+
+/// The parts of each segment that a job addresses. Every part is a block of its own. By default a segment has one.
+#[derive(Debug, Clone)]
+pub(crate) struct SegmentParts {
+    indices: Range<u16>,
+    count: u16,
+}
+
+impl SegmentParts {
+    /// Selects parts of segments that have `count` parts.
+    ///
+    /// # Errors
+    /// [`ClientError::Request`] if the parts do not exist.
+    pub(crate) fn new(indices: Range<u16>, count: u16) -> Result<Self, ClientError> {
+        if indices.is_empty() || indices.end > count || count > SEGMENT_PARTS_MAX {
+            return Err(ClientError::Request(format!(
+                "the parts {indices:?} of {count} are invalid; name at least one of 1 to {SEGMENT_PARTS_MAX} parts"
+            )));
+        }
+        Ok(Self { indices, count })
+    }
+
+    /// Returns the keys of the selected parts of a segment.
+    pub(crate) fn keys(&self, layout: LayoutId, hash: &PrefixHash) -> impl Iterator<Item = BlockKey> + use<> {
+        let (key, count) = (BlockKey::derive(layout, hash), self.count);
+        self.indices.clone().map(move |index| key.part(index, count))
+    }
+
+    /// Number of selected parts.
+    pub(super) fn selected(&self) -> usize {
+        self.indices.len()
+    }
+}
+
+impl Default for SegmentParts {
+    fn default() -> Self {
+        Self { indices: 0..1, count: 1 }
+    }
+}
+
+/// The blocks of a job and its deadline.
+#[derive(Debug)]
+pub(crate) struct JobRequest {
+    pub(super) layout: LayoutId,
+    pub(super) hashes: Vec<PrefixHash>,
+    pub(super) parts: SegmentParts,
+    pub(super) until: Instant,
+    /// The trace of the job; by default one with a new id.
+    pub(crate) trace: TraceParent,
+}
+
+impl JobRequest {
+    /// Creates a request for consecutive blocks of a prompt, by the engine's prefix hashes. The deadline
+    /// starts now.
+    ///
+    /// # Errors
+    /// [`ClientError::Request`] if the deadline is out of range, or there are too many keys.
+    pub(crate) fn new(
+        layout: LayoutId,
+        hashes: Vec<PrefixHash>,
+        deadline_ms: u64,
+    ) -> Result<Self, ClientError> {
+        if !(1..=CALL_DEADLINE_MS_MAX).contains(&deadline_ms) {
+            return Err(ClientError::Request(format!(
+                "the deadline is {deadline_ms} ms; it must be 1 to {CALL_DEADLINE_MS_MAX} ms"
+            )));
+        }
+        if hashes.len() > CHAIN_BLOCKS_MAX {
+            return Err(too_many_keys());
+        }
+        Ok(Self {
+            layout,
+            hashes,
+            parts: SegmentParts::default(),
+            until: Instant::now() + Duration::from_millis(deadline_ms),
+            trace: new_trace(),
+        })
+    }
+
+    /// Makes each hash stand for parts of a segment. The job succeeds for a hash if it does for all these parts.
+    ///
+    /// # Errors
+    /// [`ClientError::Request`] if there are too many keys. Every part counts as a key.
+    pub(crate) fn with_parts(self, parts: SegmentParts) -> Result<Self, ClientError> {
+        if self.hashes.len() * parts.selected() > CHAIN_BLOCKS_MAX {
+            return Err(too_many_keys());
+        }
+        Ok(Self { parts, ..self })
+    }
+
+    /// Number of blocks.
+    pub(crate) fn blocks(&self) -> usize {
+        self.hashes.len()
+    }
+
+    /// Checks that the job addresses one part of each segment, as a get, a put and a claim must.
+    pub(super) fn check_single_part(&self) -> Result<(), ClientError> {
+        if self.parts.selected() > 1 {
+            return Err(ClientError::Request(
+                "this call needs a single part of each segment; choose one".into(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Checks that each block has memory of a valid length.
+    pub(super) fn check(&self, memory: &[BlockMemory]) -> Result<(), ClientError> {
+        self.check_single_part()?;
+        let count = self.hashes.len();
+        if memory.len() != count {
+            return Err(ClientError::Request(format!(
+                "the numbers of keys and buffers differ; pass {count} buffers for {count} keys"
+            )));
+        }
+        for (index, block) in memory.iter().enumerate() {
+            let len = block.block_bytes();
+            if len > BLOCK_BYTES_MAX {
+                return Err(ClientError::Memory(format!(
+                    "block {index} has {len} bytes and the limit is {BLOCK_BYTES_MAX}; use fewer tokens per block"
+                )));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn too_many_keys() -> ClientError {
+    ClientError::Request(format!("the call has more than {CHAIN_BLOCKS_MAX} keys; split it"))
+}
