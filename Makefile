@@ -288,7 +288,7 @@ LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVI
 	LMCACHE_TRACK_USAGE=false env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(LMCACHE_DIR)/pycache" \
 	"$(LMCACHE_DIR)/venv/bin/python" -m pytest
 
-# Tests LMCache's servers and its adapters for plugins and native clients on the CPU.
+# Tests LMCache's servers and the adapter for them on the CPU.
 test-lmcache: lmcache-environment
 	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
 

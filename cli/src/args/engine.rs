@@ -77,25 +77,10 @@ pub(crate) struct SglangArgs {
     after_help = "Example:\n  flags=$(hearth engine-config lmcache) && eval \"lmcache server --l1-size-gb 64 --eviction-policy LRU $flags\""
 )]
 pub(crate) struct LmcacheArgs {
-    /// How LMCache loads Hearth.
-    #[arg(long, value_enum, default_value_t = LmcacheAdapter::Plugin, value_name = "KIND")]
-    pub(crate) adapter: LmcacheAdapter,
-    /// Data type of the engines' KV cache, such as `bfloat16`. LMCache does not report it to a native client,
-    /// and servers must not share chunks of different types.
-    #[arg(long, required_if_eq("adapter", "native"), value_name = "NAME")]
-    pub(crate) dtype: Option<String>,
     /// Separates servers whose engines have different weights under the same name or path, which LMCache does
     /// not report. Only servers with the same value share chunks.
     #[arg(long, value_name = "NAME")]
     pub(crate) revision: Option<String>,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-pub(crate) enum LmcacheAdapter {
-    /// An adapter that knows the data types and shapes of chunks. Servers that differ in them share nothing
-    Plugin,
-    /// A native client that knows only names and bytes. It requires --dtype
-    Native,
 }
 
 /// KV events for routers.

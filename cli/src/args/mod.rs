@@ -16,9 +16,7 @@ use hearth_proto::{AckLevel, BlockKey, ClusterId, Layout, LayoutId, PrefixHash};
 
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
-pub(crate) use engine::{
-    EngineCommand, EngineRole, KvEventsArgs, LmcacheAdapter, LmcacheArgs, SglangArgs, VllmArgs,
-};
+pub(crate) use engine::{EngineCommand, EngineRole, KvEventsArgs, LmcacheArgs, SglangArgs, VllmArgs};
 pub(crate) use router::{CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};
 pub(crate) use tenancy::{

@@ -6,9 +6,7 @@ use hearth_client::Client;
 use hearth_proto::v1::NodeState;
 use serde_json::{Map, Value, json};
 
-use crate::args::{
-    EngineCommand, EngineRole, KvEventsArgs, LmcacheAdapter, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs,
-};
+use crate::args::{EngineCommand, EngineRole, KvEventsArgs, LmcacheArgs, OutputFormat, SglangArgs, VllmArgs};
 use crate::exit::ExitStatus;
 use crate::output;
 
@@ -169,20 +167,15 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
 
 /// The flag for `lmcache server`.
 ///
-/// *Source*: `PluginL2AdapterConfig` and `NativePluginL2AdapterConfig` of LMCache 0.5.
+/// *Source*: `PluginL2AdapterConfig` of LMCache 0.5.
 fn lmcache(args: LmcacheArgs, mut store: Value) -> Vec<(String, Value)> {
-    let (kind, class) = match args.adapter {
-        LmcacheAdapter::Plugin => ("plugin", "HearthL2Adapter"),
-        LmcacheAdapter::Native => ("native_plugin", "HearthConnector"),
-    };
-    // LMCache's chunk names identify neither the weights nor, for native clients, the data type. The revision
-    // is part of Hearth's keys and separates them. Without one, a server shares nothing.
+    // LMCache's chunk names do not identify the weights. The revision is part of Hearth's keys and separates them.
+    // Without one, a server shares nothing.
     if let Some(revision) = args.revision {
-        let unnamed: Vec<String> = std::iter::once(revision).chain(args.dtype).collect();
-        store["revision"] = json!(unnamed.join(" "));
+        store["revision"] = json!(revision);
     }
     let adapter = json!({
-        "type": kind, "module_path": "hearth.lmcache", "class_name": class, "adapter_params": store,
+        "type": "plugin", "module_path": "hearth.lmcache", "class_name": "HearthL2Adapter", "adapter_params": store,
     });
     vec![("l2_adapter".to_owned(), adapter)]
 }

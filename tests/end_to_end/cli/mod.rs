@@ -306,27 +306,18 @@ async fn engine_config_prints_settings_for_every_engine() {
         hearth(&address, &[&["engine-config", "lmcache", "-o", "json"], flags].concat()).json()["l2_adapter"]
             .take()
     };
-    let native = ["--adapter", "native", "--dtype", "bfloat16"];
-    let both = [&native[..], &["--revision", "it's 7"]].concat();
-    for (flags, kind, revision) in [
-        (&[][..], "plugin", Value::Null),
-        (&["--revision", "7"][..], "plugin", "7".into()),
-        (&native[..], "native_plugin", Value::Null),
-        (&both[..], "native_plugin", "it's 7 bfloat16".into()),
-    ] {
+    for (flags, revision) in [(&[][..], Value::Null), (&["--revision", "it's 7"][..], "it's 7".into())] {
         let adapter = adapter(flags);
         assert_eq!(
             adapter["adapter_params"]["revision"], revision,
-            "the revision separates chunks of different types or weights"
+            "the revision separates chunks of different weights"
         );
         assert_eq!(
             (adapter["type"].as_str(), &adapter["module_path"]),
-            (Some(kind), &"hearth.lmcache".into())
+            (Some("plugin"), &"hearth.lmcache".into())
         );
         assert_eq!(adapter["adapter_params"]["addr"][0], address.as_str());
     }
-    let refused = hearth(&address, &["engine-config", "lmcache", "--adapter", "native"]);
-    assert_eq!(refused.code, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
-"""LMCache's adapters, used like its controllers use them, and chunks in its memory format."""
+"""The adapter, used like LMCache's controllers use it, and chunks in its memory format."""
 
 import json
 import os
@@ -20,15 +20,14 @@ SHAPE = torch.Size([2, 4, 64, 256])
 """Shape of a chunk: K and V, layers, tokens, values per token."""
 LAYOUT = MemoryLayoutDesc([SHAPE], [torch.bfloat16])
 TIMEOUT_S = 30
-CLASSES = {"plugin": "HearthL2Adapter", "native_plugin": "HearthConnector"}
 
 Result = TypeVar("Result")
 
 
-def adapter_config(kind: str, addr: list[str], **params: Any) -> dict[str, Any]:
+def adapter_config(addr: list[str], **params: Any) -> dict[str, Any]:
     """Returns the value of `--l2-adapter` for Hearth."""
     params = {"addr": addr, "revision": "tests"} | params
-    return {"type": kind, "module_path": "hearth.lmcache", "class_name": CLASSES[kind], "adapter_params": params}
+    return {"type": "plugin", "module_path": "hearth.lmcache", "class_name": "HearthL2Adapter", "adapter_params": params}
 
 
 def new_keys(count: int) -> list[ObjectKey]:

@@ -40,13 +40,13 @@ def node(hearthd: Path, tmp_path: Path) -> Iterator[Node]:
     node.kill()
 
 
-@pytest.fixture(params=["plugin", "native_plugin"])
-def adapter(request: pytest.FixtureRequest, cluster: list[Node]) -> Iterator[Callable[..., Adapter]]:
-    """Returns a function that creates adapters of one kind. By default they use the shared cluster."""
+@pytest.fixture
+def adapter(cluster: list[Node]) -> Iterator[Callable[..., Adapter]]:
+    """Returns a function that creates adapters. By default they use the shared cluster."""
     adapters: list[Adapter] = []
 
     def make(addr: list[str] | None = None, **params: Any) -> Adapter:
-        adapters.append(Adapter(adapter_config(request.param, addr or [node.addr for node in cluster], **params)))
+        adapters.append(Adapter(adapter_config(addr or [node.addr for node in cluster], **params)))
         return adapters[-1]
 
     yield make

@@ -2,7 +2,9 @@
 only a miss.
 """
 
+import sys
 import time
+from functools import partial
 from threading import Thread
 from unittest.mock import MagicMock
 
@@ -14,6 +16,7 @@ from lmcache.v1.distributed.storage_manager import StorageManager
 from nodes import until
 
 from hearth.lmcache.layout import RELEASE
+from hearth.lmcache.required_names import API, BRIDGE, MEMORY, STORAGE
 
 COUNT = 8
 GRACE_SECONDS = 0.5
@@ -88,8 +91,8 @@ def test_a_cleared_server_neither_loads_nor_stores_chunks_of_its_revision(adapte
     ],
     ids=["type", "shape", "groups"],
 )
-def test_a_plugin_separates_types_and_shapes(cluster, layout):
-    ours, keys = Adapter(adapter_config("plugin", [node.addr for node in cluster])), new_keys(COUNT)
+def test_chunks_of_other_types_and_shapes_are_not_found(cluster, layout):
+    ours, keys = Adapter(adapter_config([node.addr for node in cluster])), new_keys(COUNT)
     assert ours.store(keys, new_chunks(COUNT))
     assert not any(ours.lookup(keys, layout)) and not any(ours.load(keys, new_chunks(COUNT, layout)))
     assert all(ours.lookup(keys))
@@ -97,7 +100,7 @@ def test_a_plugin_separates_types_and_shapes(cluster, layout):
 
 
 def test_servers_that_share_no_chunks_log_the_reason(node, caplog):
-    servers = [Adapter(adapter_config("plugin", [node.addr])) for _ in range(2)]
+    servers = [Adapter(adapter_config([node.addr])) for _ in range(2)]
     for server, dtype in zip(servers, (torch.bfloat16, torch.float16), strict=True):
         server.lookup(new_keys(1), MemoryLayoutDesc([SHAPE], [dtype]))
     until(lambda: "does not share blocks" in caplog.text)
@@ -135,7 +138,7 @@ def test_a_silent_store_is_a_miss_on_time(adapter, node):
 
 
 def test_lmcache_starts_and_ends_without_a_store(caplog):
-    ours, keys = Adapter(adapter_config("plugin", ["127.0.0.1:1"], save_timeout_ms=500)), new_keys(COUNT)
+    ours, keys = Adapter(adapter_config(["127.0.0.1:1"], save_timeout_ms=500)), new_keys(COUNT)
     for _ in range(3):
         assert not any(call_within(lambda: ours.lookup(keys), 0.1))
         assert not any(call_within(lambda: ours.load(keys, new_chunks(COUNT)), 2))
@@ -212,8 +215,39 @@ def test_invalid_settings_are_named_in_the_error(adapter, settings, message):
         adapter(**settings)
 
 
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        (BRIDGE, "NativeConnectorL2Adapter"),
+        (API, "MemoryResidency"),
+        (MEMORY, "MemoryObjMetadata"),
+        (STORAGE, "StorageManager.clear"),
+    ],
+)
+def test_a_release_without_a_required_name_serves_without_the_store(adapter, monkeypatch, caplog, module, name):
+    other, stored_keys, more_keys = adapter(), new_keys(COUNT), new_keys(COUNT)
+    assert other.store(stored_keys, new_chunks(COUNT))
+    with monkeypatch.context() as patch:
+        patch.delattr(f"{module}.{name}")
+        patch.delitem(sys.modules, "hearth.lmcache.adapter")
+        ours = adapter()
+    assert f"LMCache {RELEASE} lacks" in caplog.text and f"{module}.{name}" in caplog.text
+    assert ours.lookup(stored_keys) == ours.load(stored_keys, new_chunks(COUNT)) == [False] * COUNT
+    assert not ours.store(more_keys, new_chunks(COUNT)) and not any(other.lookup(more_keys))
+    assert ours.inner.report_status()["is_healthy"]
+
+
+def test_calls_without_types_and_shapes_share_no_chunks(adapter):
+    """A later release could call the client from a method that the adapter does not override."""
+    ours, keys = adapter(), new_keys(COUNT)
+    base = type(ours.inner).__base__
+    ours.inner.submit_store_task = partial(base.submit_store_task, ours.inner)
+    assert not ours.store(keys, new_chunks(COUNT))
+    assert not any(ours.lookup(keys))
+
+
 def test_a_closed_adapter_writes_to_no_memory(node):
-    ours = Adapter(adapter_config("plugin", [node.addr], load_timeout_ms=300, save_timeout_ms=500))
+    ours = Adapter(adapter_config([node.addr], load_timeout_ms=300, save_timeout_ms=500))
     keys, loaded = new_keys(COUNT), new_chunks(COUNT)
     until(lambda: ours.store(keys, new_chunks(COUNT)))
     before = content(loaded)
@@ -224,7 +258,7 @@ def test_a_closed_adapter_writes_to_no_memory(node):
         call_within(ours.close, 1)
     finally:
         node.resume()
-    other = Adapter(adapter_config("plugin", [node.addr]))
+    other = Adapter(adapter_config([node.addr]))
     until(lambda: all(other.load(keys, new_chunks(COUNT))))
     other.close()
     assert content(loaded) == before

@@ -1,4 +1,4 @@
-"""LMCache's benchmark of adapters with two nodes: as a plugin and as a native client."""
+"""LMCache's benchmark of adapters, with two nodes."""
 
 import json
 import subprocess
@@ -6,7 +6,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import pytest
 from adapters import adapter_config
 from nodes import Node
 
@@ -25,9 +24,8 @@ def run_bench(adapter: dict[str, Any], report: Path, *flags: str) -> tuple[dict[
     return {part["operation"]: part["total_success"] for part in parts if "operation" in part}, result.stdout
 
 
-@pytest.mark.parametrize("kind", ["plugin", "native_plugin"])
-def test_both_nodes_return_what_one_has_stored(cluster: list[Node], tmp_path: Path, kind: str) -> None:
-    first, second = (adapter_config(kind, [node.addr], revision=kind) for node in cluster)
+def test_both_nodes_return_what_one_has_stored(cluster: list[Node], tmp_path: Path) -> None:
+    first, second = (adapter_config([node.addr], revision="bench") for node in cluster)
     found, output = run_bench(first, tmp_path / "first", "--no-skip-verify", "--lookup-max-hit-rate", "0.5")
     assert found == {"Store": KEYS, "Lookup": KEYS // 2, "Load": KEYS}, output
     assert "All 64 keys data verified OK" in output

@@ -103,6 +103,28 @@ def test_servers_serve_what_another_has_stored(servers: list[Server]) -> None:
     assert servers[1].serve("float16")[0] == [0] * PROMPTS, "caches of different types share no chunks"
 
 
+def test_a_server_that_lacks_a_required_name_serves_from_its_memory(
+    cluster: list[Node], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "other_release.py").write_text(
+        "from lmcache.v1.distributed.storage_manager import StorageManager\n"
+        "del StorageManager.clear\n"
+        "from hearth.lmcache import HearthL2Adapter\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
+    monkeypatch.setenv("HEARTH_ADDR", cluster[0].addr)
+    flags = read_engine_config("lmcache", "--revision", "other release")
+    flags["l2_adapter"]["module_path"] = "other_release"
+    server = Server(flags, tmp_path / "server.log")
+    try:
+        until(server.is_ready, 120)
+        found, computed, loaded = server.serve()
+    finally:
+        server.end()
+    assert (found, len(computed), loaded) == ([0] * PROMPTS, PROMPTS, computed)
+    assert "StorageManager.clear, so this server neither" in (tmp_path / "server.log").read_text()
+
+
 def test_a_new_engine_beside_a_new_server_loads_its_prompt(servers: list[Server], tmp_path: Path) -> None:
     prompt = [(7 * place) % 4_000 + 5 for place in range(1_000)]
     first, second = (server.serve_engine(tmp_path, prompt) for server in servers)

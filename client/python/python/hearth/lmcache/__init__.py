@@ -3,14 +3,36 @@
     lmcache server --l2-adapter '{"type": "plugin", "module_path": "hearth.lmcache", "class_name": "HearthL2Adapter",
       "adapter_params": {"addr": "127.0.0.1:7400", "revision": "NAME"}}'
 
-With the type `native_plugin`, use the class `HearthConnector` and the same parameters. LMCache then reports less about
-the chunks.
-
 `Settings` documents the `adapter_params`.
 """
 
-from .adapter import HearthL2Adapter
-from .connector import HearthConnector
+import logging
+from importlib.metadata import version
+
+from .required_names import find_missing_names
 from .settings import Settings
 
-__all__ = ["HearthConnector", "HearthL2Adapter", "Settings"]
+__all__ = ["Settings"]
+
+log = logging.getLogger("hearth")
+
+
+def __getattr__(name: str) -> type:
+    """Returns the class for `HearthL2Adapter`. If this release of LMCache lacks something that the adapter needs, it is
+    an adapter without a store, so that the server starts and serves from its own memory.
+    """
+    if name != "HearthL2Adapter":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if missing := find_missing_names():
+        log.warning(
+            "LMCache %s lacks %s, so this server neither loads nor stores chunks in Hearth; upgrade hearth-kv, or use "
+            "a tested release of LMCache",
+            version("lmcache"),
+            ", ".join(missing),
+        )
+        from .no_store import NoStoreAdapter
+
+        return NoStoreAdapter
+    from .adapter import HearthL2Adapter
+
+    return HearthL2Adapter

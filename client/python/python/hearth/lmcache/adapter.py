@@ -1,53 +1,64 @@
 """LMCache adapter `HearthL2Adapter`, which receives the data types and shapes of chunks."""
 
+from __future__ import annotations
+
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
-from lmcache.v1.distributed.internal_api import L1MemoryDesc
-from lmcache.v1.distributed.l2_adapters.base import L2TaskId
 from lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter import NativeConnectorL2Adapter
-from lmcache.v1.memory_management import MemoryObj
 
-from .connector import HearthConnector
-from .layout import UNKNOWN_FORMAT, format_of, memory_tags
+from .chunk_client import ChunkClient
+from .layout import UNKNOWN_FORMAT, format_of
+from .required_names import memory_tags
+from .settings import Settings
+
+if TYPE_CHECKING:
+    from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
+    from lmcache.v1.distributed.l2_adapters.base import L2TaskId
+    from lmcache.v1.memory_management import MemoryObj
 
 
 class HearthL2Adapter(NativeConnectorL2Adapter):
-    """A `HearthConnector` that also distinguishes chunks by their data types and shapes.
+    """Stores chunks in Hearth, and distinguishes them by their data types and shapes.
+
+    The base class tracks LMCache's tasks and locks, and calls a `ChunkClient` with the names and bytes of the chunks.
 
     `get_usage` reports no capacity, so that LMCache evicts only because of its quotas: Hearth evicts chunks itself.
     """
 
-    def __init__(self, options: Mapping[str, Any], l1_memory_desc: L1MemoryDesc | None = None) -> None:
+    def __init__(self, options: Mapping[str, Any], **_unused: Any) -> None:
         """Creates an adapter from the `adapter_params`.
 
         Raises:
-            ConfigError: See `Settings.read`.
+            ConfigError: See `Settings.read`, or `run` is set.
         """
-        self._connector = HearthConnector(**options)
-        super().__init__(self._connector, type_name="hearth", **memory_tags())
+        self._chunks = ChunkClient(Settings.read(options))
+        tags = memory_tags()
+        if tags is None:
+            super().__init__(self._chunks, type_name="hearth")
+        else:
+            super().__init__(self._chunks, type_name="hearth", memory_tags=tags)
 
     def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2TaskId:
-        with self._connector.with_formats([_chunk_format(chunk) for chunk in objects]):
+        with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_store_task(keys, objects)
 
     def submit_lookup_and_lock_task(
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
     ) -> L2TaskId:
         groups = {group: format_of(desc.shapes, desc.dtypes) for group, desc in group_layout_descs.items()}
-        with self._connector.with_formats([groups.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]):
+        with self._chunks.with_formats([groups.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]):
             return super().submit_lookup_and_lock_task(keys, group_layout_descs)
 
     def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2TaskId:
-        with self._connector.with_formats([_chunk_format(chunk) for chunk in objects]):
+        with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_load_task(keys, objects)
 
     def report_status(self) -> dict[str, Any]:
         """Returns LMCache's own status, and whether the store is unavailable. LMCache works without the store, so it
         remains healthy.
         """
-        return super().report_status() | {"is_unavailable": self._connector.is_unavailable}
+        return super().report_status() | {"is_unavailable": self._chunks.is_unavailable}
 
 
 def _chunk_format(chunk: MemoryObj) -> str:

@@ -9,10 +9,8 @@ changing them makes stored chunks unreachable.
 from collections.abc import Sequence
 from hashlib import sha256
 from importlib.metadata import version
-from typing import Any
 
 import torch
-from lmcache.v1.distributed import api
 
 from ..engine.compatibility import format_traits
 from ..layout import Layout
@@ -27,13 +25,6 @@ SEPARATOR = "@"
 hash."""
 
 
-def memory_tags() -> dict[str, Any]:
-    """Returns the description of the store that adapters pass on since LMCache 0.5.7."""
-    if not hasattr(api, "MemoryTags"):
-        return {}
-    return {"memory_tags": api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)}
-
-
 def layout_of(weights: str) -> Layout:
     """Returns the layout of all chunks of a server. `weights` is the id of its engines' weights and settings."""
     return Layout("chunks of LMCache", weights, page_order=format_traits({"LMCache": RELEASE}))
@@ -43,7 +34,7 @@ def traits_of(name: str, chunk_format: str, revision: str) -> tuple[str, str, di
     """Returns the model of a chunk, its kind, and the traits that servers must have in common to share it."""
     model, ranks, group, *_ = [*name.split(SEPARATOR), "", ""]
     traits = {"revision": revision, "LMCache": RELEASE, "ranks": ranks[:2], "chunks": chunk_format}
-    kind = "native" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
+    kind = "serialized" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
     return model, f"hearth.lmcache, {kind}", traits
 
 

@@ -1,4 +1,4 @@
-"""Client with the interface that LMCache's adapters for native clients expect."""
+"""The jobs of `HearthL2Adapter`, with the methods that its base class calls."""
 
 import logging
 import os
@@ -27,11 +27,11 @@ Completion = tuple[int, bool, str, list[bool]]
 REMOVED_STATUSES = "removed", "not_stored"
 """Statuses of blocks that are not stored after a removal."""
 
-_connectors: "WeakSet[HearthConnector]" = WeakSet()
+_clients: "WeakSet[ChunkClient]" = WeakSet()
 
 
 @dataclass
-class ConnectorCall:
+class ChunkCall:
     """A call from LMCache, which consists of one or more jobs of the client."""
 
     number: int
@@ -46,7 +46,7 @@ class ConnectorCall:
     """The number of running jobs."""
 
 
-class HearthConnector:
+class ChunkClient:
     """Stores chunks from LMCache's memory, and loads them back.
 
     Calls submit jobs and return at once; `drain_completions` returns the completed ones. Every call ends by its
@@ -54,13 +54,13 @@ class HearthConnector:
     unavailable, the chunks are misses.
     """
 
-    def __init__(self, **options: Any) -> None:
-        """Creates a connector. It connects on first use, so that LMCache starts without waiting for the store.
+    def __init__(self, settings: Settings) -> None:
+        """Creates a client. It connects on first use, so that LMCache starts without waiting for the store.
 
         Raises:
-            ConfigError: See `Settings.read`, or `run` is set.
+            ConfigError: `run` is set.
         """
-        self._settings = Settings.read(options)
+        self._settings = settings
         if self._settings.run:
             raise ConfigError('LMCache does not report weight versions; remove "run" from adapter_params')
         report_untested("LMCache", RELEASE, TESTED)
@@ -74,7 +74,7 @@ class HearthConnector:
         _observe_clears(self)
         self._queue = CompletionQueue()
         self._numbers = count(1)
-        self._in_flight: dict[Job, tuple[ConnectorCall, int]] = {}
+        self._in_flight: dict[Job, tuple[ChunkCall, int]] = {}
         self._thread_local = threading.local()
         self._known_formats = {UNKNOWN_FORMAT}
         self._checked: set[tuple[str, str]] = set()
@@ -117,8 +117,10 @@ class HearthConnector:
         """Looks up which chunks are stored. Checks the serialized form of each chunk too, because a lookup does not
         know whether LMCache serializes them.
         """
-        keys, serialized = self._keys(names), [key_of(name, UNKNOWN_FORMAT) for name in names]
-        keys += serialized if keys != serialized else []
+        keys = self._keys(names)
+        serialized = [key_of(name, UNKNOWN_FORMAT) for name in names]
+        if keys and keys != serialized:
+            keys += serialized
         submit = partial(self._client.submit_lookup, deadline_ms=self._settings.lookup_timeout_ms)
         return self._submit(len(names), len(keys), lambda part: submit(keys[part]))
 
@@ -165,13 +167,16 @@ class HearthConnector:
         """Waits until no call uses LMCache's memory, which is the case after the last deadline, and closes the
         connections.
         """
-        _connectors.discard(self)
+        _clients.discard(self)
         for job in list(self._in_flight):
             job.wait()
         self._client.close()
 
     def _keys(self, names: Sequence[str]) -> list[bytes]:
-        formats = getattr(self._thread_local, "formats", [UNKNOWN_FORMAT] * len(names))
+        """Returns the keys of chunks. Outside `with_formats` there are none, so that the chunks are misses."""
+        formats = getattr(self._thread_local, "formats", None)
+        if formats is None:
+            return []
         self._known_formats.update(formats)
         if names:
             self._check_compatibility(names[0], formats[0])
@@ -193,7 +198,7 @@ class HearthConnector:
         is_atomic: bool = False,
         removes: bool = False,
     ) -> int:
-        call = ConnectorCall(next(self._numbers), chunks, [False] * keys, is_atomic, removes)
+        call = ChunkCall(next(self._numbers), chunks, [False] * keys, is_atomic, removes)
         jobs = [(self._submit_part(submit, part), part.start) for part in key_batches(keys)]
         jobs = jobs or [(self._finished_job(), 0)]
         call.pending_jobs = len(jobs)
@@ -218,8 +223,8 @@ class HearthConnector:
         return self._client.submit_lookup([])
 
 
-def _observe_clears(connector: HearthConnector) -> None:
-    """Ends the sharing of a connector when LMCache clears its memory, which LMCache does not report to adapters.
+def _observe_clears(client: ChunkClient) -> None:
+    """Ends the sharing of a client when LMCache clears its memory, which LMCache does not report to adapters.
 
     An engine clears the server after its weights were replaced, and would otherwise load its former chunks from Hearth.
     """
@@ -227,10 +232,10 @@ def _observe_clears(connector: HearthConnector) -> None:
     from lmcache.v1.distributed.storage_manager import StorageManager
 
     def stop_sharing_and_clear(storage: Any, *args: Any, **kwargs: Any) -> None:
-        for each in list(_connectors):
+        for each in list(_clients):
             each.stop_sharing("LMCache was cleared, possibly because the weights of an engine were replaced")
         StorageManager.hearth_clear(storage, *args, **kwargs)
 
     if not hasattr(StorageManager, "hearth_clear"):
         StorageManager.hearth_clear, StorageManager.clear = StorageManager.clear, stop_sharing_and_clear
-    _connectors.add(connector)
+    _clients.add(client)
