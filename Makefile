@@ -236,7 +236,6 @@ test-indexers: setup setup-python
 	cargo build $(CARGO_FLAGS) --workspace --bin hearthd
 	cd tests/engines && PYTHONDONTWRITEBYTECODE=1 "$(INDEXERS_DIR)/venv/bin/python" -m indexers \
 		--hearthd "$(DEBUG_DIR)/hearthd" --vllm "$(INDEXERS_DIR)/vllm_kv_events.py" $(INDEXER_FLAGS)
-	DYNAMO_PYTHON="$(INDEXERS_DIR)/venv/bin/python" cargo test $(CARGO_FLAGS) --workspace --test end_to_end events:: -- --ignored
 
 vllm-environment: python-package setup-vllm
 	tests/engines/vllm/install.sh "$(VLLM_DIR)"

@@ -251,26 +251,6 @@ impl Client {
         self.state.remove(chain, timeout).await
     }
 
-    /// Whether any node may need block names (see [`Client::name_blocks`]). A node that publishes no events
-    /// is not asked again for minutes.
-    pub fn needs_block_names(&self) -> bool {
-        self.state.needs_block_names()
-    }
-
-    /// Sends nodes the names of blocks that are stored or about to be: the hashes and tokens that identify a
-    /// block in an engine's KV events. `hearthd --kv-events-listen` needs them to publish events for the
-    /// blocks.
-    ///
-    /// The names go to the caller's own node and to others, because any of them may store a replica. The call
-    /// never fails: a node without the names publishes fewer events. It is idempotent. Blocks of a chain are
-    /// named in their order, at most 4,096 per call.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
-    pub async fn name_blocks(&self, names: v1::NameBlocksRequest, timeout: Option<Duration>) {
-        self.state.name_blocks(names, timeout).await;
-    }
-
     // Single-flight prefill: of all workers that miss a block, one computes it.
 
     /// Decides what the caller should do with a chain: claims its first missing block, or waits for the

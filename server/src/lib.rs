@@ -10,7 +10,6 @@
 //! | `telemetry` | metrics, logs and traces |
 //! | `peers` | connections to the block services of other nodes |
 //! | `replication` | replicas of new blocks, repairs, drains |
-//! | `kv_events` | publisher of KV events for the blocks of this node |
 //!
 //! The router of a node is the crate `hearth-router-service`.
 //!
@@ -47,7 +46,6 @@ pub mod callers;
 pub mod config;
 mod grpc;
 mod http;
-mod kv_events;
 mod node;
 mod peers;
 mod replication;

@@ -274,7 +274,6 @@ def test_only_settings_that_need_a_restart_replace_the_gateway() -> None:
         ({"podLabels": {"app.kubernetes.io/name": "x"}}, "app.kubernetes.io/name"),
         ({"extraEnv": [{"name": "A", "value": 1}]}, "extraEnv"),
         ({"settings": {"rdma_listen": "0.0.0.0:7403"}}, "settings.rdma_trusted=true"),
-        ({"settings": {"kv_events_listen": "0.0.0.0:7405"}}, "settings.insecure=true"),
         ({"gateway": GATEWAY | {"apiKeysSecret": ""}}, "set gateway.apiKeysSecret or gateway.settings.tenants"),
         ({"gateway": GATEWAY | {"settings": {}}}, "set gateway.settings.engine"),
         ({"gateway": GATEWAY | {"settings": {"listen_tls_dir": "/tls"}}}, "listen_tls_dir"),

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import zmq
 from nodes import free_port, until
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
@@ -180,11 +181,17 @@ def test_gets_and_puts_are_children_of_the_callers_span(start: StartNode, collec
     assert collector.headers["x-key"] == "secret"
 
 
-def test_placements_name_their_engine(start: StartNode, collector: CollectorServer, binaries: Path):
-    # The router needs a publisher of KV events for each engine. That of the node itself suffices.
-    events = f"127.0.0.1:{free_port()}"
-    node = start(OTEL_EXPORTER_OTLP_ENDPOINT=collector.url, OTEL_SERVICE_NAME="cache", HEARTH_KV_EVENTS_LISTEN=events)
-    engine = {"instance_id": "one", "endpoint": f"tcp://{events}", "model_name": "m", "block_size": 2}
+@pytest.fixture
+def publisher() -> Iterator[str]:
+    """The endpoint of a publisher of KV events, which the router needs for each engine."""
+    with zmq.Context() as context, context.socket(zmq.PUB) as events:
+        port = events.bind_to_random_port("tcp://127.0.0.1")
+        yield f"tcp://127.0.0.1:{port}"
+
+
+def test_placements_name_their_engine(start: StartNode, collector: CollectorServer, binaries: Path, publisher: str):
+    node = start(OTEL_EXPORTER_OTLP_ENDPOINT=collector.url, OTEL_SERVICE_NAME="cache")
+    engine = {"instance_id": "one", "endpoint": publisher, "model_name": "m", "block_size": 2}
     assert node.call("/register", engine)[0] in (200, 201)
     request, (trace_id, traceparent) = {"chain": {"model": "m", "token_ids": [1, 2, 3]}}, new_trace()
     until(lambda: node.call("/v1/place", request, traceparent="invalid")[0] == 200)

@@ -69,7 +69,7 @@ ENGINES = (
             Feature("failures of the store", "test_storage"),
             Feature("all settings are classified", "test_settings"),
             Feature("weights that change", "test_weights"),
-            Feature("hints and KV events", "test_metadata"),
+            Feature("hints", "test_metadata"),
         ),
     ),
     Engine(

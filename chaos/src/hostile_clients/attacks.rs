@@ -17,8 +17,8 @@ use tokio::io::AsyncReadExt;
 use tokio::net::TcpListener;
 
 use super::connection::{AttackScript, HostileConnection};
-use super::target::TargetPort::{self, Blocks, Events, Gateway, Grpc, Http, Unix};
-use super::target::{COUNT_PATH, count_request, post_head, zmtp_handshake};
+use super::target::TargetPort::{self, Blocks, Gateway, Grpc, Http, Unix};
+use super::target::{COUNT_PATH, count_request, post_head};
 use TlsUse::{Certified, Off, Unfinished};
 
 const MIB: usize = 1 << 20;
@@ -29,7 +29,6 @@ const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// The call with the largest messages.
 const ENTRIES: &str = "hearth.v1.Raft/StreamEntries";
 const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";
-const NAME_BLOCKS: &str = "hearth.v1.Events/NameBlocks";
 
 /// One way to exhaust a node or a gateway.
 pub(super) struct Attack {
@@ -72,7 +71,6 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Grpc, Off, "idle connections", 6_000, |c| c.idle().boxed()),
     attack(Grpc, Off, "stalled messages", 4, |c| call(c, ENTRIES, stalled_message).boxed()),
     attack(Grpc, Off, "32 MiB, then an empty message", 1, |c| call(c, ENTRIES, two_messages).boxed()),
-    attack(Grpc, Off, "empty block names", 4, |c| call(c, NAME_BLOCKS, || empty_elements(3, 2)).boxed()),
     attack(Grpc, Off, "empty measures", 1, |c| call(c, REPORT, || empty_elements(6, 30)).boxed()),
     attack(Grpc, Off, "unfinished HTTP/2 frames", 4_000, |c| unfinished_frame(c).boxed()),
     attack(Grpc, Certified, "unfinished HTTP/2 frames", 4_000, |c| unfinished_frame(c).boxed()),
@@ -86,8 +84,6 @@ pub(super) const ATTACKS: &[Attack] = &[
     attack(Blocks, Unfinished, "handshake flood", 256, |c| repeat_handshake(c).boxed()),
     attack(Unix, Off, "idle connections", 6_000, |c| c.stall_after(hello()).boxed()),
     attack(Unix, Off, "unread gets", 200, |c| unread_gets(c).boxed()),
-    attack(Events, Off, "idle subscribers", 6_000, |c| c.stall_after(zmtp_handshake("SUB")).boxed()),
-    attack(Events, Off, "unread replays", 200, |c| unread_replays(c).boxed()),
     attack(Gateway, Off, "unfinished long headers", 12_000, |c| long_headers(c).boxed()),
     attack(Gateway, Off, "unfinished HTTP/2 frames", 12_000, |c| unfinished_frame(c).boxed()),
     attack(Gateway, Off, "unfinished gzip bodies", 200, |c| c.stall_after(&*UNFINISHED_GZIP).boxed()),
@@ -234,7 +230,7 @@ async fn publish(mut registration: HostileConnection, parts_mib: &[usize]) -> Op
             (Box::new(listener.accept().await.ok()?.0), Arc::clone(&registration.attacker));
         let mut connection = HostileConnection { stream, attacker, number: 0 };
         let message = async {
-            connection.request(zmtp_handshake("PUB")).await?;
+            connection.request(publisher_handshake()).await?;
             for mib in parts_mib {
                 connection.send([&[3][..], &((mib * MIB) as u64).to_be_bytes()].concat()).await?;
                 for _ in 0..*mib {
@@ -247,9 +243,14 @@ async fn publish(mut registration: HostileConnection, parts_mib: &[usize]) -> Op
     }
 }
 
-async fn unread_replays(mut connection: HostileConnection) -> Option<()> {
-    connection.send(zmtp_handshake("DEALER")).await?;
-    connection.flood([1, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0, 0]).await
+/// Returns all that a ZeroMQ publisher sends before its first message.
+///
+/// *Source*: <https://rfc.zeromq.org/spec/23/>.
+fn publisher_handshake() -> Vec<u8> {
+    let mut bytes = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL".to_vec();
+    bytes.resize(64, 0);
+    bytes.extend_from_slice(b"\x04\x19\x05READY\x0bSocket-Type\0\0\0\x03PUB");
+    bytes
 }
 
 fn frame(request_id: u64, body: &Body, payload_bytes: usize) -> Vec<u8> {

@@ -30,14 +30,12 @@ pub(super) enum TargetPort {
     Grpc,
     Blocks,
     Unix,
-    Events,
     Gateway,
 }
 
 /// A node with all listeners.
 pub(super) struct TargetNode {
     pub(super) process: NodeProcess,
-    events_port: u16,
     probe_port: u16,
     /// The authority and the certificate of the node, if it uses TLS.
     certificates: Option<(CertificateAuthority, TempDir)>,
@@ -46,10 +44,10 @@ pub(super) struct TargetNode {
 
 impl TargetNode {
     pub(super) async fn start(has_tls: bool) -> anyhow::Result<Self> {
-        let (folder, events_port, probe_port) = (tempfile::tempdir()?, free_port(), free_port());
+        let folder = tempfile::tempdir()?;
+        let probe_port = free_port();
         let mut extra = vec![
             format!("--socket-dir={}", folder.path().display()),
-            format!("--kv-events-listen=127.0.0.1:{events_port}"),
             format!("--probe-listen=127.0.0.1:{probe_port}"),
         ];
         let mut certificates = None;
@@ -61,7 +59,7 @@ impl TargetNode {
         }
         let options = NodeOptions { nvme_capacity: "512MiB".into(), extra, ..Default::default() };
         let process = NodeProcess::start(folder.path().to_owned(), None, options)?;
-        let node = Self { process, events_port, probe_port, certificates, folder };
+        let node = Self { process, probe_port, certificates, folder };
         node.wait_ready().await?;
         Ok(node)
     }
@@ -91,7 +89,6 @@ impl TargetNode {
             TargetPort::Http | TargetPort::Gateway => http_port,
             TargetPort::Grpc => control_port,
             TargetPort::Blocks => data_port,
-            TargetPort::Events => self.events_port,
             TargetPort::Unix => {
                 return ListenerAddress::Unix(self.folder.path().join(format!("127.0.0.1:{data_port}.sock")));
             }
@@ -202,7 +199,6 @@ impl Target {
             TargetPort::Http => {
                 is_answered(&self.address, &get("/version")).await && self.put_and_get().await?
             }
-            TargetPort::Events => self.put_and_get().await? && self.replay().await.is_some(),
             TargetPort::Grpc | TargetPort::Blocks | TargetPort::Unix => self.put_and_get().await?,
         })
     }
@@ -216,17 +212,6 @@ impl Target {
         let got = get_all(client, &chain, BLOCK_BYTES, TIMEOUT).await?;
         Ok(got.misses.is_empty()
             && got.transports.contains(&TransportKind::Shm) == (self.port == TargetPort::Unix))
-    }
-
-    /// Requests the events from a number in the future, and waits for the end of the replay.
-    async fn replay(&mut self) -> Option<()> {
-        let (mut stream, mut answer) = (self.address.connect().await?, Vec::new());
-        let request = [zmtp_handshake("DEALER"), vec![1, 0, 0, 8, 1, 0, 0, 0, 0, 0, 0, 0]].concat();
-        stream.write_all(&request).await.ok()?;
-        while !answer.windows(8).any(|number| number == [0xff; 8]) {
-            stream.read_buf(&mut answer).await.ok().filter(|count| *count > 0)?;
-        }
-        Some(())
     }
 }
 
@@ -268,15 +253,4 @@ pub(super) fn count_request(tenant: &str, tokens: usize) -> String {
     let body =
         json!({ "model": "m", "messages": [{ "role": "user", "content": "a ".repeat(tokens) }] }).to_string();
     post_head(COUNT_PATH, &format!("x-api-key: {tenant}\r\n"), body.len()) + &body
-}
-
-/// Returns all that a ZeroMQ socket sends before its first message.
-///
-/// *Source*: <https://rfc.zeromq.org/spec/23/>.
-pub(super) fn zmtp_handshake(socket_type: &str) -> Vec<u8> {
-    let length = socket_type.len() as u8;
-    let mut bytes = b"\xff\0\0\0\0\0\0\0\0\x7f\x03\0NULL".to_vec();
-    bytes.resize(64, 0);
-    [&bytes[..], &[4, 22 + length], b"\x05READY\x0bSocket-Type\0\0\0", &[length], socket_type.as_bytes()]
-        .concat()
 }

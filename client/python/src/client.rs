@@ -18,7 +18,6 @@ use crate::error::ClientError;
 use crate::gpu::{Gpu, GpuBlock};
 use crate::job::Job;
 use crate::jobs::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
-use crate::kv_events::BlockNames;
 use crate::memory::{AccessMode, FloatType, MemoryRequirements, memory_of};
 
 /// A client of one cluster, shared by all Python clients that differ only in their layout.
@@ -162,16 +161,6 @@ impl NativeClient {
                 Err(ClientError::Config(causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")))
             }
         }
-    }
-
-    /// Whether any node may need block names.
-    fn needs_block_names(&self) -> bool {
-        self.jobs.needs_block_names()
-    }
-
-    fn name_blocks(&self, py: Python<'_>, layout: [u8; 32], names: BlockNames) -> Result<(), ClientError> {
-        let request = py.detach(|| names.request(LayoutId(layout), &self.parts))?;
-        self.jobs.name_blocks(request)
     }
 
     fn report_bandwidth(&self, model: String, instance: String, dp_rank: u32) -> Result<(), ClientError> {

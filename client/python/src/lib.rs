@@ -6,7 +6,7 @@
 //!
 //! | Where | What |
 //! |---|---|
-//! | `client.rs`, `kv_events.rs` | conversion of arguments, and submission of jobs |
+//! | `client.rs` | conversion of arguments, and submission of jobs |
 //! | `job.rs`, `block_results.rs` | the Python classes of jobs, completion queues and results |
 //! | `jobs/` | execution of jobs on threads of this library |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
@@ -19,7 +19,6 @@ mod error;
 mod gpu;
 mod job;
 mod jobs;
-mod kv_events;
 mod memory;
 
 /// The module `hearth._hearth`.

@@ -64,7 +64,7 @@ class Node:
         nvme_capacity: str = "256MiB",
     ) -> None:
         folder.mkdir()
-        self.addr, data, self.http, self.events = (f"127.0.0.1:{free_port()}" for _ in range(4))
+        self.addr, data, self.http = (f"127.0.0.1:{free_port()}" for _ in range(3))
         self._log = folder / "hearthd.log"
         self._command = [
             str(hearthd),
@@ -72,7 +72,6 @@ class Node:
             *("--listen", self.addr),
             *("--data-listen", data),
             *("--http-listen", self.http),
-            *("--kv-events-listen", self.events),
             *("--host-capacity", host_capacity),
             *("--nvme-capacity", nvme_capacity),
             *(("--join", join) if join else ()),

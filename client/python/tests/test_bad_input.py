@@ -58,19 +58,6 @@ def test_invalid_keys_are_refused(client, keys):
         client.exists(keys)
 
 
-def test_invalid_block_names_are_refused(client):
-    for wrong in (
-        hearth.BlockNames("m", [], []),
-        hearth.BlockNames("m", [b"short"], [1]),
-        hearth.BlockNames("m", [KEY, KEY], [1, 2, 3]),
-        hearth.BlockNames("m", [KEY], [1], segment_blocks=2),
-        hearth.BlockNames("m", [KEY, KEY], [1, 2], extra_keys=[b""]),
-    ):
-        with pytest.raises(hearth.RequestError):
-            client.name_blocks(wrong)
-    client.name_blocks(hearth.BlockNames("m", [KEY], [1], parent=b"p" * 32))
-
-
 def test_invalid_parts_are_refused(client):
     for count, part in [(0, None), (1_025, None), (2, 2), (2, -1)]:
         with pytest.raises(hearth.RequestError, match="does not exist"):

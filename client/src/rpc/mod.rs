@@ -5,8 +5,6 @@
 
 mod claims;
 mod discovery;
-mod kv_events;
-mod name_pauses;
 mod operate;
 mod retention;
 mod state;

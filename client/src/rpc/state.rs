@@ -10,7 +10,6 @@ use hearth_fabric::RdmaDevices;
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 use hearth_tls::Tls;
 
-use super::name_pauses::NamePauses;
 use crate::config::ClientConfig;
 use crate::error::DiscoveryError;
 use crate::nodes::{ControlPeer, Topology, TransferLog};
@@ -20,7 +19,6 @@ pub(crate) struct ClientState {
     pub(crate) config: ClientConfig,
     pub(crate) topology: Topology,
     pub(crate) transfer_log: TransferLog,
-    pub(super) name_pauses: NamePauses,
 }
 
 impl ClientState {
@@ -38,7 +36,6 @@ impl ClientState {
         Ok(Self {
             topology: Topology::new(seeds, config.tls.clone()),
             transfer_log: TransferLog::default(),
-            name_pauses: NamePauses::default(),
             config,
         })
     }

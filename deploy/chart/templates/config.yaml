@@ -2,10 +2,8 @@
 {{- if ne $installed .Release.Name }}
   {{- fail (printf "the namespace %s has the release %q of Hearth already, and a namespace holds one. Upgrade that release, or install %q in another namespace" .Release.Namespace $installed .Release.Name) }}
 {{- end }}
-{{- range $key, $consent := dict "rdma_listen" "rdma_trusted" "kv_events_listen" "insecure" }}
-  {{- if and (ne (dig $key "off" $.Values.settings) "off") (ne $.Values.tls.source "none") (not (get $.Values.settings $consent)) }}
-    {{- fail (printf "settings.%s opens a port without TLS; accept that with settings.%s=true" $key $consent) }}
-  {{- end }}
+{{- if and (ne (dig "rdma_listen" "off" .Values.settings) "off") (ne .Values.tls.source "none") (not .Values.settings.rdma_trusted) }}
+  {{- fail "settings.rdma_listen opens a port without TLS; accept that with settings.rdma_trusted=true" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap

@@ -1,8 +1,8 @@
 //! KV cache events of vLLM and SGLang, which publish them over ZMQ.
 //!
 //! [`EventMessage`] splits a ZMQ message into its parts, [`EventStream`] puts the batches of one publisher in order
-//! and requests replays, and [`decode`] reads a batch. [`BatchWriter`] encodes batches, for nodes that publish events
-//! themselves. The module has no sockets, clock or tasks: the caller passes in messages and the time.
+//! and requests replays, and [`decode`] reads a batch. The module has no sockets, clock or tasks: the caller passes
+//! in messages and the time.
 //!
 //! The bytes come from any process that can reach the port. The decoder therefore never recurses, and never allocates
 //! memory for a length that the input only claims: each list is as long as the bytes from which it was read allow.
@@ -12,7 +12,6 @@
 mod batch;
 mod decode;
 mod decode_event;
-mod encode;
 mod event_layout;
 mod message_pack;
 mod reorder_buffer;
@@ -23,7 +22,6 @@ mod zmq_message;
 
 pub use batch::{Batch, DropCounts, DropReason, Event, RemovedEvent, SpecKind, StoredEvent, Tokens};
 pub use decode::{DecodeError, decode};
-pub use encode::{BatchWriter, NamedBlock, is_extra_keys_list};
 pub use stream::{BatchOutcome, ClearReason, EventStream, StreamAction, StreamStats};
 pub use zmq_message::{EventMessage, FrameError, replay_request};
 

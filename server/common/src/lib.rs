@@ -1,7 +1,7 @@
 //! Code that the services of a node (`hearth-server`) share with the router's service (`hearth-router-service`).
 //!
-//! Both run in one process. They share the limit for long computations and the histograms, parse and refuse gRPC
-//! requests by the same rules, and use ZMTP: the node to publish KV events, and the router to receive them.
+//! Both run in one process. They share the limit for long computations and the histograms, and parse and refuse gRPC
+//! requests by the same rules.
 
 mod blocking_work;
 pub mod grpc;

@@ -1,5 +1,4 @@
-//! The parts of ZMTP 3.0, ZeroMQ's wire protocol, that KV events need: SUB and DEALER sockets as a client,
-//! PUB and ROUTER sockets as a server.
+//! The parts of ZMTP 3.0, ZeroMQ's wire protocol, that KV events need: SUB and DEALER sockets as a client.
 //!
 //! The peer is not trusted: memory is only allocated for bytes that have arrived, and messages have a
 //! size limit. This control over memory is the reason not to use a ZeroMQ library. One socket is one
@@ -12,7 +11,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, HANDSHAKE_MS_MAX, TRANSFER_BYTES_PER_SECOND_MIN};
+use hearth_proto::limits::{EVENT_BATCH_BYTES_MAX, TRANSFER_BYTES_PER_SECOND_MIN};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -75,8 +74,6 @@ pub enum ZmtpError {
 /// A ZMTP connection.
 pub struct ZmtpSocket {
     stream: TcpStream,
-    /// Largest message that the peer may send.
-    message_bytes_max: usize,
     received: BytesMut,
     /// Parts of an incomplete message.
     parts: Vec<Bytes>,
@@ -88,15 +85,6 @@ pub struct ZmtpSocket {
     waiting_since: Option<Instant>,
     /// Replies to commands that were not sent yet.
     replies: BytesMut,
-}
-
-/// Role of a client, which determines the server's socket type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PeerRole {
-    /// Receives published messages.
-    Subscriber,
-    /// Sends requests.
-    Dealer,
 }
 
 /// A received frame.
@@ -128,7 +116,7 @@ impl ZmtpSocket {
     async fn connect(authority: &str, socket_type: &str) -> Result<Self, ZmtpError> {
         let handshake = async {
             let stream = TcpStream::connect(authority).await?;
-            let mut socket = Self::new(stream, MESSAGE_BYTES_MAX)?;
+            let mut socket = Self::new(stream)?;
             socket.greet().await?;
             socket.send_ready(socket_type).await?;
             socket.receive_ready().await?;
@@ -139,43 +127,19 @@ impl ZmtpSocket {
             .map_err(|_| ZmtpError::Timeout)?
     }
 
-    /// Accepts a connection. The socket takes the type that matches the client's.
-    ///
-    /// # Errors
-    /// [`ZmtpError`], within [`HANDSHAKE_MS_MAX`].
-    pub async fn accept(stream: TcpStream, message_bytes_max: usize) -> Result<(Self, PeerRole), ZmtpError> {
-        let handshake = async {
-            let mut socket = Self::new(stream, message_bytes_max)?;
-            socket.greet().await?;
-            // Both sides send READY without waiting for the other, so the server can read the client's first.
-            let properties = socket.receive_ready().await?;
-            let (role, socket_type) = match find_property(&properties, "Socket-Type") {
-                Some(b"SUB" | b"XSUB") => (PeerRole::Subscriber, "PUB"),
-                Some(b"DEALER" | b"REQ") => (PeerRole::Dealer, "ROUTER"),
-                _ => return Err(ZmtpError::Greeting),
-            };
-            socket.send_ready(socket_type).await?;
-            Ok((socket, role))
-        };
-        timeout(Duration::from_millis(HANDSHAKE_MS_MAX), handshake).await.map_err(|_| ZmtpError::Timeout)?
-    }
-
-    fn new(stream: TcpStream, message_bytes_max: usize) -> io::Result<Self> {
+    fn new(stream: TcpStream) -> io::Result<Self> {
         stream.set_nodelay(true)?;
         // A subscriber only reads, so without keep-alive it would not notice that the publisher is gone.
         let idle_timeout = Duration::from_millis(PUBLISHER_IDLE_MS);
         SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(idle_timeout))?;
-        let (received, replies) = (BytesMut::new(), BytesMut::new());
-        let (parts, memory, waiting_since) = (Vec::new(), None, None);
         Ok(Self {
             stream,
-            message_bytes_max,
-            received,
-            parts,
-            memory,
+            received: BytesMut::new(),
+            parts: Vec::new(),
+            memory: None,
             announced_bytes: 0,
-            waiting_since,
-            replies,
+            waiting_since: None,
+            replies: BytesMut::new(),
         })
     }
 
@@ -204,17 +168,17 @@ impl ZmtpSocket {
         Ok(self.stream.write_all(&encode_frame(COMMAND, &ready)).await?)
     }
 
-    /// Receives the READY command and returns the peer's properties.
-    async fn receive_ready(&mut self) -> Result<Bytes, ZmtpError> {
+    /// Receives the READY command.
+    async fn receive_ready(&mut self) -> Result<(), ZmtpError> {
         loop {
             let Frame { flags, body } = self.read_frame().await?;
             if flags & COMMAND == 0 {
                 return Err(ZmtpError::InvalidFrame);
             }
             match split_command(&body) {
-                Some((b"READY", properties)) => {
+                Some((b"READY", _)) => {
                     self.waiting_since = None;
-                    return Ok(body.slice_ref(properties));
+                    return Ok(());
                 }
                 Some((b"ERROR", why)) => {
                     // The text has a length of one byte, like the name of a command.
@@ -295,7 +259,7 @@ impl ZmtpSocket {
     /// Checks the limits for the next part of a message, and takes memory for all its parts.
     fn admit_part(&mut self, len: usize) -> Result<(), ZmtpError> {
         let before: usize = self.parts.iter().map(Bytes::len).sum();
-        if len > self.message_bytes_max - before || self.parts.len() >= PARTS_MAX {
+        if len > MESSAGE_BYTES_MAX - before || self.parts.len() >= PARTS_MAX {
             return Err(ZmtpError::TooLong);
         }
         let bytes = before + len;
@@ -381,19 +345,6 @@ fn split_command(body: &[u8]) -> Option<(&[u8], &[u8])> {
     rest.split_at_checked(usize::from(len))
 }
 
-/// Returns a property of the peer. Names are not case-sensitive.
-fn find_property<'a>(mut properties: &'a [u8], name: &str) -> Option<&'a [u8]> {
-    loop {
-        let (found, rest) = split_command(properties)?;
-        let (len, rest) = rest.split_first_chunk()?;
-        let (value, rest) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*len)).ok()?)?;
-        if found.eq_ignore_ascii_case(name.as_bytes()) {
-            return Some(value);
-        }
-        properties = rest;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use tokio::net::TcpListener;
@@ -449,28 +400,6 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listener_takes_the_role_that_the_peer_asks_for() {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
-        let address = listener.local_addr().expect("the listener is bound").to_string();
-        let accept = async || {
-            let (stream, _) = listener.accept().await.expect("the socket connects");
-            ZmtpSocket::accept(stream, 64).await.expect("the handshake succeeds")
-        };
-        let (dealer, (_, role)) = tokio::join!(ZmtpSocket::connect_dealer(&address), accept());
-        assert!(dealer.is_ok() && role == PeerRole::Dealer);
-        let (subscriber, (mut own, role)) = tokio::join!(ZmtpSocket::connect_subscriber(&address), accept());
-        let mut subscriber = subscriber.expect("the handshake succeeds");
-        assert_eq!(
-            (own.recv().await.expect("a topic"), role),
-            (vec![Bytes::from_static(&[1])], PeerRole::Subscriber)
-        );
-        own.send(&[b"topic", &[7; 300]]).await.expect("the socket reads");
-        assert_eq!(subscriber.recv().await.expect("a message"), [&b"topic"[..], &[7; 300]]);
-        subscriber.send(&[&[0; 65]]).await.expect("the socket reads");
-        assert!(matches!(own.recv().await, Err(ZmtpError::TooLong)));
-    }
-
-    #[tokio::test]
     async fn oversized_messages_are_refused_before_they_arrive() {
         let endless = [&[LONG][..], &(1_u64 << 62).to_be_bytes()].concat();
         let parts = encode_frame(MORE, b"").repeat(PARTS_MAX + 1);
@@ -487,7 +416,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
         let peer = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it connects");
         let (stream, _) = listener.accept().await.expect("the socket connects");
-        let mut socket = ZmtpSocket::new(stream, MESSAGE_BYTES_MAX).expect("a socket");
+        let mut socket = ZmtpSocket::new(stream).expect("a socket");
         socket.received.put_slice(sent);
         (socket, peer)
     }

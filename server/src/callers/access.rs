@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 87] = [
+pub(crate) const CALLS: [(&str, CallGroup); 86] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -51,7 +51,6 @@ pub(crate) const CALLS: [(&str, CallGroup); 87] = [
     ("/hearth.v1.Directory/ListNodes", Nodes),
     ("/hearth.v1.Directory/LookupBlocks", Blocks),
     ("/hearth.v1.Discovery/IntroduceNode", Membership),
-    ("/hearth.v1.Events/NameBlocks", Blocks),
     ("/hearth.v1.Operate/CountUnreportedBlocks", Status),
     ("/hearth.v1.Operate/DeleteNamespace", Operation),
     ("/hearth.v1.Operate/DrainNode", Operation),

@@ -13,11 +13,9 @@ use super::access::is_node_call;
 
 /// Default size limit of a request. It allows the keys of a chain of maximum length.
 const KEYS_BYTES_MAX: usize = 64 * CHAIN_BLOCKS_MAX;
-/// Longest request with the names of a chain: 4,096 blocks of 64 tokens and 8 keys.
-const NAMES_BYTES_MAX: usize = 2 << 20;
 /// Fields of a message, without those of nested messages. A packed list is one field.
 const OUTER_FIELDS_MAX: usize = 2 * CHAIN_BLOCKS_MAX;
-/// Fields of a message, with nested ones. Valid names have up to 82,000.
+/// Fields of a message, with nested ones.
 const FIELDS_MAX: usize = 24 * CHAIN_BLOCKS_MAX;
 /// Nodes may send this many times the fields of a client.
 const NODE_FIELDS_FACTOR: usize = 4;
@@ -57,7 +55,6 @@ impl MessageLimits {
             ("/hearth.router.v1.Router", "LookupPrefix" | "PlacePrompt" | "ExplainMiss") => {
                 ROUTER_REQUEST_BYTES_MAX
             }
-            (_, "NameBlocks") => NAMES_BYTES_MAX,
             // The path of the forwarded request is at most as long as its headers.
             (_, "ForwardHttp") => ROUTER_REQUEST_BYTES_MAX + (64 << 10),
             ("/hearth.v1.Raft", _) => GRPC_MESSAGE_BYTES_MAX,
@@ -156,7 +153,7 @@ mod tests {
 
     use super::*;
 
-    const NAME_BLOCKS: &str = "/hearth.v1.Events/NameBlocks";
+    const REPORT: &str = "/hearth.router.v1.Router/ReportMeasurements";
 
     /// Returns the number of fields of a message that is within the limits.
     fn check(path: &str, message: &impl Message, part_bytes: usize) -> Option<usize> {
@@ -165,10 +162,10 @@ mod tests {
         bytes.chunks(part_bytes).map(|part| limits.read(part).ok()).sum()
     }
 
-    fn names(blocks: usize, keys: usize, key: &'static [u8]) -> v1::NameBlocksRequest {
-        let (token_ids, keys) = (vec![100_000; 64], vec![Bytes::from_static(key); keys]);
-        let block = v1::BlockName { hash: 1, parent: Some(2), token_ids, keys, ..Default::default() };
-        v1::NameBlocksRequest { blocks: vec![block; blocks], ..Default::default() }
+    /// Returns a report with four fields for each prefill.
+    fn report(prefills: usize) -> router::ReportMeasurementsRequest {
+        let prefill = router::PrefillMeasure { new_tokens: 100_000, cached_tokens: 1, seconds: 0.1 };
+        router::ReportMeasurementsRequest { prefills: vec![prefill; prefills], ..Default::default() }
     }
 
     fn lookup(tokens: usize, hashes: usize) -> router::LookupPrefixRequest {
@@ -180,13 +177,17 @@ mod tests {
     #[test]
     fn fields_are_counted_however_a_message_is_split() {
         for part_bytes in 1..300 {
-            assert_eq!(check(NAME_BLOCKS, &names(3, 2, &[0xff; 32]), part_bytes), Some(3 * 6));
+            assert_eq!(check(REPORT, &report(3), part_bytes), Some(3 * 4));
+            assert_eq!(
+                check("/hearth.router.v1.Router/LookupPrefix", &lookup(64, 2), part_bytes),
+                Some(3 + 2)
+            );
         }
     }
 
     #[test]
     fn the_largest_valid_requests_pass() {
-        assert!(check(NAME_BLOCKS, &names(CHAIN_BLOCKS_MAX, 8, &[7; 32]), 1 << 14).is_some());
+        assert!(check(REPORT, &report(CHAIN_BLOCKS_MAX), 1 << 14).is_some());
         let fields =
             check("/hearth.router.v1.Router/LookupPrefix", &lookup(1 << 20, CHAIN_BLOCKS_MAX), 1 << 14);
         assert_eq!(fields, Some(3 + CHAIN_BLOCKS_MAX));
@@ -201,8 +202,7 @@ mod tests {
     fn many_empty_elements_are_refused_at_any_depth() {
         let prefills = vec![router::PrefillMeasure::default(); OUTER_FIELDS_MAX + 1];
         let report = router::ReportMeasurementsRequest { prefills, ..Default::default() };
-        assert_eq!(check("/hearth.router.v1.Router/ReportMeasurements", &report, 1 << 14), None);
-        assert_eq!(check(NAME_BLOCKS, &names(1, FIELDS_MAX, &[]), 1 << 14), None);
+        assert_eq!(check(REPORT, &report, 1 << 14), None);
         assert_eq!(check("/hearth.router.v1.Router/LookupPrefix", &lookup(0, FIELDS_MAX), 1 << 14), None);
     }
 

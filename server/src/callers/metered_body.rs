@@ -340,7 +340,7 @@ mod tests {
     async fn a_message_beyond_the_limits_does_not_reach_the_decoder() {
         let elements = [&[0, 0, 0x10, 0, 0][..], &[0x1a, 0].repeat(MESSAGE_BYTES / 2)].concat();
         for (path, code) in [
-            ("/hearth.v1.Events/NameBlocks", tonic::Code::InvalidArgument),
+            ("/hearth.router.v1.Router/LookupPrefix", tonic::Code::InvalidArgument),
             ("/hearth.router.v1.Router/ReportMeasurements", tonic::Code::OutOfRange),
         ] {
             let (limits, memory) = (Some(MessageLimits::of_call(path)), RequestMemory::new(connection(20)));

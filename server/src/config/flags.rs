@@ -60,10 +60,6 @@ pub(super) struct Settings {
     /// with --tls-dir uses it only with this flag.
     #[arg(long, env = "HEARTH_RDMA_TRUSTED", num_args = 0..=1, default_missing_value = "true", value_name = "BOOL")]
     pub(super) rdma_trusted: Option<bool>,
-    /// Address where this node publishes and replays KV events of its blocks, over ZMQ in vLLM's format,
-    /// without TLS. `off` disables it. Default: off.
-    #[arg(long, env = "HEARTH_KV_EVENTS_LISTEN", value_name = "IP:PORT")]
-    pub(super) kv_events_listen: Option<String>,
     /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients
     /// must use the same folder. Every process that can open the socket can read every block in memory. `off`
     /// disables it. Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
@@ -211,7 +207,6 @@ impl Settings {
             data_listen: self.data_listen.or(fallback.data_listen),
             rdma_listen: self.rdma_listen.or(fallback.rdma_listen),
             rdma_trusted: self.rdma_trusted.or(fallback.rdma_trusted),
-            kv_events_listen: self.kv_events_listen.or(fallback.kv_events_listen),
             socket_dir: self.socket_dir.or(fallback.socket_dir),
             writable_arena: self.writable_arena.or(fallback.writable_arena),
             http_listen: self.http_listen.or(fallback.http_listen),

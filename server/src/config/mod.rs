@@ -59,8 +59,6 @@ pub struct Config {
     pub rdma_listen: Vec<SocketAddr>,
     /// Whether the operator has declared the RDMA network trusted, so that a node with TLS uses it.
     pub rdma_trusted: bool,
-    /// Address where KV events are published, if enabled.
-    pub kv_events_listen: Option<SocketAddr>,
     /// Folder of the socket for clients on this host, if shared memory is enabled.
     pub socket_dir: Option<PathBuf>,
     /// Whether the clients of the socket can write to the arena.
@@ -164,8 +162,7 @@ pub enum ConfigError {
     /// A listener is reachable from other machines without TLS.
     #[error(
         "{setting} {address} is reachable from other machines without TLS: anyone could read and write every \
-         block. Set --tls-dir (KV events do not support it), bind to 127.0.0.1, or accept the risk with \
-         --insecure"
+         block. Set --tls-dir, bind to 127.0.0.1, or accept the risk with --insecure"
     )]
     Exposed {
         /// The flag.
@@ -207,7 +204,6 @@ impl Config {
             data_listen: parse_address("--data-listen", s.data_listen, "127.0.0.1:7401")?,
             rdma_listen: parse_rdma_addresses(s.rdma_listen)?,
             rdma_trusted: s.rdma_trusted.unwrap_or(false),
-            kv_events_listen: parse_optional_address("--kv-events-listen", s.kv_events_listen)?,
             writable_arena: s.writable_arena.unwrap_or(false),
             socket_dir: match s.socket_dir {
                 Some(dir) => (dir.as_os_str() != "off").then_some(dir),
@@ -316,7 +312,7 @@ impl Config {
         }
     }
 
-    /// Listeners that other machines can reach without authentication. KV events have no TLS.
+    /// Listeners that other machines can reach without authentication.
     fn exposed_listeners(&self) -> impl Iterator<Item = (&'static str, SocketAddr)> {
         let rdma =
             self.rdma_listen.iter().filter(|_| !self.rdma_trusted).map(|address| ("--rdma-listen", *address));
@@ -324,7 +320,6 @@ impl Config {
             .into_iter()
             .chain(rdma)
             .filter(|_| self.tls_dir.is_none())
-            .chain(self.kv_events_listen.map(|address| ("--kv-events-listen", address)))
             .filter(|(_, address)| !address.ip().is_loopback())
     }
 
@@ -351,7 +346,6 @@ impl Config {
             "rdma_listen",
             if self.rdma_listen.is_empty() { "off".into() } else { join_addresses(&self.rdma_listen) },
         );
-        text("kv_events_listen", self.kv_events_listen.map_or("off".into(), |address| address.to_string()));
         text("socket_dir", self.socket_dir.as_ref().map_or("off".into(), |dir| dir.display().to_string()));
         text("log_format", if self.log_format == LogFormat::Json { "json" } else { "text" }.into());
         text("log_level", self.log_level.to_string());
@@ -464,9 +458,6 @@ mod tests {
         assert!(!resolve(&[&rdma[..], &["--rdma-trusted"]].concat()).expect("accepted").is_rdma_untrusted());
         let error = resolve(&rdma[..2]).expect_err("must be refused");
         assert!(matches!(error, ConfigError::Exposed { setting: "--rdma-listen", .. }), "{error}");
-        let events = ["--kv-events-listen", "0.0.0.0:5557", "--tls-dir", "d"];
-        let error = resolve(&events).expect_err("must be refused");
-        assert!(matches!(error, ConfigError::Exposed { setting: "--kv-events-listen", .. }), "{error}");
         assert!(!resolve(&["--rdma-listen", "off"]).expect("accepted").is_exposed());
     }
 
@@ -478,7 +469,6 @@ mod tests {
             ("--rdma-listen", "10.0.0.5:0"),
             ("--rdma-listen", "10.0.0.5:7403,"),
             ("--rdma-listen", "10.0.0.5:7403,0.0.0.0:7403"),
-            ("--kv-events-listen", "tcp://*:5557"),
             ("--cluster-id", "xyz"),
             ("--host-capacity", "lots"),
             ("--host-capacity", "1MiB"),
@@ -515,8 +505,6 @@ mod tests {
             "--insecure",
             "--rdma-listen",
             "10.0.0.5:7403,10.0.1.5:7403",
-            "--kv-events-listen",
-            "127.0.0.1:5557",
             "--tls-dir",
             "d",
             "--disk-driver",

@@ -30,8 +30,6 @@ pub(crate) struct BlockListeners {
     pub(crate) data: TcpListener,
     /// `None` without an RDMA device. Clients then use TCP (INV-HARMLESS).
     pub(crate) rdma: Option<RdmaListener>,
-    /// The publisher of KV events.
-    pub(crate) events: Option<TcpListener>,
 }
 
 impl BlockListeners {
@@ -78,10 +76,6 @@ impl Listeners {
     pub(crate) fn bind(config: &Config, data_plane: &DataPlane) -> Result<Self, NodeError> {
         let bind =
             |setting, address| listen(address).map_err(|source| NodeError::Bind { setting, address, source });
-        let events = match config.kv_events_listen {
-            Some(address) => Some(bind("--kv-events-listen", address)?),
-            None => None,
-        };
         let probes = match config.probe_listen {
             Some(address) => Some(bind("--probe-listen", address)?),
             None => None,
@@ -93,7 +87,6 @@ impl Listeners {
             blocks: BlockListeners {
                 data: bind("--data-listen", config.data_listen)?,
                 rdma: bind_rdma(data_plane, config),
-                events,
             },
         })
     }

@@ -436,18 +436,16 @@ impl Node {
     fn spawn_tasks(
         &mut self,
         control: TcpListener,
-        mut blocks: BlockListeners,
+        blocks: BlockListeners,
         member: Member,
     ) -> Result<(), NodeError> {
-        let events = blocks.events.take().map(|listener| self.spawn_event_publisher(listener)).transpose()?;
-        self.spawn_services(control, blocks, events.clone(), member)?;
+        self.spawn_services(control, blocks, member)?;
         let cluster = self.cluster.clone();
         let source = Arc::new(StoreSource {
             store: self.store.clone(),
             cluster: cluster.clone(),
             new_blocks: Arc::clone(&self.replication.new_blocks),
             pool: Arc::clone(&self.replication.pool),
-            publisher: events,
         });
         let keeper =
             Arc::new(StoreKeeper { store: self.store.clone(), pool: Arc::clone(&self.replication.pool) });

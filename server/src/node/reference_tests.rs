@@ -18,7 +18,6 @@ use serde_json::Value;
 
 use crate::callers::{CALLS, has_access};
 use crate::config::Flags;
-use crate::kv_events;
 
 /// The kinds of errors, with their names in the page and what the caller does.
 const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
@@ -177,7 +176,6 @@ fn metrics_page_is_current() {
     let described = DescribedMetrics::default();
     metrics::with_local_recorder(&described, || {
         crate::telemetry::metrics::describe_metrics();
-        kv_events::describe_metrics();
         hearth_router_service::describe_metrics();
     });
     let described = described.0.into_inner().into_iter();

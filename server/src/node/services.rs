@@ -1,4 +1,4 @@
-//! Startup of the services of a node (gRPC, blocks, HTTP and KV events) and of its background tasks.
+//! Startup of the services of a node (gRPC, blocks and HTTP) and of its background tasks.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,7 +10,6 @@ use hearth_proto::limits::CONNECTIONS_MAX;
 use hearth_proto::v1::admin_server::AdminServer;
 use hearth_proto::v1::claims_server::ClaimsServer;
 use hearth_proto::v1::directory_server::DirectoryServer;
-use hearth_proto::v1::events_server::EventsServer;
 use hearth_proto::v1::operate_server::OperateServer;
 use hearth_proto::v1::pool_server::PoolServer;
 use hearth_proto::v1::retention_server::RetentionServer;
@@ -27,7 +26,6 @@ use super::{Node, NodeError, listener_failed};
 use crate::callers::{AccessControl, HttpServer};
 use crate::grpc::{ClaimService, DirectoryService, OperateService, RetentionService, auth, unknown_method};
 use crate::http::{self, ClusterView, HttpState, NodeHealth};
-use crate::kv_events::{EventPublisher, EventsService};
 use crate::replication::drain::{HandoffCheck, ProgressTracker};
 use crate::replication::pool::PoolService;
 use crate::replication::{Prefetcher, Replicator, ReplicatorParts};
@@ -51,7 +49,6 @@ impl Node {
         &mut self,
         control: TcpListener,
         listeners: BlockListeners,
-        events: Option<EventPublisher>,
         member: Member,
     ) -> Result<(), NodeError> {
         let grpc = DirectoryService {
@@ -87,7 +84,6 @@ impl Node {
                     self.replication.own_rails.clone(),
                 ),
             }))
-            .add_service(EventsServer::new(EventsService(events)))
             .add_service(OperateServer::new(OperateService {
                 cluster: self.cluster.clone(),
                 progress,
@@ -135,34 +131,6 @@ impl Node {
             Ok(())
         };
         self.tasks.spawn_on(collect, self.handler_threads.handle());
-    }
-
-    /// Starts the publisher of KV events, from which routers learn the blocks of this node.
-    pub(super) fn spawn_event_publisher(
-        &mut self,
-        listener: TcpListener,
-    ) -> Result<EventPublisher, NodeError> {
-        let registered = {
-            let _runtime = self.router_threads.handle().enter();
-            listener.into_std().and_then(TcpListener::from_std)
-        };
-        let listener = registered.map_err(|error| listener_failed("event", &error))?;
-        let name = &self.data_dir.identity().name;
-        let (events, work) = EventPublisher::new(self.store.clone(), name, listener, self.stop.clone());
-        let (ended, stop) = (self.router_threads.handle().spawn(work), self.stop.clone());
-        self.tasks.spawn(async move {
-            if let Err(error) = ended.await {
-                tracing::error!(
-                    %error,
-                    "the publisher of KV events failed: routers receive no further events from this node, \
-                     which still serves its blocks"
-                );
-                // Engines do not depend on the events (INV-HARMLESS).
-                stop.cancelled().await;
-            }
-            Ok(())
-        });
-        Ok(events)
     }
 
     /// Starts the block service on each transport: TCP, and RDMA and shared memory if available.

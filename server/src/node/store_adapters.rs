@@ -14,7 +14,6 @@ use hearth_proto::{BlockDelta, BlockId, Retention, router};
 use hearth_router_service::EvictionSource;
 use hearth_store::{PinError, RemoteReplicas, Store};
 
-use crate::kv_events::EventPublisher;
 use crate::replication::NewBlocks;
 use crate::replication::pool::Pool;
 use crate::telemetry::metrics::lookups::miss_reason;
@@ -29,8 +28,6 @@ pub(crate) struct StoreSource {
     pub(crate) new_blocks: Arc<NewBlocks>,
     /// Frees space after blocks were added.
     pub(crate) pool: Arc<Pool>,
-    /// Publishes all changes as KV events, if enabled.
-    pub(crate) publisher: Option<EventPublisher>,
 }
 
 impl BlockSource for StoreSource {
@@ -42,9 +39,6 @@ impl BlockSource for StoreSource {
         let known_len = out.len();
         let status = self.store.take_deltas(max, out);
         self.new_blocks.observe(&out[known_len..]);
-        if let Some(publisher) = &self.publisher {
-            publisher.observe(&out[known_len..]);
-        }
         let added: Vec<BlockId> =
             out[known_len..].iter().filter(|delta| delta.added).map(|delta| delta.id).collect();
         if !added.is_empty() {
@@ -56,7 +50,6 @@ impl BlockSource for StoreSource {
             hearth_store::DeltaStatus::More => DeltaStatus::More,
             hearth_store::DeltaStatus::Overflowed => {
                 self.new_blocks.mark_incomplete();
-                self.publisher.iter().for_each(EventPublisher::mark_incomplete);
                 DeltaStatus::Overflowed
             }
         }

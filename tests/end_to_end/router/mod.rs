@@ -2,7 +2,6 @@
 
 mod cli;
 mod engine;
-mod events;
 mod explain;
 mod indexer;
 mod placement;

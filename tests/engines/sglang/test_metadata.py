@@ -1,15 +1,12 @@
-"""The hints and the identities of pages that SGLang passes to its storage backend since 1.0."""
+"""The hints that SGLang passes to its storage backend since 1.0."""
 
 from unittest.mock import patch
 
-import msgspec
 import pytest
-import zmq
-from engine import PROMPT_TOKENS, hashes_of, prompt
+from engine import hashes_of, prompt
 from models import PAGE_TOKENS
 from nodes import until
 from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
-from sglang.srt.mem_cache.utils import hash_str_to_int64
 
 from hearth import Client
 from hearth.sglang.host_pool import key_of
@@ -45,25 +42,3 @@ def test_a_hint_retains_pages_that_are_stored_after_the_lookup(engine):
         until(lambda: retain.call_count == pool.blocks)
     assert {key for call in retain.call_args_list for key in call.args[1]} == set(map(key_of, hashes_of(tokens)[:2]))
     assert retain.call_args.kwargs["priority"] == 80
-
-
-def test_a_node_publishes_pages_under_the_hashes_of_sglang(engine, node):
-    served = {"served_model_name": "llama"}
-    tokens, ours = prompt(), engine(addr=[node.addr], served=served, kv_events=True)
-    until(lambda: ours.save(tokens)[1])
-    assert ours.load(tokens)[1] == PROMPT_TOKENS
-    until(lambda: published(node))
-    hashes, parent, token_ids = published(node)[0][1:4]
-    assert hashes == [hash_str_to_int64(page) % (1 << 64) for page in hashes_of(tokens)][: len(hashes)]
-    assert (parent, token_ids) == (None, tokens[: len(hashes) * PAGE_TOKENS])
-
-
-def published(node):
-    """Returns the events about stored blocks that a node replays."""
-    events = []
-    with zmq.Context.instance().socket(zmq.DEALER) as socket:
-        socket.connect(f"tcp://{node.events}")
-        socket.send_multipart([b"", bytes(8)])
-        while socket.poll(10_000) and (batch := socket.recv_multipart()[-1]):
-            events += msgspec.msgpack.decode(batch)[1]
-    return [event for event in events if event[0] == "BlockStored"]

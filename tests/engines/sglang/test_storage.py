@@ -228,7 +228,6 @@ def test_sglang_reports_its_metrics(engine):
         ({"load_seconds": 1}, "load_seconds"),
         ({"lookup_timeout_ms": "soon"}, "lookup_timeout_ms"),
         ({"save_timeout_ms": 0}, "save_timeout_ms"),
-        ({"kv_events": "no"}, "kv_events"),
         ({"addr": ["nowhere"]}, "nowhere"),
     ],
     ids=str,

@@ -5,7 +5,7 @@ import os
 import random
 import time
 import urllib.request
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
@@ -14,9 +14,8 @@ import msgspec
 import pytest
 import zmq
 from conftest import LOAD_TIMEOUT_MS, Engine
-from follower import Follower, subscribe
 from nodes import Node, free_port, until
-from vllm.distributed.kv_events import BlockStored, KVEventBatch, ZmqEventPublisher
+from vllm.distributed.kv_events import BlockStored, KVEventBatch
 
 import hearth
 
@@ -65,7 +64,9 @@ class Router:
 
     def __init__(self) -> None:
         self.port = free_port()
-        self._socket = subscribe(f"127.0.0.1:{self.port}")
+        self._socket = zmq.Context.instance().socket(zmq.SUB)
+        self._socket.subscribe("")
+        self._socket.connect(f"tcp://127.0.0.1:{self.port}")
         self._decoder = msgspec.msgpack.Decoder(KVEventBatch)
 
     def take_stored_blocks(self) -> list[BlockStored]:
@@ -194,29 +195,6 @@ def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
     first, second = list(published["STORAGE"].values())[:: SEGMENT_TOKENS // BLOCK_TOKENS]
     assert first.token_ids + second.token_ids == asked and first.block_size == BLOCK_TOKENS
     assert (first.parent_block_hash, second.parent_block_hash) == (None, first.block_hashes[-1])
-
-
-def test_nodes_publish_blocks_that_engines_store(later, cluster: list[Node]):
-    asked = prompt(7, 2 * SEGMENT_TOKENS)
-    follower = Follower(cluster[0], asked)
-    later.restarted.serve(asked)
-    until(lambda: follower.prompts() == {"CPU": asked, "DISK": asked})
-    assert_replayed(cluster[0].events, follower.stored["DISK"].keys())
-
-
-def assert_replayed(address: str, blocks: Iterable[int]) -> None:
-    """Checks that a replay contains the same blocks."""
-    dealer = zmq.Context.instance().socket(zmq.DEALER)
-    dealer.connect(f"tcp://{address}")
-    dealer.send_multipart([b"", (0).to_bytes(8, "big")])
-    stored: set[int] = set()
-    while True:
-        assert dealer.poll(10_000)
-        _, number, batch = dealer.recv_multipart()
-        if number == ZmqEventPublisher.END_SEQ:
-            break
-        stored |= {event[1][0] for event in msgspec.msgpack.decode(batch)[1] if event[0] == "BlockStored"}
-    assert stored >= set(blocks)
 
 
 def fill(node: Node) -> None:

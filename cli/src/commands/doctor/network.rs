@@ -27,7 +27,6 @@ impl NetworkFacts {
             ("--data-listen", Some(config.data_listen)),
             ("--http-listen", Some(config.http_listen)),
             ("--probe-listen", config.probe_listen),
-            ("--kv-events-listen", config.kv_events_listen),
         ];
         // The sockets stay open until the end, so that two settings with the same port conflict.
         let bind = |(flag, address): (&str, Option<SocketAddr>)| {

@@ -22,12 +22,10 @@ from .errors import (
     Error,
     RequestError,
 )
-from .kv_events import BlockNames
 from .layout import Layout
 
 __all__ = [
     "AccessError",
-    "BlockNames",
     "BlockResults",
     "BufferError",
     "Client",

@@ -6,7 +6,6 @@ from typing import Any, Literal, Self
 
 from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, Job, NativeClient
 from .errors import RequestError
-from .kv_events import BlockNames
 from .layout import Layout
 
 DEADLINE_MS_DEFAULT = 2_000
@@ -452,22 +451,6 @@ class Client:
             DeviceError: The GPU has failed, or the block is corrupt.
         """
         return self._native.probe_gpu(transport, source, target, self._deadline(deadline_ms))
-
-    @property
-    def needs_block_names(self) -> bool:
-        """Whether any node may need `name_blocks`. A node that publishes no events is not asked again for minutes."""
-        return self._native.needs_block_names()
-
-    def name_blocks(self, names: BlockNames) -> None:
-        """Sends nodes the names of blocks that are stored or about to be, so that the nodes can publish KV events for
-        them.
-
-        Returns at once. Failures are ignored.
-
-        Raises:
-            RequestError: A hash has an invalid length, or the numbers of blocks and tokens are invalid.
-        """
-        self._native.name_blocks(self._layout.id, names)
 
     def report_bandwidth(self, model: str, instance: str, dp_rank: int = 0) -> None:
         """Starts to report the load throughput of this process to the cluster's router.

@@ -10,7 +10,7 @@ use hearth_client::{
     Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, Outage, ProbeError,
     RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
-use hearth_proto::{Urgency, router, v1};
+use hearth_proto::{Urgency, router};
 use parking_lot::Mutex;
 use tokio::runtime::Runtime;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -27,8 +27,6 @@ use crate::error::ClientError;
 const CLIENT_JOBS_MAX: usize = 1_024;
 /// Interval at which an engine reports its load throughput to routers, if it has loaded blocks.
 const TRANSFER_REPORT_INTERVAL_MS: u64 = 10_000;
-/// Limit of concurrent calls that send block names.
-const NAME_CALLS_MAX: usize = 8;
 
 /// A client of one cluster that executes jobs.
 ///
@@ -48,9 +46,6 @@ struct ProcessState {
     runtime: &'static Runtime,
     executor: Arc<JobExecutor>,
     job_permits: Arc<Semaphore>,
-    /// Limits the concurrent calls that send block names, independently of the limit for jobs. A call that gets no
-    /// permit is skipped.
-    name_permits: Arc<Semaphore>,
     /// Opened GPUs by ordinal.
     gpus: BTreeMap<u32, Gpu>,
     /// Reports load throughput to routers until it is replaced or dropped.
@@ -64,9 +59,8 @@ impl ProcessState {
         let _entered = runtime.enter();
         let executor = Arc::new(JobExecutor { breaker: StoreBreaker::new(Client::new(config.clone())?) });
         let job_permits = Arc::new(Semaphore::new(CLIENT_JOBS_MAX));
-        let name_permits = Arc::new(Semaphore::new(NAME_CALLS_MAX));
         let (process_id, gpus) = (std::process::id(), BTreeMap::new());
-        Ok(Self { process_id, runtime, executor, job_permits, name_permits, gpus, report_task: None })
+        Ok(Self { process_id, runtime, executor, job_permits, gpus, report_task: None })
     }
 
     fn start_reports(&mut self, worker: router::ReportMeasurementsRequest) {
@@ -238,30 +232,6 @@ impl JobClient {
         self.start(request, Vec::new(), async move |executor, chain, job, until| {
             executor.put(&chain.starting_at(options.depth), memory, &job, options, until).await;
         })
-    }
-
-    /// Whether any node may need block names.
-    pub(crate) fn needs_block_names(&self) -> bool {
-        self.with_breaker(|breaker| breaker.client().needs_block_names()).unwrap_or(false)
-    }
-
-    /// Sends block names to nodes in the background. Failures are ignored.
-    ///
-    /// # Errors
-    /// [`ClientError::Closed`].
-    pub(crate) fn name_blocks(&self, names: v1::NameBlocksRequest) -> Result<(), ClientError> {
-        let mut state = self.state.lock();
-        let ProcessState { runtime, executor, name_permits, .. } = self.current_state(&mut state)?;
-        if executor.breaker.admits()
-            && let Ok(permit) = Arc::clone(name_permits).try_acquire_owned()
-        {
-            let executor = Arc::clone(executor);
-            runtime.spawn(async move {
-                let _permit = permit;
-                executor.breaker.client().name_blocks(names, None).await;
-            });
-        }
-        Ok(())
     }
 
     /// Starts to report the load throughput of this process, which is the given worker, to routers in the

@@ -7,6 +7,5 @@ mod golden;
 mod malformed;
 mod simulation;
 mod stream;
-mod writer;
 
 use super::*;

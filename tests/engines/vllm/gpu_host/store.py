@@ -118,9 +118,6 @@ class StoreClient:
     def with_trace(self, traceparent: str) -> Self:
         return self
 
-    def needs_block_names(self) -> bool:
-        return False
-
     def close(self) -> None:
         if self._node:
             self._node.close()

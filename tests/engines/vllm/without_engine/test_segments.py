@@ -21,7 +21,6 @@ if vllm.__version_tuple__[:2] != (0, 32):
 
 from configuration import attention, cache_of, served
 from fake_gpu import FakeGpu
-from follower import Follower
 from vllm import SamplingParams
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
@@ -379,14 +378,6 @@ def test_a_hint_concerns_all_parts_of_the_segments_in_its_range(engine: Callable
     ours.serve(tokens, extra_args={"kv_transfer_params": {"kv_hints": {"actions": [action]}}})
     until(lambda: pinned)
     assert [(client.parts, keys) for client, keys in pinned] == [(2, ours.stored_segments(tokens)[1][:2])]
-
-
-def test_nodes_publish_the_blocks_of_segments_with_the_engines_block_size(engine: Callable[..., Engine], cluster: list[Node]):
-    tokens = prompt(600)
-    follower = Follower(cluster[0], tokens)
-    engine().serve(tokens)
-    until(lambda: follower.prompts()["CPU"] == tokens[:512])
-    assert {event.block_size for event in follower.stored["CPU"].values()} == {PAGE_TOKENS}
 
 
 @pytest.mark.parametrize(

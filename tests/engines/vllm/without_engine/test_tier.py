@@ -1,7 +1,6 @@
 """Tests of `HearthTier` below vLLM's memory tier, without an engine."""
 
 import os
-import random
 import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, replace
@@ -13,7 +12,6 @@ import pytest
 pytest.importorskip("vllm.v1.kv_offload.tiering.backpressure", reason="HearthTier needs vLLM 0.31")
 
 from configuration import attention, cache_of, served, write_model
-from follower import Follower
 from nodes import Node, until
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
@@ -265,16 +263,6 @@ def test_chunks_are_stored_in_the_order_of_the_prompt():
     job = TransferJob(1, given.keys(), np.array([*given.values()]), False, context)
     found = [(run.first, run.keys, run.rows) for run in chunk_runs(job, {0: BLOCK_TOKENS})]
     assert found == [(0, keys[:3], [0, 1, 2]), (5, keys[5:7], [5, 6])]
-
-
-def test_nodes_publish_chunks_by_the_hashes_of_engines(memory, cluster):
-    """vLLM can pass the chunks in any order."""
-    tokens, hashes = random.sample(range(1 << 16), 4 * BLOCK_TOKENS), [os.urandom(32) for _ in range(4)]
-    follower, ours = Follower(cluster[0], tokens), memory()
-    for part in (hashes[2:], hashes[:2]):
-        ours.store(asked(tokens, hashes), chunks(2, part))
-    until(lambda: follower.prompts() == {"CPU": tokens, "DISK": tokens})
-    assert set(follower.stored["DISK"]) == {int.from_bytes(block[-8:], "big") for block in hashes}
 
 
 def test_a_retrained_adapter_loads_no_old_chunks(memory, tmp_path):

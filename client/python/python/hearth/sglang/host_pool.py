@@ -87,12 +87,8 @@ def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
 
 
 def key_of(name: str) -> bytes:
-    """Returns SGLang's hash of a page as bytes, or a digest of any other name.
-
-    The first eight bytes of a hash are moved to the end. SGLang's KV events name a page by the first eight bytes of its
-    hash, and Hearth's by the last eight of its key.
-    """
-    return bytes.fromhex(name[16:] + name[:16]) if PAGE_HASH.fullmatch(name) else sha256(name.encode()).digest()
+    """Returns SGLang's hash of a page as bytes, or a digest of any other name."""
+    return bytes.fromhex(name) if PAGE_HASH.fullmatch(name) else sha256(name.encode()).digest()
 
 
 def _memory(address: int, size: int, owner: object) -> ctypes.Array[ctypes.c_ubyte]:

@@ -18,7 +18,7 @@ from sglang.srt.mem_cache.hicache_storage import (
 )
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
-from sglang.srt.runtime_context import get_model, get_serving
+from sglang.srt.runtime_context import get_model
 
 from .. import Client, Job
 from ..client import key_batches
@@ -30,7 +30,7 @@ from .host_pool import PagePool, key_of, part_bytes_of
 from .layout import head_groups_of, layout_of, shard_of, traits_of
 from .prefix_hits import loadable_prefixes, prefix_length
 from .releases import check_release
-from .request_metadata import hints_of, name_pages
+from .request_metadata import hints_of
 from .settings import Settings
 from .weight_changes import WeightChanges
 
@@ -75,9 +75,6 @@ class HearthHiCache(HiCacheStorage):
         self._hints = FinishedHints(self._settings.save_timeout_ms)
         self._retry_until: float | None = None
         self._is_first_rank = (storage_config.tp_rank, storage_config.attn_cp_rank) == (0, 0)
-        # SGLang passes the tokens of pages only to the shard 0 of a backend that publishes events.
-        self.publishes_kv_events = self._settings.kv_events
-        self.kv_event_shard = 0 if self._is_first_rank else 1
         self._stats = StorageMetrics()
 
     def consumes_kv_hints(self) -> bool:
@@ -229,7 +226,6 @@ class HearthHiCache(HiCacheStorage):
         pools, began = self._current_pools(), time.monotonic()
         results = _run(pools, pages, submit)
         self._record_stats(results, time.monotonic() - began, self._stats.prefetch_pgs, self._stats.prefetch_bandwidth)
-        self._name_pages(pools, pages, results, extra_info)
         return results
 
     def _save(
@@ -251,7 +247,6 @@ class HearthHiCache(HiCacheStorage):
             return {name: [True] * len(hashes) for name, hashes in pages.items()}
         results = self._retry(lambda: _run(pools, pages, submit))
         self._record_stats(results, time.monotonic() - began, self._stats.backup_pgs, self._stats.backup_bandwidth)
-        self._name_pages(pools, pages, results, extra_info)
         return results
 
     def _retry(self, save: Callable[[], dict[str, list[bool]]]) -> dict[str, list[bool]]:
@@ -290,18 +285,6 @@ class HearthHiCache(HiCacheStorage):
         log.info("`hearth purge --model %r` erases the pages of these weights", layout.model)
         shard = shard_of(self._config, name, host_pool)
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
-
-    def _name_pages(
-        self,
-        pools: Mapping[str, PagePool] | None,
-        pages: Mapping[str, list[str]],
-        results: Mapping[str, list[bool]],
-        extra_info: HiCacheStorageExtraInfo | None,
-    ) -> None:
-        """Names the transferred pages for KV events. Loaded pages are included, because a restarted node has no names."""
-        if pools and PoolName.KV in pages and self.publishes_kv_events:
-            stored = pages[PoolName.KV][: prefix_length(results[PoolName.KV])]
-            name_pages(pools[PoolName.KV], get_serving().served_model_name, stored, extra_info)
 
     def _record_stats(
         self, results: Mapping[str, list[bool]], seconds: float, pages: list[int], bandwidth: list[float]

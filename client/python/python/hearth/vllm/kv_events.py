@@ -1,22 +1,14 @@
-"""KV events about the blocks that an engine has stored in Hearth.
-
-The engine publishes events itself, or nodes publish them, which receive the names of the blocks from here.
-"""
+"""KV events about the blocks that an engine has stored in Hearth. The engine publishes them with the medium `STORAGE`."""
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
-from threading import BoundedSemaphore
 from typing import TYPE_CHECKING, Any
 
-import msgspec
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
 from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
 
-from .. import BlockNames, Client
-from ..client import key_batches
 from .releases import event_extra_keys
 
 if TYPE_CHECKING:
@@ -25,8 +17,6 @@ if TYPE_CHECKING:
 PENDING_SEGMENTS_MAX = 1 << 13
 """Limit of segments with an unknown storage status. The oldest are dropped, and no event is published for them."""
 
-NAMINGS_MAX = 256
-"""Limit of the runs of segments whose names wait to be sent. Further ones are named when they are next loaded."""
 StoredPart = tuple[str, int, bytes]
 """A stored part of a segment: the name of its weights, its index, and the segment's key."""
 PUBLISHED_CHUNKS_MAX = 1 << 20
@@ -182,38 +172,3 @@ class PublishedChunks:
     def _add_event(self, keys: list[OffloadKey], *, is_removed: bool) -> None:
         if keys:
             self._events.append(OffloadingEvent(keys, self._medium, is_removed, self._locality))
-
-
-class BlockNamer:
-    """Sends block names to nodes while the segments are being stored, because a node publishes the blocks of a segment as
-    soon as it has all parts of it.
-
-    A thread prepares the names, which takes milliseconds for a long prompt. It does not start while no node needs them.
-    """
-
-    def __init__(self, model: str, geometry: BlockGeometry) -> None:
-        self._model = model
-        self._geometry = geometry
-        self._thread = ThreadPoolExecutor(1, "hearth-names")
-        self._permits = BoundedSemaphore(NAMINGS_MAX)
-
-    def name_segments(self, client: Client, request: "Request", first: int, keys: list[bytes]) -> None:
-        """Sends the names of a request's segments, starting with segment `first`. `client` addresses all of their parts."""
-        if keys and client.needs_block_names and self._permits.acquire(blocking=False):
-            self._thread.submit(self._send, client, request, first, keys).add_done_callback(lambda _: self._permits.release())
-
-    def _send(self, client: Client, request: "Request", first: int, keys: list[bytes]) -> None:
-        geometry, blocks, lora = self._geometry, self._geometry.segment_blocks, request.lora_request
-        for batch in key_batches(len(keys), blocks):
-            start = (first + batch.start) * blocks
-            end = start + len(keys[batch]) * blocks
-            tokens = list(request.all_token_ids[start * geometry.block_tokens : end * geometry.block_tokens])
-            published = geometry.extra_keys(request, start, end) or ()
-            extra_keys = [msgspec.msgpack.encode(each) if each else b"" for each in published]
-            hashes = geometry.hashes(request, start, end)
-            # The tokens of a request whose prompt grows may have been truncated since.
-            if len(hashes) < end - start or not keys[batch][-1].endswith(hashes[-1]):
-                return
-            hashes[blocks - 1 :: blocks] = keys[batch]
-            parent = geometry.parent(request, start)
-            client.name_blocks(BlockNames(self._model, hashes, tokens, parent, lora.name if lora else None, extra_keys, blocks))

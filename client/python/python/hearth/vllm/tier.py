@@ -18,7 +18,6 @@ from vllm.v1.kv_offload.base import (
     ReqContext,
     RequestOffloadingContext,
     ScheduleEndContext,
-    get_offload_block_hash,
     get_offload_group_idx,
     make_offload_key,
 )
@@ -32,7 +31,7 @@ from ..engine.traces import FailedLoads, traceparent_of
 from ..engine.weight_versions import UsedBlocks
 from ..errors import ConfigError
 from .adapters import adapter_of, has_adapter
-from .kv_events import BlockGeometry, BlockNamer, PublishedChunks
+from .kv_events import PublishedChunks
 from .layout import check_compatibility, tier_registration, with_weights
 from .lookup import RetryingLookup
 from .offloading import RequestOrigin, attach_origin
@@ -105,11 +104,6 @@ class HearthTier(SecondaryTierManager):
         self._tokens_per_hash = cache.tokens_per_hash
         # Number of tokens per chunk of each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
-        self._namer: BlockNamer | None = None
-        # With several groups, chunks do not correspond to the blocks in KV events.
-        if len(groups) == 1:
-            geometry = BlockGeometry(cache.tokens_per_hash, groups[0].tokens_per_block, cache.blocks_per_chunk)
-            self._namer = BlockNamer(config.model_config.served_model_name, geometry)
         self._chunks = np.asarray(primary_kv_view)
         self._queue = CompletionQueue()
         self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
@@ -268,21 +262,16 @@ class HearthTier(SecondaryTierManager):
         return self._client.with_trace(traceparent_of(context.req_id, origin.request.trace_headers if origin else None))
 
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
-        """Returns the keys in Hearth. They end with the hash by which routers identify a block."""
+        """Returns the keys in Hearth, which include the adapter of the request."""
         origin = context.get_state(RequestOrigin)
         salt = origin.adapter if origin else b""
-        hashes = [get_offload_block_hash(key) for key in keys]
-        return [salt + key[len(block) :] + block for key, block in zip(keys, hashes, strict=True)]
+        return [salt + key for key in keys]
 
     def _prepare(self, job: TransferJob) -> Iterator[tuple["ChunkRun", list[bytes], list[np.ndarray]]]:
-        """Returns the chunks of a transfer, with their keys and their memory. Also sends the names of the chunks, even
-        for a load, because a restarted node has chunks without their names.
-        """
+        """Returns the chunks of a transfer, with their keys and their memory."""
         for run in chunk_runs(job, self._chunk_tokens):
             keys = self._salted_keys(run.keys, job.req_context)
             self._used_blocks.add(keys)
-            if self._namer and (origin := job.req_context.get_state(RequestOrigin)):
-                self._namer.name_segments(self._client, origin.request, run.first, keys)
             yield run, keys, [self._chunks[row] for row in run.rows]
 
     def _process_completions(self) -> None:

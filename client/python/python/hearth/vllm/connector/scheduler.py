@@ -21,7 +21,7 @@ from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
-from ..kv_events import BlockGeometry, BlockNamer, StoredBlockEvents
+from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, check_compatibility
 from ..lookup import ChainLookup
 from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
@@ -258,9 +258,6 @@ class Scheduler:
         self._loads.append(PlannedLoad(request.request_id, transfers + checkpoint, seconds, urgency))
         for transfer in transfers + checkpoint[:1]:
             self._used_blocks.add(transfer.keys)
-        for transfer in transfers:
-            # A restarted node has blocks without their names.
-            self._namer.name_segments(self._segments, request, transfer.depth, transfer.keys)
 
     def plan(self, output: SchedulerOutput) -> TransferPlan:
         """Returns the transfers that start in this step."""
@@ -379,7 +376,6 @@ class Scheduler:
         self._batch_blocks = max(blocks, RETRIED_BYTES_MIN // max(worker.block_bytes for worker in workers))
         step_tokens = config.scheduler_config.max_num_batched_tokens
         self._shared = SharedPrefill(self._cost, step_tokens, settings.lookup_timeout_ms, blocks)
-        self._namer = BlockNamer(config.model_config.served_model_name, self._geometry)
         if settings.enable_kv_events and config.kv_events_config is not None and config.kv_events_config.enable_kv_cache_events:
             self._stored_events = StoredBlockEvents(self._geometry, self._format.shard_count, settings.locality)
         groups = self._groups, self._state_groups
@@ -479,7 +475,6 @@ class Scheduler:
             for start, stop, retention in tracked.hints.retentions(first, last, self._geometry.segment_tokens):
                 transfers.append(replace(transfer.cut(start - first, stop - first), retention=retention))
             self._used_blocks.add(transfer.keys)
-            self._namer.name_segments(self._segments, request, first, transfer.keys)
             if self._stored_events:
                 parent = self._transfers.segment_keys(tracked, first - 1, first)[0] if first else None
                 self._stored_events.expect_segments(request, first, transfer.keys, parent)
