@@ -472,13 +472,12 @@ impl Client {
         self.state.remove_node(node_id, force).await
     }
 
-    /// Changes the number of directory nodes, or begins to change the number of directory groups. Returns whether anything
-    /// changed.
+    /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one.
     ///
     /// # Errors
     /// [`CallError`]; a refusal names the fix.
-    pub async fn resize_directory(&self, request: v1::ResizeDirectoryRequest) -> Result<bool, CallError> {
-        self.state.resize_directory(request).await
+    pub async fn resize_directory(&self, nodes: u32) -> Result<bool, CallError> {
+        self.state.resize_directory(v1::ResizeDirectoryRequest { nodes }).await
     }
 
     /// Returns the directory nodes and the number of directory groups.

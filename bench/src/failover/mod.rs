@@ -18,7 +18,7 @@ use hearth_client::{Client, ClientConfig};
 use hearth_proto::AckLevel;
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_tests::blocks::{chain, put_all};
-use hearth_tests::{ClusterOptions, TestCluster};
+use hearth_tests::{ClusterOptions, NodeOptions, TestCluster};
 use hearth_workload::{Figure, Goal};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
@@ -74,7 +74,9 @@ struct Outages {
 pub(crate) async fn run(args: FailoverArgs) -> anyhow::Result<bool> {
     let (rounds, steady) = if args.report.quick { (5, 3) } else { (args.rounds, args.steady_seconds) };
     let mut rng = ChaCha8Rng::seed_from_u64(args.seed);
-    let mut cluster = TestCluster::start(ClusterOptions::default()).await?;
+    // The writer addresses one directory group.
+    let node = NodeOptions { extra: vec!["--directory-groups=1".into()], ..NodeOptions::default() };
+    let mut cluster = TestCluster::start(ClusterOptions { node, ..ClusterOptions::default() }).await?;
     let writer = Writer::start(&cluster).await?;
 
     let before = raft_terms(&cluster).await?;

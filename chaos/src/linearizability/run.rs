@@ -96,7 +96,8 @@ pub async fn run(options: &LinearOptions) -> anyhow::Result<LinearOutcome> {
     } else {
         None
     };
-    let node = NodeOptions { clock, ..NodeOptions::default() };
+    // The model and the clients address one directory group.
+    let node = NodeOptions { clock, extra: vec!["--directory-groups=1".into()], ..NodeOptions::default() };
     let cluster =
         TestCluster::start(ClusterOptions { nodes: NODES, node, networks, ..ClusterOptions::default() });
     let cluster = cluster.await?;

@@ -54,8 +54,6 @@ pub(crate) struct Load {
 #[derive(Default)]
 pub(crate) struct LoadSamples {
     pub(crate) lookups: u64,
-    /// Answers that lack a stored block.
-    pub(crate) incomplete: u64,
     /// Latency of each complete answer that was in time.
     pub(crate) lookup_ms: Vec<f64>,
     pub(crate) visible_ms: Vec<f64>,
@@ -175,9 +173,7 @@ async fn look_up_prompt(cluster: Cluster, owner: usize, first: u64) {
         load.wrong += u64::from(!found.iter().all(is_expected));
         is_complete &= found.is_empty() == expected.is_empty();
     }
-    if !is_complete {
-        load.samples.incomplete += 1;
-    } else if latency <= LOOKUP_TIMEOUT {
+    if is_complete && latency <= LOOKUP_TIMEOUT {
         load.samples.lookup_ms.push(latency.as_secs_f64() * 1e3);
     }
 }

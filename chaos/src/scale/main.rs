@@ -49,8 +49,8 @@ struct Options {
     /// Number of blocks with which the cluster is filled; at least 4,000 for each node.
     #[arg(long, default_value_t = 20_000_000, default_value_if("quick", "true", "250000"))]
     blocks: u64,
-    /// Number of directory groups before they are doubled.
-    #[arg(long, default_value_t = 2, value_parser = value_parser!(u32).range(1..=32))]
+    /// Number of directory groups.
+    #[arg(long, default_value_t = hearth_proto::DirectoryGroups::default().count(), value_parser = value_parser!(u32).range(1..=32))]
     groups: u32,
     /// Cores that each node has for metadata.
     #[arg(long, default_value_t = 4, value_parser = value_parser!(u32).range(1..))]

@@ -51,7 +51,7 @@ impl Scenarios {
 
     /// Runs all phases, until one does not end.
     pub(crate) fn run(&mut self) -> anyhow::Result<()> {
-        let phases: [(&str, Phase); 11] = [
+        let phases: [(&str, Phase); 10] = [
             ("formation", Self::form),
             ("fill", Self::fill),
             ("steady load", Self::steady_load),
@@ -60,7 +60,6 @@ impl Scenarios {
             ("leader lost", Self::lose_leader),
             ("rack lost", Self::lose_rack),
             ("all restarted", Self::restart_all),
-            ("groups doubled", Self::double_groups),
             ("nodes join", Self::join),
             ("verification", Self::verify),
         ];
@@ -229,41 +228,6 @@ impl Scenarios {
         self.stop(0..self.options.nodes);
         let took_s = self.start(0..self.options.nodes)?;
         self.record_scaled_time("all restarted at once: ready, and blocks listed", took_s);
-        Ok(())
-    }
-
-    fn double_groups(&mut self) -> anyhow::Result<()> {
-        let (node, groups) = (DIRECTORY_NODES, self.options.groups * 2);
-        let claim_as =
-            |claimant| spawn_on(node, move |cluster| async move { claim(&cluster, 0, claimant).await });
-        let before = self.finish(claim_as("first"))?;
-        ensure!(matches!(before, ClaimState::Granted(_)), "a free block has the claim {before:?}");
-        // Lookups that began during the previous phase end first.
-        self.scheduler.run_ms(1_000);
-        load().samples = LoadSamples::default();
-        let began = now();
-        let request = v1::ResizeDirectoryRequest { groups, ..Default::default() };
-        let resize = move |cluster: Cluster| async move {
-            cluster.resize_directory(request, Instant::now() + TIMEOUT).await
-        };
-        self.finish(spawn_on(0, resize))??;
-        self.wait("nodes use the old groups", |this| {
-            (0..this.options.nodes)
-                .all(|node| this.read(node, |cluster| cluster.directory_groups().count()) == Some(groups))
-        })?;
-        self.record_scaled_time(
-            &format!("groups doubled to {groups}: duration"),
-            (now() - began).as_secs_f64(),
-        );
-        self.scheduler.run_ms(1_000);
-        let after = self.finish(claim_as("second"))?;
-        let is_lost = !matches!(after, ClaimState::Held { claimant, .. } if claimant == "first");
-        let samples = std::mem::take(&mut load().samples);
-        load().wrong += samples.incomplete + u64::from(is_lost);
-        let none = Some(Goal::AtMost(0.0));
-        self.record("groups doubled: lookups that lost blocks", "lookups", samples.incomplete as f64, none);
-        self.record("groups doubled: claims lost", "claims", f64::from(u8::from(is_lost)), none);
-        self.record("groups doubled: goodput of lookups", "%", goodput_percent(&samples), None);
         Ok(())
     }
 

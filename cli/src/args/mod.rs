@@ -135,8 +135,8 @@ pub(crate) enum Command {
     /// Drains and removes nodes.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Shows or changes the directory nodes and the number of directory groups.
-    #[command(subcommand, after_help = "Example:\n  hearth directory resize --groups 8")]
+    /// Shows the directory nodes, or changes their number.
+    #[command(subcommand, after_help = "Example:\n  hearth directory resize --nodes 7")]
     Directory(DirectoryCommand),
     /// Measures the transports of blocks.
     #[command(subcommand)]

@@ -9,7 +9,7 @@ use hearth_proto::v1::query_directory_request::Query;
 use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, LogIndex, NamespaceId, v1};
 
 use crate::error::{CommandError, ProposeError};
-use crate::node::{GroupSet, LocalNode, pause_before_retry};
+use crate::node::{GroupSet, LocalNode};
 use crate::raft::Group;
 use crate::state::{Replica, State, command};
 
@@ -128,40 +128,30 @@ impl LocalNode {
         }
     }
 
-    /// Commits a command to the group of a block. If that group is being replaced, the command goes to its successor.
+    /// Commits a command to the group of a block.
     async fn commit_for_block(
         &self,
         key: &BlockKey,
         body: Body,
         deadline: Instant,
     ) -> Result<(GroupId, LogIndex, Kind), ProposeError> {
-        let commit = async |set: &GroupSet| {
-            let group = set.groups[set.range.groups.position_of(key)].id();
-            let (index, kind) = self.commit(group, command::new(body.clone()), deadline).await?;
-            Ok((!is_sealed(&kind)).then_some((group, index, kind)))
-        };
-        loop {
-            if let Some(set) = self.current_set()
-                && let Some(Some(result)) =
-                    set.retired.run_until_cancelled(commit(&set)).await.map(Result::transpose)
-            {
-                return result;
-            }
-            self.wait_for_new_groups(deadline).await?;
-        }
+        let group = self.wait_for_directory_groups(deadline).await?.partitioning.group_of(key);
+        let (index, kind) = self.commit(group, command::new(body), deadline).await?;
+        Ok((group, index, kind))
     }
 
-    /// Pauses before a command is repeated that a sealed group has refused.
-    ///
-    /// # Errors
-    /// `Unknown` at the deadline, because an attempt before the seal may have been committed.
-    pub(super) async fn wait_for_new_groups(&self, deadline: Instant) -> Result<(), ProposeError> {
-        tokio::time::timeout_at(deadline.into(), pause_before_retry()).await.map_err(|_| {
-            ProposeError::Unknown {
+    /// Returns the directory groups, which a new node starts only after it has received the control state.
+    pub(super) async fn wait_for_directory_groups(
+        &self,
+        deadline: Instant,
+    ) -> Result<&GroupSet, ProposeError> {
+        match tokio::time::timeout_at(deadline.into(), self.group_set.wait()).await {
+            Ok(set) => Ok(set),
+            Err(_) => Err(ProposeError::Unknown {
                 group: GroupId::CONTROL,
                 unreachable: self.unreachable_voters(&self.control),
-            }
-        })
+            }),
+        }
     }
 
     pub(crate) async fn renew_claim(
@@ -233,37 +223,31 @@ impl LocalNode {
         is_stored_here: impl Fn() -> bool,
     ) -> Result<Kind, CommandError> {
         let id = BlockId { namespace, key };
-        while let Some(set) = self.current_set() {
-            let group = set.group_of(&Fingerprint::of(&id));
-            let waiter =
-                group.apply_events().claim_waiters.register(id).ok_or(CommandError::TooManyWaiters)?;
-            while !set.retired.is_cancelled() {
-                let woken = waiter.woken();
-                if is_stored_here() || !self.lookup(namespace, &[key]).replicas[0].is_empty() {
-                    return Ok(Kind::BlockPresent(v1::BlockPresent {}));
-                }
-                let Some((claimant, expires_at_ms)) = find_claim(group, &id) else {
-                    return Ok(Kind::ClaimEnded(v1::ClaimEnded {}));
-                };
-                if let Some(detail) = group.failure() {
-                    return Err(ProposeError::Stopped { group: group.id(), detail }.into());
-                }
-                if tokio::time::timeout_at(deadline.into(), set.retired.run_until_cancelled(woken))
-                    .await
-                    .is_err()
-                {
-                    return Ok(Kind::ClaimHeld(v1::ClaimHeld { claimant, expires_at_ms }));
-                }
+        let Some(set) = self.group_set.get() else { return Ok(Kind::ClaimEnded(v1::ClaimEnded {})) };
+        let group = set.group_of(&Fingerprint::of(&id));
+        let waiter = group.apply_events().claim_waiters.register(id).ok_or(CommandError::TooManyWaiters)?;
+        loop {
+            let woken = waiter.woken();
+            if is_stored_here() || !self.lookup(namespace, &[key]).replicas[0].is_empty() {
+                return Ok(Kind::BlockPresent(v1::BlockPresent {}));
+            }
+            let Some((claimant, expires_at_ms)) = find_claim(group, &id) else {
+                return Ok(Kind::ClaimEnded(v1::ClaimEnded {}));
+            };
+            if let Some(detail) = group.failure() {
+                return Err(ProposeError::Stopped { group: group.id(), detail }.into());
+            }
+            if tokio::time::timeout_at(deadline.into(), woken).await.is_err() {
+                return Ok(Kind::ClaimHeld(v1::ClaimHeld { claimant, expires_at_ms }));
             }
         }
-        Ok(Kind::ClaimEnded(v1::ClaimEnded {}))
     }
 
     /// The nodes in the directory with a replica of the block that will never serve it again, each with the incarnation
     /// that reported the replica. An incarnation that has ended does not return. Incarnations that this node does not
     /// know yet are left out.
     fn find_dead_nodes(&self, id: &BlockId) -> Vec<v1::NodeIncarnation> {
-        let Some(set) = self.current_set() else { return Vec::new() };
+        let Some(set) = self.group_set.get() else { return Vec::new() };
         let control = self.control_state();
         let directory = set.group_of(&Fingerprint::of(id)).replicated();
         let (State::Control(control), State::Directory(directory)) = (&control.state, &directory.state)
@@ -282,11 +266,6 @@ impl LocalNode {
         })
         .collect()
     }
-}
-
-/// Whether a group has refused a command because it is being replaced.
-pub(super) fn is_sealed(kind: &Kind) -> bool {
-    matches!(kind, Kind::Refused(refused) if refused.reason() == v1::RefusalReason::Sealed)
 }
 
 /// The outcome in the answer of a directory node. A missing one becomes an outcome that no caller expects.

@@ -77,7 +77,7 @@ impl LocalNode {
         // not change how long a node has been up.
         let now_ms = self.control.known_time_ms();
         let used_bytes =
-            self.local_directory().map_or_else(|| self.hints.used_bytes(), |set| self.used_bytes_in(&set));
+            self.local_directory().map_or_else(|| self.hints.used_bytes(), |set| self.used_bytes_in(set));
         let storage_node = |record: v1::NodeRecord| {
             let node = NodeId(record.node_id);
             let durable = record.nvme_capacity_bytes > 0;
@@ -180,13 +180,11 @@ impl LocalNode {
     }
 
     pub(crate) async fn refresh(&self, deadline: Instant) -> Result<(), ReadError> {
-        if self.local_directory().is_some() {
-            return self
-                .fresh_set(|set| set.range.ids().collect(), &Freshness::Linearizable, deadline)
-                .await
-                .map(drop);
+        let mut groups = vec![GroupId::CONTROL];
+        if let Some(set) = self.local_directory() {
+            groups.extend(set.partitioning.ids());
         }
-        self.wait_until_fresh(&[GroupId::CONTROL], &Freshness::Linearizable, deadline).await
+        self.wait_until_fresh(&groups, &Freshness::Linearizable, deadline).await
     }
 
     pub(crate) async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
@@ -203,7 +201,7 @@ impl LocalNode {
             self.refresh(refresh_deadline).await?;
         }
         let failed = |detail: String| ReadError::NoDirectory { detail };
-        let set = self.current_set().ok_or_else(|| failed("this node has no groups".into()))?;
+        let set = self.group_set.get().cloned().ok_or_else(|| failed("this node has no groups".into()))?;
         let _permit = self.relay.scan.acquire().await;
         let scan = DirectoryScan {
             assignment: self.assignment(),

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 use v1::NodeState;
 
 use crate::error::ReadError;
-use crate::node::{Freshness, GroupSet, LocalNode, pause_before_retry};
+use crate::node::{Freshness, GroupSet, LocalNode};
 use crate::planted_bugs::PlantedBug;
 use crate::raft::Group;
 use crate::state::{Control, Directory, Replica, State};
@@ -137,8 +137,8 @@ pub(super) fn fingerprints_of(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<
 
 impl LocalNode {
     pub(crate) fn lookup(&self, namespace: NamespaceId, keys: &[BlockKey]) -> LookupResult {
-        match self.current_set() {
-            Some(set) => self.lookup_in(&set, &fingerprints_of(namespace, keys), None),
+        match self.group_set.get() {
+            Some(set) => self.lookup_in(set, &fingerprints_of(namespace, keys), None),
             None => LookupResult::unknown(keys.len()),
         }
     }
@@ -171,40 +171,18 @@ impl LocalNode {
         query: ReplicaQuery<'_>,
         deadline: Instant,
     ) -> Result<LookupResult, ReadError> {
-        let Some(mut set) = self.local_directory() else {
+        let Some(set) = self.local_directory() else {
             // The futures that wait are boxed, because they are large and most lookups need neither.
             return self.ask_for_replicas(query, deadline).boxed().await;
         };
         if *query.freshness != Freshness::Any {
-            let groups_of =
-                |set: &GroupSet| query.fingerprints.iter().map(|name| set.group_of(name).id()).collect();
-            set = self.fresh_set(groups_of, query.freshness, deadline).boxed().await?;
+            // The control state determines which replicas are valid.
+            let mut groups = BTreeSet::from([GroupId::CONTROL]);
+            groups.extend(query.fingerprints.iter().map(|fingerprint| set.group_of(fingerprint).id()));
+            let groups = Vec::from_iter(groups);
+            self.wait_until_fresh(&groups, query.freshness, deadline).boxed().await?;
         }
-        Ok(self.lookup_in(&set, query.fingerprints, query.announced_except))
-    }
-
-    /// Returns the current directory groups, once the control state and some of them are as new as required. The control
-    /// state determines which groups are current and which replicas are valid.
-    pub(super) async fn fresh_set(
-        &self,
-        groups_of: impl Fn(&GroupSet) -> BTreeSet<GroupId>,
-        freshness: &Freshness,
-        deadline: Instant,
-    ) -> Result<Arc<GroupSet>, ReadError> {
-        loop {
-            let set = self.current_set();
-            let mut groups = vec![GroupId::CONTROL];
-            groups.extend(set.iter().flat_map(|set| groups_of(set)));
-            let waited = self.wait_until_fresh(&groups, freshness, deadline).await;
-            let current = self.read_local_control(Control::current_groups).flatten();
-            match set.filter(|set| current.is_none_or(|current| current == set.range)) {
-                Some(set) => return waited.map(|()| set),
-                None if Instant::now() >= deadline => {
-                    return Err(ReadError::NoDirectory { detail: "the groups are being replaced".into() });
-                }
-                None => pause_before_retry().await,
-            }
-        }
+        Ok(self.lookup_in(set, query.fingerprints, query.announced_except))
     }
 
     fn lookup_in(
@@ -261,7 +239,7 @@ fn lookup_in_groups(
     set: &GroupSet,
     fingerprints: &[Fingerprint],
 ) -> ChainReplicas {
-    let position_of = |fingerprint| set.range.groups.position_of_fingerprint(fingerprint);
+    let position_of = |fingerprint| set.partitioning.position_of_fingerprint(fingerprint);
     let mut shares: Vec<Vec<Fingerprint>> = vec![Vec::new(); set.groups.len()];
     fingerprints.iter().for_each(|fingerprint| shares[position_of(fingerprint)].push(*fingerprint));
     let find = |(group, share): (&Arc<Group>, &Vec<Fingerprint>)| match share.as_slice() {

@@ -53,7 +53,7 @@ impl LocalNode {
         deadline: Instant,
     ) -> Result<Vec<v1::BlockDetails>, ReadError> {
         match self.local_directory() {
-            Some(set) => Ok(self.details_in(&set, &fingerprints_of(namespace, keys))),
+            Some(set) => Ok(self.details_in(set, &fingerprints_of(namespace, keys))),
             None => {
                 Ok(self.query_directory(namespace, Query::Details(pack_keys(keys)), deadline).await?.details)
             }

@@ -124,7 +124,7 @@ impl LocalNode {
             }
             Query::Details(keys) => {
                 let keys = unpack_keys(&keys).ok_or_else(malformed)?;
-                answer.details = self.details_in(&set, &fingerprints_of(namespace, &keys));
+                answer.details = self.details_in(set, &fingerprints_of(namespace, &keys));
             }
             Query::Claim(claim) => {
                 let (position, kind) =
@@ -145,7 +145,7 @@ impl LocalNode {
             Query::Usage(_) => {
                 let totals =
                     |(node, bytes): (NodeId, u64)| v1::NodeTotals { node_id: node.0, blocks: 0, bytes };
-                answer.nodes = self.used_bytes_in(&set).into_iter().map(totals).collect();
+                answer.nodes = self.used_bytes_in(set).into_iter().map(totals).collect();
             }
             Query::Totals(_) => {
                 let totals = self.scan_totals(deadline).await.map_err(unavailable)?;

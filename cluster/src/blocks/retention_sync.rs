@@ -46,11 +46,12 @@ enum RetentionUpdate {
 impl LocalNode {
     pub(crate) async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
         let pins_known = Notify::new();
-        let directories = self.for_each_set(async |set| {
+        let directories = async {
+            let set = self.group_set.wait().await;
             let groups =
                 set.groups.iter().map(|group| self.sync_group_retention(group, &target, &pins_known));
             futures::future::join_all(groups).await;
-        });
+        };
         let control = async {
             // A new node has no pins yet, although its blocks may be pinned.
             let mut changed = self.control.apply_events().changed.subscribe();

@@ -9,9 +9,8 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Priority, Retention, v1};
 
-use super::claims::is_sealed;
 use crate::error::{CommandError, ProposeError};
-use crate::node::{Freshness, GroupSet, LocalNode};
+use crate::node::{Freshness, LocalNode};
 use crate::state::{Control, State, command};
 
 /// The state of a pin that the cluster has granted, such as its expiry time.
@@ -204,30 +203,13 @@ impl LocalNode {
         deadline: Instant,
     ) -> Result<(), CommandError> {
         self.check_namespace(namespace)?;
-        loop {
-            if let Some(set) = self.current_set() {
-                let attempt = self.set_retention_in(&set, namespace, keys, retention, deadline);
-                if set.retired.run_until_cancelled(attempt).await.transpose()? == Some(true) {
-                    return Ok(());
-                }
-            }
-            self.wait_for_new_groups(deadline).await?;
-        }
-    }
-
-    /// Returns false if a group is sealed.
-    async fn set_retention_in(
-        &self,
-        set: &GroupSet,
-        namespace: NamespaceId,
-        keys: &[BlockKey],
-        retention: Retention,
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
+        let set = self.wait_for_directory_groups(deadline).await?;
         let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); set.groups.len()];
-        keys.iter().for_each(|key| shares[set.range.groups.position_of(key)].push(key));
-        let shares_by_group = set.range.ids().zip(shares).filter(|(_, share)| !share.is_empty());
-        let accepted = try_join_all(shares_by_group.map(async |(group, share)| {
+        for key in keys {
+            shares[set.partitioning.position_of(key)].push(key);
+        }
+        let shares_by_group = set.partitioning.ids().zip(shares).filter(|(_, share)| !share.is_empty());
+        try_join_all(shares_by_group.map(async |(group, share)| {
             let set = v1::SetRetention {
                 namespace_id: namespace.0,
                 keys: command::pack_keys(share),
@@ -235,12 +217,12 @@ impl LocalNode {
                 duration_ms: retention.duration_ms.unwrap_or(0),
             };
             match self.commit(group, command::new(Body::SetRetention(set)), deadline).await?.1 {
-                Kind::Done(_) => Ok(true),
-                refused if is_sealed(&refused) => Ok(false),
+                Kind::Done(_) => Ok(()),
                 other => Err(CommandError::unexpected(&other)),
             }
-        }));
-        Ok(!accepted.await?.contains(&false))
+        }))
+        .await?;
+        Ok(())
     }
 
     pub(super) fn check_namespace(&self, namespace: NamespaceId) -> Result<(), CommandError> {

@@ -11,9 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{
-    BlockId, BlockKey, ClusterId, DirectoryGroups, Incarnation, NamespaceId, NodeId, Retention, v1,
-};
+use hearth_proto::{BlockId, BlockKey, ClusterId, Incarnation, NamespaceId, NodeId, Retention, v1};
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -181,11 +179,6 @@ impl Cluster {
         self.0.config.tls.as_ref()
     }
 
-    /// The number of Raft groups that share the directory now.
-    pub fn directory_groups(&self) -> DirectoryGroups {
-        self.0.current_set().map(|set| set.range.groups).unwrap_or_default()
-    }
-
     /// Whether this node is a directory node with a copy of every group.
     pub fn holds_directory(&self) -> bool {
         self.0.local_directory().is_some()
@@ -227,7 +220,7 @@ impl Cluster {
             node.read_local_control(|control| control.serving_incarnation(node.node_id())).flatten();
         node.incarnation().and(serving).is_none()
             || node.suspension().is_some()
-            || node.serving_groups().any(|group| !group.has_leader())
+            || node.all_groups().any(|group| !group.has_leader())
     }
 
     /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
@@ -274,7 +267,7 @@ impl Cluster {
         self.0.failure()
     }
 
-    /// The status of the control group and the current directory groups. A storage node knows only their leaders and
+    /// The status of the control group and the directory groups. A storage node knows only their leaders and
     /// members.
     pub fn groups(&self) -> Vec<v1::GroupStatus> {
         self.0.group_statuses()
@@ -684,26 +677,20 @@ impl Cluster {
     pub fn directory_status(&self) -> v1::ReadDirectoryResponse {
         let nodes = self.directory_nodes();
         let status = self.0.read_local_control(|control| v1::ReadDirectoryResponse {
-            groups: control.current_groups().map_or(0, |range| range.groups.count()),
-            next_groups: control.next_groups().map_or(0, |(range, _)| range.groups.count()),
+            groups: control.directory_groups().map_or(0, u32::from),
             wanted_nodes: control.wanted_directory_nodes(),
             nodes,
         });
         status.unwrap_or_default()
     }
 
-    /// Changes the number of directory nodes, or begins to change the number of groups. The leaders finish the change by
-    /// themselves. Returns whether anything changed.
+    /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one. The leaders
+    /// then add or remove members by themselves.
     ///
     /// # Errors
-    /// [`OperateError`]. The call is refused if a number is out of range, too few nodes can hold the directory, their memory
-    /// does not suffice, or another change of the groups is in progress.
-    pub async fn resize_directory(
-        &self,
-        request: v1::ResizeDirectoryRequest,
-        deadline: Instant,
-    ) -> Result<bool, OperateError> {
-        self.0.resize_directory(request, deadline).await
+    /// [`OperateError`]. The call is refused if the number is out of range, or too few nodes can hold the directory.
+    pub async fn resize_directory(&self, nodes: u32, deadline: Instant) -> Result<bool, OperateError> {
+        self.0.resize_directory(nodes, deadline).await
     }
 
     /// Drains a node: other nodes copy the blocks that only this node has. With `undo`, ends that. A drained node loses

@@ -25,9 +25,10 @@ const _: () = {
 impl LocalNode {
     /// Expires entries of the groups that this node leads. Never returns.
     pub(super) async fn expire_entries(&self) {
-        let directories = self.for_each_set(async |set| {
+        let directories = async {
+            let set = self.group_set.wait().await;
             futures::future::join_all(set.groups.iter().map(|group| expire_group_entries(group))).await;
-        });
+        };
         tokio::join!(expire_group_entries(&self.control), directories);
     }
 }

@@ -99,7 +99,7 @@ impl LocalNode {
     /// directory nodes, and the directory groups follow its choice.
     fn candidates(&self, group: GroupId) -> (Vec<VoterCandidate>, usize) {
         let (now, limit) = (Instant::now(), Duration::from_millis(self.tuning.voter_lost_after_ms));
-        let followers = self.serving_groups().skip(1).filter(|_| group == GroupId::CONTROL);
+        let followers = self.all_groups().skip(1).filter(|_| group == GroupId::CONTROL);
         let other_voters: Vec<NodeId> = followers.flat_map(|other| other.membership().voters).collect();
         let replicated = self.control_state();
         let State::Control(control) = &replicated.state else { return (Vec::new(), 0) };

@@ -1,9 +1,8 @@
 //! Duties of the Raft leaders: they declare silent nodes down, choose the members and voters of each group, purge the
-//! replicas of dead nodes, expire entries, and replace the directory groups.
+//! replicas of dead nodes, and expire entries.
 
 pub(crate) mod expiry;
 mod members;
-mod resize;
 mod voters;
 
 use std::sync::atomic::Ordering;
@@ -28,7 +27,6 @@ impl LocalNode {
         tokio::select! {
             error = self.watch_nodes() => error,
             () = self.maintain_groups() => MemberError::Stopped { detail: "the leader duties ended".into() },
-            () = self.replace_directory_groups() => MemberError::Stopped { detail: "the leader duties ended".into() },
             () = self.expire_entries() => MemberError::Stopped { detail: "the leader duties ended".into() },
         }
     }

@@ -115,11 +115,7 @@ impl LocalNode {
         wanted: LogIndex,
         deadline: Instant,
     ) -> Result<(), ReadError> {
-        let Some(group) = self.group(group_id) else {
-            // The nodes have reported the blocks of a replaced group to the current ones.
-            let is_retired = self.current_set().is_some_and(|set| group_id < set.range.first);
-            return if is_retired { Ok(()) } else { Err(ReadError::UnknownGroup { group: group_id }) };
-        };
+        let group = self.group(group_id).ok_or(ReadError::UnknownGroup { group: group_id })?;
         let relayed = async {
             let mut changed = group.apply_events().changed.subscribe();
             while self.control_copies.relayed_index() < wanted.0 && changed.changed().await.is_ok() {}

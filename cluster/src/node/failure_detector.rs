@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::{GroupId, Incarnation, NodeId};
+use hearth_proto::{Incarnation, NodeId};
 use parking_lot::{Mutex, MutexGuard};
 use rustc_hash::FxHashMap;
 
@@ -27,8 +27,6 @@ struct HeartbeatTable {
     /// Moving average of the time by which the heartbeats of all nodes exceed their interval.
     mean_delay: Duration,
     nodes: FxHashMap<NodeId, LastHeartbeat>,
-    /// For each node, the first of the newest directory groups that have all its blocks.
-    reported_groups: FxHashMap<NodeId, GroupId>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -64,15 +62,6 @@ impl FailureDetector {
     pub(crate) fn adapt(&self, timeout: Duration) -> Duration {
         let lateness = self.lock().mean_delay.div_duration_f64(Duration::from_millis(HEARTBEAT_MS));
         timeout.mul_f64((1.0 + lateness).min(TIMEOUT_FACTOR_MAX.into()))
-    }
-
-    /// Records the directory groups to which a node has reported all its blocks, by the first of their ids.
-    pub(crate) fn record_reported_group(&self, node: NodeId, first: GroupId) {
-        self.lock().reported_groups.insert(node, first);
-    }
-
-    pub(crate) fn has_reported_to(&self, node: NodeId, first: GroupId) -> bool {
-        self.lock().reported_groups.get(&node) == Some(&first)
     }
 
     /// Advances the detector at each tick of the leader duties. `term` is `None` if this node does not lead.

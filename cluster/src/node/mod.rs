@@ -15,17 +15,17 @@ mod relay;
 mod service;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::command::Body;
 use hearth_proto::{ClusterEpoch, ClusterId, GroupId, Incarnation, NodeId, v1};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Semaphore, SetOnce, watch};
 use tokio_util::sync::CancellationToken;
 
 pub use self::consistency::Freshness;
 use self::failure_detector::{DownNodes, FailureDetector};
-pub(crate) use self::groups::{GroupSet, GroupSets};
+pub(crate) use self::groups::GroupSet;
 use self::groups::{MetadataStorage, run_blocking};
 use self::introductions::other_clusters::{OtherClusters, RecentMember};
 pub(crate) use self::proposals::ProposalStream;
@@ -53,8 +53,9 @@ pub(crate) struct LocalNode {
     pub(crate) tuning: Tuning,
     pub(crate) control: Arc<Group>,
     control_copies: Arc<ControlCopies>,
-    pub(crate) group_sets: watch::Sender<GroupSets>,
-    /// The control group, then the groups of `group_sets`.
+    /// The directory groups. They start once the control state has their number.
+    pub(crate) group_set: SetOnce<Arc<GroupSet>>,
+    /// The control group, then the directory groups.
     running_groups: watch::Sender<Vec<Arc<Group>>>,
     /// `None` while the groups are stopped. Locked while groups are started.
     storage: tokio::sync::Mutex<Option<MetadataStorage>>,
@@ -77,8 +78,6 @@ pub(crate) struct LocalNode {
     pub(crate) down_nodes: DownNodes,
     /// The incarnation under which this process is registered.
     pub(crate) registered: watch::Sender<Option<Incarnation>>,
-    /// The first id of the newest directory groups to which this incarnation has reported all its blocks.
-    pub(crate) reported_group: AtomicU32,
     /// The start counter of the data folder, which also advances while the node runs.
     pub(crate) start_count: AtomicU64,
     /// Held while this leader admits a node, so that concurrent admissions do not exceed their limit.
@@ -125,13 +124,12 @@ impl LocalNode {
             admission: Semaphore::new(1),
             was_complete: AtomicBool::new(false),
             is_directory_full: AtomicBool::new(false),
-            reported_group: AtomicU32::new(0),
             config,
             tuning,
             running_groups: watch::Sender::new(vec![control.clone()]),
             control,
             control_copies,
-            group_sets: watch::Sender::default(),
+            group_set: SetOnce::new(),
             storage: tokio::sync::Mutex::new(Some(storage)),
             peers,
             relay: Relay::default(),
@@ -162,7 +160,7 @@ impl LocalNode {
             tokio::join!(
                 self.find_members(),
                 self.call_seeds(),
-                self.follow_group_changes(),
+                self.keep_groups_updated(),
                 self.follow_control(),
                 self.watch_leaders(),
                 self.send_announcements(),
@@ -182,10 +180,7 @@ impl LocalNode {
         if self.has_registered() {
             return Ok(());
         }
-        for group in self.all_groups() {
-            let initialized = group.initialize(&[(config.node_id, &config.addresses.control)]).await;
-            initialized.map_err(|error| BootstrapError::Raft(error.to_string()))?;
-        }
+        self.initialize_group(&self.control).await?;
         let first_node = v1::AdmitNode {
             node_uuid: node_uuid.to_vec().into(),
             name: config.name.clone(),
@@ -201,13 +196,36 @@ impl LocalNode {
             finalized_version: self.tuning.command_version,
         };
         let command = command::new(Body::BootstrapCluster(bootstrap));
-        match self.propose(GroupId::CONTROL, command, Instant::now() + BOOTSTRAP_TIMEOUT).await {
-            Ok(_) => {}
+        let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+        let index = match self.propose(GroupId::CONTROL, command, deadline).await {
+            Ok((index, _)) => index,
             // The cluster exists and has removed its first node. Registration reports that, together with the fix.
             Err(ProposeError::Refused { reason: v1::RefusalReason::NodeRemoved, .. }) => return Ok(()),
             Err(error) => return Err(error.into()),
+        };
+        if self.wait_applied(GroupId::CONTROL, index, deadline).await.is_err() {
+            let unreachable = self.unreachable_voters(&self.control);
+            return Err(ProposeError::Unknown { group: GroupId::CONTROL, unreachable }.into());
+        }
+        // After a crash, the log may have a registration that this node had not applied at its start.
+        if self.has_registered() {
+            return Ok(());
+        }
+        // The number of groups comes from the control state, because an earlier start may have had another setting.
+        self.update_groups().await.map_err(|error| BootstrapError::Raft(error.to_string()))?;
+        let Some(set) = self.group_set.get() else {
+            return Err(BootstrapError::Raft("the groups have stopped".into()));
+        };
+        for group in &set.groups {
+            self.initialize_group(group).await?;
         }
         Ok(())
+    }
+
+    /// Makes this node the only voter of a group that has no members yet.
+    async fn initialize_group(&self, group: &Group) -> Result<(), BootstrapError> {
+        let initialized = group.initialize(self.node_id(), &self.config.addresses.control).await;
+        initialized.map_err(|error| BootstrapError::Raft(error.to_string()))
     }
 
     fn has_registered(&self) -> bool {
@@ -267,7 +285,7 @@ impl LocalNode {
         select(control, &members).into_iter().map(view).collect()
     }
 
-    /// The status of the groups that serve. A storage node knows only their leaders and the directory nodes.
+    /// The status of the groups. A storage node knows only their leaders and the directory nodes.
     pub(crate) fn group_statuses(&self) -> Vec<v1::GroupStatus> {
         let (members, applied_index) = {
             let control = self.control_state();
@@ -289,7 +307,7 @@ impl LocalNode {
                 ..Default::default()
             }
         };
-        self.serving_groups().map(status).collect()
+        self.all_groups().map(status).collect()
     }
 
     /// Whether this node's copy of the directory has reached its memory limit.

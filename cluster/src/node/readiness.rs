@@ -17,7 +17,7 @@ impl LocalNode {
         if let Some(reason) = self.suspension() {
             return Some(reason);
         }
-        let leaderless = self.serving_groups().find(|group| !group.has_leader());
+        let leaderless = self.all_groups().find(|group| !group.has_leader());
         match leaderless {
             Some(group) if self.is_cut_off() && self.is_storage_node() => Some(format!(
                 "this storage node reaches no directory node, and serves only the blocks that it holds{}",
@@ -70,7 +70,7 @@ impl LocalNode {
         let directory_nodes = memberships[0].1.all().filter(|member| !control.is_removed(*member)).count();
         let is_wanted = !own.storage_only && directory_nodes < control.wanted_directory_nodes() as usize;
         let lacks_directory =
-            (is_directory_node || is_wanted) && directory.is_none() || self.current_set().is_none();
+            (is_directory_node || is_wanted) && directory.is_none() || self.group_set.get().is_none();
         let missing = missing.or_else(|| lacks_directory.then(|| "the directory has not arrived yet".into()));
         self.was_complete.fetch_or(missing.is_none(), Ordering::Relaxed);
         missing

@@ -199,7 +199,6 @@ impl LocalNode {
             node_id: self.node_id().0,
             incarnation: incarnation.0,
             boot_id: self.config.boot_id.to_vec().into(),
-            reported_group: self.reported_group.load(Ordering::Relaxed),
             preceding_member: self.other_clusters.preceding_all.current().unwrap_or_default(),
             lacks_descriptors: self.own_exhaustion.current().is_some(),
         }

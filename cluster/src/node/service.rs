@@ -228,7 +228,6 @@ impl LocalNode {
         if is_ahead || state.serving_incarnation(id) == Some(incarnation) {
             let now = Instant::now();
             self.failure_detector.record_heartbeat(term, id, incarnation, now);
-            self.failure_detector.record_reported_group(id, GroupId(heartbeat.reported_group));
             if !heartbeat.preceding_member.is_empty() {
                 self.other_clusters.reported.set(&heartbeat.preceding_member);
             }

@@ -65,7 +65,7 @@ impl StoredGroups {
             .and_then(|machine| machine.apply_log(&groups[0].log).map(|()| machine.replicated()))
             .map_err(|source| GroupError::Store { group: GroupId::CONTROL, source })?;
         if let State::Control(state) = &control.read().state {
-            for id in state.current_groups().into_iter().flat_map(|range| range.ids()) {
+            for id in state.directory_groups().into_iter().flat_map(|groups| groups.ids()) {
                 groups.push(open(id)?);
             }
         }

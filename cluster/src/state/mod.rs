@@ -23,13 +23,12 @@ use siphasher::sip::SipHasher13;
 use crate::planted_bugs::PlantedBug;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
-pub(crate) use control::{Control, GroupRange, is_serving};
+pub(crate) use control::{Control, is_serving};
 pub(crate) use directory::{
     Directory, InventoryDigests, ListedRun, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };
 #[cfg(feature = "sim")]
 pub(crate) use expiry::ExpiringState;
-pub(crate) use expiry::retentions::RETENTIONS_MAX;
 pub(crate) use record::{RecordError, RecordKey};
 pub(crate) use shares::NamespaceCounts;
 

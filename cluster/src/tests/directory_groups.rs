@@ -1,16 +1,14 @@
-//! A directory that is shared by several groups, changes of its size, and storage nodes.
+//! A directory that is shared by several groups, changes of its nodes, and storage nodes.
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::limits::CHAIN_BLOCKS_MAX;
-use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Priority, Retention, Tier, v1};
+use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier};
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
     start_split_cluster, steady,
 };
 use crate::config::RESYNCS_MAX;
-use crate::state::RETENTIONS_MAX;
 use crate::{ClaimState, Cluster};
 
 const BLOCKS: u8 = 120;
@@ -90,9 +88,8 @@ fn a_group_without_a_majority_does_not_block_others() {
     assert!(blocked.iter().all(|number| sees(&members[2], *number, &[])), "INV-ACK: no majority accepted it");
 }
 
-fn resize(member: &Member, groups: u32, nodes: u32) {
-    let request = v1::ResizeDirectoryRequest { groups, nodes, force: false };
-    member.block_on(async |cluster| cluster.resize_directory(request, Instant::now() + LIMIT).await).unwrap();
+fn resize(member: &Member, nodes: u32) {
+    member.block_on(async |cluster| cluster.resize_directory(nodes, Instant::now() + LIMIT).await).unwrap();
 }
 
 /// The nodes with a replica of a block, according to the directory node that `member` asks.
@@ -112,27 +109,17 @@ fn claim(member: &Member, claimant: &'static str) -> ClaimState {
 }
 
 #[test]
-fn blocks_and_claims_survive_a_change_of_groups_whose_leader_dies() {
+fn blocks_and_claims_of_a_storage_node_survive_restarts_of_directory_nodes() {
     let mut members = start_filled_cluster();
-    let mut storage = join(&members[0], 4, |member| member.storage_only = true);
+    let storage = join(&members[0], 4, |member| member.storage_only = true);
     storage.source.add(block(200), Tier::Nvme);
     eventually("the block of the storage node", || {
         storage.cluster().is_ready() && replica_nodes(&storage, 200) == [4]
     });
     let ClaimState::Granted(grant) = claim(&storage, "first") else { panic!("the block is free") };
-    // A node that does not report keeps the change from ending.
-    storage.pause();
     let leader = leader_of(&members, GroupId::CONTROL);
-    resize(&members[leader], 2, 0);
     members[leader].crash();
     members[leader].start(2, true);
-    assert_eq!(members[(leader + 1) % 3].cluster().directory_status().groups, 3);
-    storage.resume();
-    for member in members.iter().chain([&storage]) {
-        eventually("the new groups", || {
-            member.cluster().groups().iter().map(|group| group.group_id).eq([0, 4, 5])
-        });
-    }
     eventually("every block", || sees_all(&members[0], &[1, 2, 3]) && replica_nodes(&storage, 200) == [4]);
     assert!(
         matches!(claim(&members[1], "second"), ClaimState::Held { claimant, .. } if claimant == "first"),
@@ -140,10 +127,24 @@ fn blocks_and_claims_survive_a_change_of_groups_whose_leader_dies() {
     );
     assert!(matches!(claim(&storage, "first"), ClaimState::Granted(again) if again.token == grant.token));
     storage.source.add(block(202), Tier::Host);
-    eventually("a block that is stored after the switch", || replica_nodes(&storage, 202) == [4]);
+    eventually("a block that is stored after the crash", || replica_nodes(&storage, 202) == [4]);
     members.iter_mut().for_each(Member::crash);
     members.iter_mut().for_each(|member| member.start(3, true));
     eventually("every block after a restart", || sees_all(&members[2], &[1, 2, 3]));
+}
+
+#[test]
+fn the_first_node_keeps_the_number_of_groups_whatever_its_setting() {
+    let mut member = start_alone(steady(), groups());
+    for number in 0..BLOCKS {
+        member.source.add(block(number), Tier::Nvme);
+    }
+    eventually("a ready node", || member.cluster().is_ready());
+    member.crash();
+    member.directory_groups = DirectoryGroups::ONE;
+    member.start(2, true);
+    eventually("every block", || (0..BLOCKS).all(|number| sees(&member, number, &[(1, Tier::Nvme)])));
+    assert_eq!(member.cluster().groups().len(), 1 + groups().count() as usize);
 }
 
 #[test]
@@ -173,8 +174,8 @@ fn directory_nodes_become_storage_nodes_and_return() {
     members.push(join(&members[0], 4, |_| ()));
     eventually("a fourth directory node", || members[3].cluster().holds_directory());
     members[3].block_on(async |cluster| cluster.write_snapshots().await).unwrap();
-    resize(&members[0], 0, 3);
-    let copies = |member: &Member| member.cluster().0.current_set().unwrap().groups.clone();
+    resize(&members[0], 3);
+    let copies = |member: &Member| member.cluster().0.group_set.get().unwrap().groups.clone();
     let is_empty =
         |member: &Member| copies(member).iter().all(|group| !group.has_log() && group.memory_bytes() == 0);
     eventually("the end of the fourth copy", || is_empty(&members[3]));
@@ -185,7 +186,7 @@ fn directory_nodes_become_storage_nodes_and_return() {
     assert!(is_empty(&members[3]));
     eventually("a ready storage node", || members[3].cluster().is_ready());
     assert!(copies(&members[3]).iter().all(|group| !group.may_vote()), "INV-MEMBER");
-    resize(&members[3], 0, 4);
+    resize(&members[3], 4);
     eventually("four directory nodes", || members.iter().all(|member| member.cluster().holds_directory()));
     eventually("the whole directory", || {
         sees_all(&members[3], &[1, 2, 3]) && sees(&members[3], 201, &[(4, Tier::Host)])
@@ -238,26 +239,6 @@ fn a_leader_admits_few_inventories_at_a_time() {
         assert!(admitted.is_some());
         assert_eq!(group.resync_permits.available_permits(), 0, "no lease has expired meanwhile");
     });
-}
-
-#[test]
-fn groups_are_not_merged_if_retentions_would_be_lost() {
-    let member = start_alone(steady(), groups());
-    eventually("a leader", || member.cluster().is_ready());
-    let numbered = |number: usize| BlockKey(std::array::from_fn(|at| number.to_le_bytes()[at % 4]));
-    let keys: Vec<BlockKey> = (0..=RETENTIONS_MAX).map(numbered).collect();
-    let refused = member.block_on(async |cluster| {
-        let (retention, deadline) =
-            (Retention { priority: Priority::DEFAULT, duration_ms: Some(600_000) }, Instant::now() + LIMIT);
-        for chain in keys.chunks(CHAIN_BLOCKS_MAX) {
-            cluster.set_retention(NamespaceId::DEFAULT, chain, retention, deadline).await.unwrap();
-        }
-        cluster
-            .resize_directory(v1::ResizeDirectoryRequest { groups: 1, ..Default::default() }, deadline)
-            .await
-    });
-    assert!(refused.unwrap_err().to_string().contains("the retentions need 2 groups"));
-    resize(&member, 2, 0);
 }
 
 #[test]

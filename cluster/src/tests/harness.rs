@@ -215,7 +215,7 @@ pub(super) struct Member {
     pub(super) storage_only: bool,
     pub(super) seeds: Vec<String>,
     pub(super) directory_memory_bytes: u64,
-    directory_groups: DirectoryGroups,
+    pub(super) directory_groups: DirectoryGroups,
     process: Option<Process>,
 }
 

@@ -26,7 +26,7 @@ fn voters(member: &Member, group: GroupId) -> Vec<u64> {
 
 /// Waits until `member` knows exactly these voters of every group, and no unfinished change.
 fn await_voters(member: &Member, expected: &[u64]) {
-    eventually("the directory groups", || member.cluster().0.current_set().is_some());
+    eventually("the directory groups", || member.cluster().0.group_set.get().is_some());
     for group in member.cluster().0.all_groups() {
         eventually(&format!("voters {expected:?} of group {}", group.id()), || {
             let members = group.membership();

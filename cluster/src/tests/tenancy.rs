@@ -322,7 +322,7 @@ fn pins_and_retentions_reach_every_store() {
 }
 
 #[test]
-fn a_storage_node_receives_pins_and_retentions_across_a_change_of_groups() {
+fn a_storage_node_receives_pins_and_retentions_also_after_a_restart() {
     let members = start_cluster(electing());
     members.iter().for_each(|member| drop(attach_target(member)));
     let mut storage = join(&members[0], 4, |member| member.storage_only = true);
@@ -335,9 +335,6 @@ fn a_storage_node_receives_pins_and_retentions_across_a_change_of_groups() {
         cluster.set_retention(DEFAULT, &[1, 2, 3].map(key), retention, Instant::now() + LIMIT).await.unwrap();
     });
     eventually("the retention", || target.retentions.lock().keys().eq([&block(1)]));
-    let resize = v1::ResizeDirectoryRequest { groups: 2, ..Default::default() };
-    storage.block_on(async |cluster| cluster.resize_directory(resize, Instant::now() + LIMIT).await).unwrap();
-    eventually("the new groups", || storage.cluster().directory_groups().count() == 2);
     storage.source.add(block(2), Tier::Nvme);
     eventually("the retention of a new block", || target.retentions.lock().contains_key(&block(2)));
     storage.kill();

@@ -45,8 +45,9 @@ impl TryFrom<u32> for DirectoryGroups {
 }
 
 impl Default for DirectoryGroups {
+    /// Two groups serve 1,000 hosts (`docs/operations/sizing.md`).
     fn default() -> Self {
-        Self::ONE
+        Self(2)
     }
 }
 
@@ -87,7 +88,6 @@ impl DirectoryGroups {
     }
 
     fn position(self, [first, _]: [u64; 2]) -> usize {
-        // Doubling the number splits each range in half, so that blocks move only between the halves of one group.
         ((u128::from(first) * u128::from(self.0)) >> 64) as usize
     }
 
@@ -124,14 +124,6 @@ mod tests {
             (0..64_000).for_each(|number| held[groups.position_of(&key(number))] += 1);
             let fair = 64_000 / count;
             assert!(held.iter().all(|held| held.abs_diff(fair) < fair / 5), "{held:?}");
-        }
-    }
-
-    #[test]
-    fn doubling_the_groups_splits_each_in_half() {
-        let (few, many) = (DirectoryGroups::new(8).unwrap(), DirectoryGroups::new(16).unwrap());
-        for number in 0..1_000 {
-            assert_eq!(many.position_of(&key(number)) / 2, few.position_of(&key(number)));
         }
     }
 

@@ -99,7 +99,7 @@ pub(super) struct Settings {
     #[arg(long, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub(super) cluster_id: Option<String>,
     /// Number of Raft groups that share the directory, 1 to 64, if this node forms the cluster.
-    /// `hearth directory resize` changes it later. Default: 1.
+    /// It cannot be changed later. Default: 2.
     #[arg(long, env = "HEARTH_DIRECTORY_GROUPS", value_name = "N")]
     pub(super) directory_groups: Option<u32>,
     /// Failure domain of this node, such as a rack. Voters and replicas are spread over zones. Default: one

@@ -62,7 +62,7 @@ impl Operate for OperateService {
         request: Request<v1::ResizeDirectoryRequest>,
     ) -> Result<Response<v1::ResizeDirectoryResponse>, Status> {
         let deadline = deadline_of(request.metadata());
-        let changed = self.cluster.resize_directory(request.into_inner(), deadline).await;
+        let changed = self.cluster.resize_directory(request.into_inner().nodes, deadline).await;
         Ok(Response::new(v1::ResizeDirectoryResponse {
             changed: changed.map_err(|error| status_of(&error))?,
         }))

@@ -184,16 +184,16 @@ async fn status_and_nodes_show_which_processes_run() {
     let table = hearth(&address, &["status"]).out;
     assert!(table.starts_with("capacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
     assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
-    assert_eq!(table.matches("[1, 2, 3]").count(), 2, "each group is shown once: {table}");
-    let resized = hearth(&address, &["directory", "resize", "--groups", "2", "-o", "json"]);
+    assert_eq!(table.matches("[1, 2, 3]").count(), 3, "each group is shown once: {table}");
+    let shown = hearth(&address, &["directory", "show"]).out;
+    assert!(shown.contains("directory nodes  3 (wanted: 5)"), "{shown}");
+    let resized = hearth(&address, &["directory", "resize", "--nodes", "3", "-o", "json"]);
     assert_eq!(resized.code, Some(0), "{}", resized.error);
     let resized = resized.json();
     assert!(
-        resized["changed"] == true && resized["groups"] == 2 && resized["next_groups"].is_null(),
+        resized["changed"] == true && resized["wanted_nodes"] == 3 && resized["groups"] == 2,
         "{resized}"
     );
-    let shown = hearth(&address, &["directory", "show"]).out;
-    assert!(shown.contains("directory nodes  3 (wanted: 5)"), "{shown}");
     // `hearth status | head` closes the pipe early.
     let (read, write) = std::io::pipe().expect("a pipe");
     drop(read);

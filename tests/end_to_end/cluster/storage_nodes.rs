@@ -34,8 +34,8 @@ async fn storage_nodes_share_blocks_through_a_resize_and_a_drain() {
     .await;
 
     let address = cluster.nodes[4].control_address();
-    hearth_ok(&address, &["directory", "resize", "--groups", "2"]);
-    assert_eq!(writer.directory().await.expect("the node answers").groups, 2);
+    hearth_ok(&address, &["directory", "resize", "--nodes", "3"]);
+    assert_eq!(writer.directory().await.expect("the node answers").wanted_nodes, 3);
     hearth(&address, &["directory", "resize", "--nodes", "4"]).assert_refused("--storage-only");
 
     // The blocks of a storage node are copied, and another storage node confirms that.

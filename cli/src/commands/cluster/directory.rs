@@ -16,7 +16,7 @@ use crate::output;
 /// Interval at which the progress of a resize is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Shows the directory nodes and the number of groups, after changing them if the command is `resize`.
+/// Shows the directory nodes and the number of groups, after changing the nodes if the command is `resize`.
 pub(crate) async fn directory(
     client: &Client,
     format: OutputFormat,
@@ -25,24 +25,20 @@ pub(crate) async fn directory(
     let (directory, changed) = match command {
         DirectoryCommand::Show => (client.directory().await?, None),
         DirectoryCommand::Resize(args) => {
-            let (groups, nodes) = (args.groups.unwrap_or(0), args.nodes.unwrap_or(0));
-            let request = v1::ResizeDirectoryRequest { groups, nodes, force: args.force };
-            let changed = client.resize_directory(request).await?;
+            let changed = client.resize_directory(args.nodes).await?;
             (wait_until_resized(client, &args).await?, Some(changed))
         }
     };
-    let v1::ReadDirectoryResponse { groups, next_groups, wanted_nodes, nodes } = directory;
-    let next_groups = Some(next_groups).filter(|count| *count > 0);
+    let v1::ReadDirectoryResponse { groups, wanted_nodes, nodes } = directory;
     if format == OutputFormat::Json {
         let nodes: Vec<_> = nodes.iter().map(node_json).collect();
-        let mut document = json!({ "groups": groups, "next_groups": next_groups, "wanted_nodes": wanted_nodes, "nodes": nodes });
+        let mut document = json!({ "groups": groups, "wanted_nodes": wanted_nodes, "nodes": nodes });
         if let Some(changed) = changed {
             document["changed"] = json!(changed);
         }
         output::print_json(&document)?;
     } else {
-        let change = next_groups.map(|count| format!(", changing to {count}")).unwrap_or_default();
-        output::print_line(format_args!("groups           {groups}{change}"));
+        output::print_line(format_args!("groups           {groups}"));
         output::print_line(format_args!("directory nodes  {} (wanted: {wanted_nodes})", nodes.len()));
         print_nodes(&nodes);
     }
@@ -54,21 +50,23 @@ pub(crate) async fn directory(
 }
 
 async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Result<v1::ReadDirectoryResponse> {
-    let (started, mut has_begun) = (Instant::now(), false);
+    let started = Instant::now();
+    // The answering node may not know of the change yet.
+    let mut has_begun = false;
     loop {
         // A node that does not answer is no reason to stop waiting, because the leader continues the change.
         let problem = match client.directory().await {
-            Ok(directory) if is_resized(&directory, args) => return Ok(directory),
-            Ok(directory) => {
-                let is_wanted = args
-                    .groups
-                    .is_none_or(|count| [directory.groups, directory.next_groups].contains(&count))
-                    && args.nodes.is_none_or(|count| directory.wanted_nodes == count);
-                if std::mem::replace(&mut has_begun, is_wanted) && !is_wanted {
-                    bail!("another command has replaced this change; see `hearth directory show`");
+            Ok(directory) if directory.wanted_nodes == args.nodes => {
+                if directory.nodes.len() == args.nodes as usize {
+                    return Ok(directory);
                 }
+                has_begun = true;
                 String::new()
             }
+            Ok(_) if has_begun => {
+                bail!("another command has replaced this change; see `hearth directory show`")
+            }
+            Ok(_) => String::new(),
             Err(error) => format!(" ({error})"),
         };
         if started.elapsed().as_secs() >= args.timeout_seconds {
@@ -80,11 +78,4 @@ async fn wait_until_resized(client: &Client, args: &ResizeArgs) -> anyhow::Resul
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Compares with the requested numbers, because the answering node may not know of the change yet.
-fn is_resized(directory: &v1::ReadDirectoryResponse, args: &ResizeArgs) -> bool {
-    let has_groups = |count| directory.groups == count && directory.next_groups == 0;
-    let has_nodes = |count| directory.wanted_nodes == count && directory.nodes.len() == count as usize;
-    args.groups.is_none_or(has_groups) && args.nodes.is_none_or(has_nodes)
 }

@@ -139,7 +139,7 @@ impl GroupReporter<'_> {
         is_selected: impl Fn(&BlockDelta) -> bool + Send + 'static,
     ) -> Result<ReportOutcome, MemberError> {
         let (sender, mut batches) = mpsc::channel(1);
-        let (source, groups) = (Arc::clone(source), self.set.range.groups);
+        let (source, groups) = (Arc::clone(source), self.set.partitioning);
         let position = self.position;
         let is_wanted =
             move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
@@ -172,7 +172,7 @@ impl GroupReporter<'_> {
         include_new: bool,
     ) -> Result<ReportOutcome, MemberError> {
         let group = &self.set.groups[self.position];
-        let linger = self.node.paced_interval(REPORTS_PER_SECOND) * self.set.range.groups.count();
+        let linger = self.node.paced_interval(REPORTS_PER_SECOND) * self.set.partitioning.count();
         let linger = linger.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX);
         let mut deltas = VecDeque::from(deltas);
         // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence

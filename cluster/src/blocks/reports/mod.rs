@@ -9,12 +9,10 @@ mod source;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
 use hearth_proto::{BlockDelta, Incarnation};
-use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use self::group_reporter::{GroupReporter, RELIST_PAUSE_MIN, ReportOutcome};
@@ -41,13 +39,11 @@ const _: () = {
     assert!(RAFT_ELECTION_MS_MAX * 2 < REPORT_STALL_MS);
 };
 
-/// The queues for one set of directory groups. While the groups are being replaced, a node reports to two sets.
+/// The queues of one incarnation, one for each directory group.
 struct ReportTarget {
     set: Arc<GroupSet>,
     queues: Vec<ReportQueue>,
     inventory_missing: Notify,
-    /// Groups that have not received the inventory of this incarnation yet.
-    unreported_groups: AtomicUsize,
 }
 
 impl ReportTarget {
@@ -59,7 +55,7 @@ impl ReportTarget {
             .collect();
         let inventory_missing = Notify::new();
         inventory_missing.notify_one();
-        Self { set, queues, inventory_missing, unreported_groups: AtomicUsize::new(count) }
+        Self { set, queues, inventory_missing }
     }
 
     fn require_inventory(&self, queue: &ReportQueue) {
@@ -72,8 +68,12 @@ impl ReportTarget {
             return queue.push(deltas.iter().copied());
         }
         let mut shares = vec![Vec::new(); self.queues.len()];
-        deltas.iter().for_each(|delta| shares[self.set.range.groups.position_of(&delta.id.key)].push(*delta));
-        self.queues.iter().zip(shares).for_each(|(queue, share)| queue.push(share.into_iter()));
+        for delta in deltas {
+            shares[self.set.partitioning.position_of(&delta.id.key)].push(*delta);
+        }
+        for (queue, share) in self.queues.iter().zip(shares) {
+            queue.push(share.into_iter());
+        }
     }
 }
 
@@ -105,23 +105,13 @@ impl LocalNode {
         incarnation: Incarnation,
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
-        self.reported_group.store(0, Ordering::Relaxed);
-        let targets: Mutex<Vec<Arc<ReportTarget>>> = Mutex::default();
-        let report = |set: Arc<GroupSet>| {
-            let target = Arc::new(ReportTarget::new(set));
-            targets.lock().push(target.clone());
-            async move {
-                let report_to =
-                    |position| Box::pin(self.report_to_group(incarnation, position, &target, source));
-                tokio::select! {
-                    (error, ..) = futures::future::select_all((0..target.queues.len()).map(report_to)) => error,
-                    error = self.distribute_inventory(source, &target) => error,
-                }
-            }
-        };
+        let target = ReportTarget::new(Arc::clone(self.group_set.wait().await));
+        let reporters = (0..target.queues.len())
+            .map(|position| Box::pin(self.report_to_group(incarnation, position, &target, source)));
         tokio::select! {
-            error = self.for_each_set(report) => error,
-            error = self.distribute_changes(&**source, &targets) => error,
+            (error, ..) = futures::future::select_all(reporters) => error,
+            error = self.distribute_inventory(source, &target) => error,
+            error = self.distribute_changes(&**source, &target) => error,
         }
     }
 
@@ -131,7 +121,8 @@ impl LocalNode {
         source: &Arc<dyn BlockSource>,
         target: &ReportTarget,
     ) -> MemberError {
-        let (groups, queues) = (target.set.range.groups, &target.queues);
+        let groups = target.set.partitioning;
+        let queues = &target.queues;
         loop {
             target.inventory_missing.notified().await;
             let missing: Vec<bool> = queues.iter().map(ReportQueue::start_inventory).collect();
@@ -164,34 +155,22 @@ impl LocalNode {
     }
 
     /// Moves changes from the store to the queues of their groups. Never returns.
-    async fn distribute_changes(
-        &self,
-        source: &dyn BlockSource,
-        targets: &Mutex<Vec<Arc<ReportTarget>>>,
-    ) -> MemberError {
-        let current_targets = || {
-            let mut targets = targets.lock();
-            targets.retain(|target| !target.set.retired.is_cancelled());
-            targets.clone()
-        };
+    async fn distribute_changes(&self, source: &dyn BlockSource, target: &ReportTarget) -> MemberError {
         let mut deltas = Vec::with_capacity(REPORT_DELTAS_MAX);
         loop {
             source.ready().await;
-            for target in current_targets() {
-                for queue in &target.queues {
-                    if target.set.retired.run_until_cancelled(queue.wait_for_capacity()).await == Some(false)
-                    {
-                        target.require_inventory(queue);
-                    }
+            for queue in &target.queues {
+                if !queue.wait_for_capacity().await {
+                    target.require_inventory(queue);
                 }
             }
             deltas.clear();
-            let is_lost = source.take_deltas(REPORT_DELTAS_MAX, &mut deltas) == DeltaStatus::Overflowed;
-            for target in current_targets() {
-                match is_lost {
-                    true => target.queues.iter().for_each(|queue| target.require_inventory(queue)),
-                    false => target.push(&deltas),
+            if source.take_deltas(REPORT_DELTAS_MAX, &mut deltas) == DeltaStatus::Overflowed {
+                for queue in &target.queues {
+                    target.require_inventory(queue);
                 }
+            } else {
+                target.push(&deltas);
             }
             // The task yields, because a store that always has changes would otherwise keep the reports from being
             // sent.
@@ -207,7 +186,7 @@ impl LocalNode {
         target: &ReportTarget,
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
-        let (queue, mut has_reported) = (&target.queues[position], false);
+        let queue = &target.queues[position];
         let mut reporter = GroupReporter {
             node: self,
             incarnation,
@@ -222,23 +201,13 @@ impl LocalNode {
         };
         loop {
             let next = tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await;
-            let mut is_inventory = matches!(next, Ok(NextReport::Inventory(_)));
             let mut outcome = match next {
                 Ok(NextReport::Inventory(digests)) => reporter.resync(digests, source).await,
                 Ok(NextReport::Changes(deltas)) => reporter.report(deltas, true).await,
                 Err(_) => Ok(reporter.check_directory()),
             };
             if matches!(outcome, Ok(ReportOutcome::Applied)) && reporter.is_relist_due() {
-                (outcome, is_inventory) = (reporter.relist(source).await, true);
-            }
-            // An inventory of which a full directory has skipped blocks does not count.
-            if is_inventory
-                && matches!(outcome, Ok(ReportOutcome::Applied))
-                && reporter.relist_at.is_none()
-                && !std::mem::replace(&mut has_reported, true)
-                && target.unreported_groups.fetch_sub(1, Ordering::Relaxed) == 1
-            {
-                self.reported_group.fetch_max(target.set.range.first.0, Ordering::Relaxed);
+                outcome = reporter.relist(source).await;
             }
             match outcome {
                 Ok(ReportOutcome::Applied) => {}

@@ -34,7 +34,7 @@ impl LocalNode {
         let mut leaderless_rounds = 0;
         loop {
             tokio::time::sleep(INTRODUCTION_PAUSE).await;
-            let Some(group) = self.serving_groups().find(|group| !group.has_leader()) else {
+            let Some(group) = self.all_groups().find(|group| !group.has_leader()) else {
                 if leaderless_rounds >= REPORTED_ROUNDS {
                     tracing::info!("every group has a leader again");
                 }
@@ -59,7 +59,7 @@ impl LocalNode {
     async fn verify_folder(&self) {
         let is_restarted = self.config.start_count > 1;
         let deadline = Instant::now() + VERIFICATION_TIMEOUT;
-        while is_restarted && self.serving_groups().any(|group| !group.has_leader()) {
+        while is_restarted && self.all_groups().any(|group| !group.has_leader()) {
             let voters = self.all_groups().flat_map(|group| group.membership().voters);
             let mut silent: BTreeSet<NodeId> = voters.filter(|voter| *voter != self.node_id()).collect();
             // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
@@ -204,7 +204,7 @@ impl Discovery for ClusterService {
         // Only members of this cluster receive the addresses of the other members.
         if is_member {
             response.members = node.peers.addresses(node.other_directory_nodes().into_iter(), false);
-            response.has_leader = node.serving_groups().all(|group| group.has_leader());
+            response.has_leader = node.all_groups().all(|group| group.has_leader());
             (response.last_log_term, response.last_log_index) = node.control.last_entry().await;
         }
         let replicated = node.control_state();

@@ -3,7 +3,6 @@
 
 pub(super) mod versions;
 
-use std::borrow::Cow;
 use std::time::Instant;
 
 use hearth_proto::v1::command::Body;
@@ -13,7 +12,7 @@ use v1::RefusalReason;
 
 use super::LocalNode;
 use crate::error::OperateError;
-use crate::state::{Control, RETENTIONS_MAX, State, command};
+use crate::state::{Control, command};
 
 impl LocalNode {
     pub(crate) async fn drain_node(
@@ -45,80 +44,18 @@ impl LocalNode {
         }
     }
 
-    pub(crate) async fn resize_directory(
-        &self,
-        v1::ResizeDirectoryRequest { groups, nodes, force }: v1::ResizeDirectoryRequest,
-        deadline: Instant,
-    ) -> Result<bool, OperateError> {
-        let resize = v1::ResizeDirectory { groups, nodes, force, founders: Vec::new() };
-        self.operate(Body::ResizeDirectory(resize), deadline).await
+    pub(crate) async fn resize_directory(&self, nodes: u32, deadline: Instant) -> Result<bool, OperateError> {
+        self.operate(Body::ResizeDirectory(v1::ResizeDirectory { nodes }), deadline).await
     }
 
-    /// Checks and completes an operator's command on the leader, which knows the members of the groups.
-    ///
-    /// # Errors
-    /// The refusal for the operator.
-    pub(super) fn complete_operation<'a>(
-        &self,
-        command: &'a v1::Command,
-    ) -> Result<Cow<'a, v1::Command>, v1::CommandRefused> {
-        let refused =
-            |reason: RefusalReason, detail| Err(v1::CommandRefused { reason: reason.into(), detail });
-        match command.body.as_ref().filter(|_| self.control.leading_term().is_some()) {
-            Some(Body::RemoveNode(remove)) => {
-                let risk =
-                    self.read_local_control(|control| self.removal_risk(control, NodeId(remove.node_id)));
-                risk.flatten()
-                    .map_or(Ok(Cow::Borrowed(command)), |detail| refused(RefusalReason::LastVoter, detail))
-            }
-            Some(Body::ResizeDirectory(resize))
-                if resize.groups != 0 && !self.has_memory_for_new_groups() =>
-            {
-                let detail = "new groups need as much memory as the current ones, and the directory has more than half \
-                              of its limit; raise --directory-memory on the directory nodes";
-                refused(RefusalReason::Quota, detail.into())
-            }
-            Some(Body::ResizeDirectory(resize))
-                if (1..self.groups_for_retentions()).contains(&resize.groups) =>
-            {
-                let needed = self.groups_for_retentions();
-                let detail = format!(
-                    "the retentions need {needed} groups; choose that many, or wait until some expire"
-                );
-                refused(RefusalReason::Quota, detail)
-            }
-            Some(Body::ResizeDirectory(resize)) if resize.force && self.is_switching_groups() => {
-                let detail =
-                    "the directory is switching to its new groups; repeat the command in a few seconds";
-                refused(RefusalReason::InUse, detail.into())
-            }
-            Some(Body::ResizeDirectory(resize)) => {
-                let founders = self.control.members().0.into_iter().map(|voter| voter.0).collect();
-                let body = Body::ResizeDirectory(v1::ResizeDirectory { founders, ..resize.clone() });
-                Ok(Cow::Owned(v1::Command { body: Some(body), ..*command }))
-            }
-            _ => Ok(Cow::Borrowed(command)),
-        }
-    }
-
-    /// The number of groups that can keep all current retentions.
-    fn groups_for_retentions(&self) -> u32 {
-        let counts = self.serving_groups().map(|group| match &group.replicated().state {
-            State::Directory(directory) => directory.expiring().retentions().blocks().count(),
-            State::Control(_) => 0,
-        });
-        counts.sum::<usize>().div_ceil(RETENTIONS_MAX) as u32
-    }
-
-    /// Whether the last step of a change of groups has begun and can end. Other groups would then take over while empty.
-    fn is_switching_groups(&self) -> bool {
-        self.current_set().is_some_and(|set| set.is_sealed())
-            && self.all_groups().all(|group| group.has_leader())
-    }
-
-    fn has_memory_for_new_groups(&self) -> bool {
-        self.serving_groups().map(|group| group.memory_bytes()).sum::<u64>()
-            <= self.config.directory_memory_bytes / 2
+    /// Returns the refusal of a command that removes a node which a group cannot lose. Only the leader checks this,
+    /// because it knows the members of the groups.
+    pub(super) fn removal_refusal(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
+        let Some(Body::RemoveNode(remove)) = &command.body else { return None };
+        self.control.leading_term()?;
+        let node = NodeId(remove.node_id);
+        let detail = self.read_local_control(|control| self.removal_risk(control, node)).flatten()?;
+        Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
     }
 
     /// Returns why a group cannot lose this node, if that is so: too few of its other voters are up, and no other node can
@@ -134,7 +71,7 @@ impl LocalNode {
                 !voters.contains(&id) && is_up(&id) && !record.storage_only && !record.draining
             })
         };
-        self.serving_groups().find_map(|group| {
+        self.all_groups().find_map(|group| {
             let members = group.membership();
             if !members.voters.contains(&node) || has_replacement(&members.voters) {
                 return None;

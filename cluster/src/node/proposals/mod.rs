@@ -215,10 +215,9 @@ impl LocalNode {
             Ok(Some(refused)) => return refuse(refused),
             Err(_) => return ProposalResult::NotLeader(None),
         }
-        let command = &match self.complete_operation(command) {
-            Ok(command) => command,
-            Err(refused) => return refuse(refused),
-        };
+        if let Some(refused) = self.removal_refusal(command) {
+            return refuse(refused);
+        }
         let propose = async {
             let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
             let _permit = self.admission.acquire().await;

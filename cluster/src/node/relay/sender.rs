@@ -88,7 +88,10 @@ impl LocalNode {
             group.leader_changed(group.leader()).await;
             self.relay.leaders_changed.send_replace(());
         };
-        let directories = self.for_each_set(async |set| drop(join_all(set.groups.iter().map(watch)).await));
+        let directories = async {
+            let set = self.group_set.wait().await;
+            join_all(set.groups.iter().map(watch)).await;
+        };
         tokio::join!(watch(&self.control), directories);
     }
 
@@ -97,7 +100,7 @@ impl LocalNode {
     async fn retained_blocks_of(self: Arc<Self>, node: NodeId) -> Vec<BlockId> {
         let _permit = self.relay.retention_search.acquire().await;
         let mut found = Vec::new();
-        for group in self.serving_groups() {
+        for group in self.all_groups() {
             let retained: Vec<BlockId> = match &group.replicated().state {
                 State::Directory(directory) => directory.expiring().retentions().blocks().copied().collect(),
                 State::Control(_) => continue,
@@ -143,7 +146,7 @@ impl UpdateStream {
         if self.node.local_directory().is_none() || self.node.control.stopped().is_some() {
             return Err(Status::failed_precondition("this node is no working directory node"));
         }
-        if self.node.serving_groups().any(|group| group.has_leader() && group.own_staleness().is_none()) {
+        if self.node.all_groups().any(|group| group.has_leader() && group.own_staleness().is_none()) {
             return Err(Status::failed_precondition("this directory node has not caught up since its start"));
         }
         let is_member = self.node.read_local_control(|control| {
@@ -197,7 +200,7 @@ impl UpdateStream {
             (!replicated.has_member(self.follower)).then_some(at)
         };
         if self.may_have_logs {
-            update.left_groups = node.serving_groups().filter_map(left).collect();
+            update.left_groups = node.all_groups().filter_map(left).collect();
         }
         update.staleness_ms = node.control.own_staleness().map_or(u64::MAX, |age| age.as_millis() as u64);
         update.time_ms = node.control.known_time_ms();
@@ -231,7 +234,7 @@ impl UpdateStream {
     fn take_retentions(&mut self) -> Vec<v1::SetRetention> {
         let blocks =
             self.retained_blocks.split_off(self.retained_blocks.len().saturating_sub(MESSAGE_RETENTIONS_MAX));
-        let Some(set) = self.node.current_set() else { return Vec::new() };
+        let Some(set) = self.node.group_set.get() else { return Vec::new() };
         let retention_of = |id: &BlockId| {
             let group = set.group_of(&Fingerprint::of(id));
             let now_ms = group.known_time_ms();

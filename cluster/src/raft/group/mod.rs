@@ -479,11 +479,9 @@ impl Group {
         metrics.membership_config.membership().get_node(&node.0).map(|node| node.addr.clone())
     }
 
-    /// Makes these nodes, with their addresses, the first voters. Has no effect if the group has members. Several nodes
-    /// may call this method, all with the same voters.
-    pub(crate) async fn initialize(&self, voters: &[(NodeId, &str)]) -> Result<(), GroupError> {
-        let members: BTreeMap<_, _> =
-            voters.iter().map(|(node, address)| (node.0, BasicNode::new(address))).collect();
+    /// Makes a node the first voter. Has no effect if the group has members.
+    pub(crate) async fn initialize(&self, voter: NodeId, address: &str) -> Result<(), GroupError> {
+        let members = BTreeMap::from([(voter.0, BasicNode::new(address))]);
         match self.raft().initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
             Err(error) => Err(self.raft_error(&error)),

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 use std::io;
 
-use hearth_proto::{ClusterEpoch, GroupId};
+use hearth_proto::ClusterEpoch;
 use rocksdb::{ReadOptions, WriteBatch, WriteOptions};
 
-use super::database::{Database, EPOCH_KEY, LogBackend, group_key, io_error};
+use super::database::{Database, EPOCH_KEY, LogBackend, io_error};
 #[cfg(feature = "sim")]
 use crate::environment::LogChange;
 
@@ -77,21 +77,6 @@ impl Database {
         let mut batch = self.log_batch();
         batch.put_vote(RELAYED_CONTROL_KEY, state);
         self.write_unsynced(batch)
-    }
-
-    /// Deletes the logs and snapshots of the directory groups with lower ids than `first`. None of them may run.
-    pub(crate) fn delete_groups_before(&self, first: GroupId) -> io::Result<()> {
-        let mut batch = self.log_batch();
-        batch.delete_log(&group_key(GroupId::DIRECTORY), &group_key(first));
-        self.write_unsynced(batch)?;
-        for entry in std::fs::read_dir(self.snapshot_dir())? {
-            let entry = entry?;
-            let group = entry.file_name().to_str().and_then(|name| name.split_once('-')?.0.parse().ok());
-            if group.is_some_and(|group| (GroupId::DIRECTORY.0..first.0).contains(&group)) {
-                std::fs::remove_file(entry.path())?;
-            }
-        }
-        Ok(())
     }
 
     pub(in crate::raft) fn log_batch(&self) -> LogBatch<'_> {

@@ -124,10 +124,6 @@ impl Control {
                 self.serving.remove(id);
             }
         }
-        // The current groups may be sealed already, so an unfinished change starts again with this node as its voter.
-        if let Some((next, _)) = self.next_groups() {
-            self.begin_groups(next.groups.count(), vec![survivor.0]);
-        }
         if let Some(cluster) = &mut self.cluster {
             cluster.former_epochs.clone_from(&recover.former_epochs);
             // Lost entries may have created namespaces, whose blocks return with the other nodes (INV-TENANT).

@@ -20,7 +20,6 @@ use rustc_hash::FxHashMap;
 use v1::command::Body;
 use v1::{NodeState, RefusalReason};
 
-pub(crate) use self::directory_size::GroupRange;
 use self::engines::Engines;
 use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
@@ -152,7 +151,6 @@ impl Control {
             Body::FinalizeVersion(finalize) => self.finalize(finalize),
             Body::RecoverCluster(recover) => self.recover(stamp_ms, recover),
             Body::ResizeDirectory(resize) => self.resize(resize),
-            Body::SwitchDirectory(switch) => self.switch_groups(switch),
             _ => outcome::wrong_group(),
         }
     }

@@ -76,12 +76,9 @@ impl Control {
             Some(Body::NodeDown(down)) => {
                 PeerCommand::Down { node: NodeId(down.node_id), incarnation: Incarnation(down.incarnation) }
             }
-            Some(
-                Body::PurgeReplicas(_)
-                | Body::CheckState(_)
-                | Body::AdvanceTime(_)
-                | Body::SwitchDirectory(_),
-            ) => PeerCommand::Implausible("only a leader proposes this command".into()),
+            Some(Body::PurgeReplicas(_) | Body::CheckState(_) | Body::AdvanceTime(_)) => {
+                PeerCommand::Implausible("only a leader proposes this command".into())
+            }
             Some(Body::BlockReport(report)) => self.check_incarnation(report.node_id, report.incarnation),
             Some(Body::ResyncNode(resync)) => self.check_incarnation(resync.node_id, resync.incarnation),
             Some(Body::RegisterNode(register)) => self.check_registration(register),
@@ -92,10 +89,6 @@ impl Control {
                     false => PeerCommand::Implausible("only the first node bootstraps a cluster".into()),
                 }
             }
-            Some(Body::SealGroup(_) | Body::ImportEntries(_)) => match self.next_groups() {
-                Some(_) => PeerCommand::Plausible,
-                None => PeerCommand::Implausible("no change of the directory groups is in progress".into()),
-            },
             // The leader checks these commands in the same way whether it proposes them itself or for another node.
             Some(
                 Body::AdmitNode(_)

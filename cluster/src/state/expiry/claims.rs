@@ -162,28 +162,6 @@ impl Claims {
         claim_granted(token, claim.expires_at_ms)
     }
 
-    pub(super) fn export(&self, now_ms: u64) -> Vec<v1::ImportedClaim> {
-        let export = |(id, claim): (&BlockId, &Claim)| v1::ImportedClaim {
-            namespace_id: id.namespace.0,
-            key: id.key.0.to_vec().into(),
-            claimant: claim.claimant.clone(),
-            token: claim.token,
-            ttl_ms: claim.expires_at_ms.saturating_sub(now_ms),
-        };
-        self.by_block.iter().map(export).collect()
-    }
-
-    /// Adds a claim that another group has granted, even beyond the share of its namespace.
-    pub(super) fn import(&mut self, now_ms: u64, claim: &v1::ImportedClaim) {
-        let is_valid = (1..=limits::CLAIMANT_BYTES_MAX).contains(&claim.claimant.len());
-        let id = super::block_id(claim.namespace_id, &claim.key);
-        if let Some(id) = id.filter(|id| is_valid && !self.by_block.contains_key(id)) {
-            let expires_at_ms = now_ms.saturating_add(claim.ttl_ms.min(CLAIM_TTL_MS_MAX));
-            let claimant = Bytes::copy_from_slice(&claim.claimant);
-            self.insert(id, Claim { claimant, token: claim.token, expires_at_ms });
-        }
-    }
-
     fn insert(&mut self, id: BlockId, claim: Claim) {
         self.expiry_queue.insert(claim.expires_at_ms, id);
         self.by_fingerprint.entry(Fingerprint::of(&id)).or_default().push(id);

@@ -26,21 +26,8 @@ pub(crate) struct ExpiringState {
     time_ms: u64,
     /// The last claim token or retention number that was issued. The next one is greater.
     last_number: u64,
-    phase: GroupPhase,
     claims: Claims,
     retentions: Retentions,
-}
-
-/// Which changes of claims and retentions a directory group accepts.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum GroupPhase {
-    /// Imports from the groups that this one replaces, and commands of clients.
-    #[default]
-    New,
-    /// Commands of clients. A delayed import could restore a claim that a client has released.
-    Serving,
-    /// None, because the entries are being copied to other groups.
-    Sealed,
 }
 
 impl ExpiringState {
@@ -79,33 +66,6 @@ impl ExpiringState {
         self.retentions.expire(self.time_ms);
     }
 
-    /// Whether the claims and retentions no longer change, except that they end.
-    pub(crate) fn is_sealed(&self) -> bool {
-        self.phase == GroupPhase::Sealed
-    }
-
-    /// Returns all claims and retentions with their remaining durations, and the last token.
-    pub(crate) fn export(&self) -> v1::ImportEntries {
-        let (claims, retentions) = (self.claims.export(self.time_ms), self.retentions.export(self.time_ms));
-        v1::ImportEntries { last_token: self.last_number, claims, retentions }
-    }
-
-    fn import(&mut self, import: &v1::ImportEntries) -> v1::Outcome {
-        if self.phase != GroupPhase::New {
-            return done(false);
-        }
-        // The limit leaves numbers for later commands, whatever a faulty node proposes.
-        self.last_number = self.last_number.max(import.last_token.min(u64::MAX / 2));
-        import.claims.iter().for_each(|claim| self.claims.import(self.time_ms, claim));
-        for set in &import.retentions {
-            self.retentions.set(self.time_ms, set, || {
-                self.last_number += 1;
-                self.last_number
-            });
-        }
-        done(true)
-    }
-
     /// Ends the claims on a block that a node has stored, and has its retention sent to that node.
     pub(super) fn block_stored(&mut self, fingerprint: &Fingerprint) {
         self.claims.end_by_fingerprint(fingerprint);
@@ -114,19 +74,6 @@ impl ExpiringState {
 
     /// Applies a command. `has_live_replica` is true if the command claims a block that a serving node has.
     pub(super) fn apply(&mut self, body: &Body, has_live_replica: bool) -> v1::Outcome {
-        match body {
-            Body::ImportEntries(import) => return self.import(import),
-            Body::SealGroup(_) => {
-                return done(std::mem::replace(&mut self.phase, GroupPhase::Sealed) != GroupPhase::Sealed);
-            }
-            Body::ClaimPrefill(_) | Body::RenewClaim(_) | Body::ReleaseClaim(_) | Body::SetRetention(_) => {
-                if self.is_sealed() {
-                    return refused(RefusalReason::Sealed, "the directory groups are being replaced; retry");
-                }
-                self.phase = GroupPhase::Serving;
-            }
-            _ => {}
-        }
         let now_ms = self.time_ms;
         let last = &mut self.last_number;
         let mut next_number = || {
@@ -165,7 +112,6 @@ impl ExpiringState {
                 out.extend_from_slice(&self.time_ms.to_le_bytes());
                 let is_reissued = PlantedBug::TokenReissued.is_on();
                 out.extend_from_slice(&(if is_reissued { 0 } else { self.last_number }).to_le_bytes());
-                out.push(self.phase as u8);
                 self.has_clock()
             }
             RecordKey::Claim(id) => self.claims.read_record(id, out),
@@ -177,12 +123,9 @@ impl ExpiringState {
     pub(super) fn restore(&mut self, key: RecordKey, value: &[u8]) -> Result<(), RecordError> {
         match key {
             RecordKey::Clock => {
-                let ([time_ms, last_number], [phase]) = value.as_chunks::<8>() else {
+                let ([time_ms, last_number], []) = value.as_chunks::<8>() else {
                     return Err(RecordError("the record of the clock has the wrong length"));
                 };
-                let phases = [GroupPhase::New, GroupPhase::Serving, GroupPhase::Sealed];
-                self.phase =
-                    *phases.get(usize::from(*phase)).ok_or(RecordError("an unknown phase of a group"))?;
                 self.time_ms = u64::from_le_bytes(*time_ms);
                 self.last_number = u64::from_le_bytes(*last_number);
                 Ok(())
@@ -194,7 +137,7 @@ impl ExpiringState {
     }
 
     fn has_clock(&self) -> bool {
-        self.time_ms != 0 || self.last_number != 0 || self.phase != GroupPhase::New
+        self.time_ms != 0 || self.last_number != 0
     }
 
     pub(super) fn record_keys(&self) -> impl Iterator<Item = RecordKey> {

@@ -18,7 +18,7 @@ use crate::state::outcome::{done, refused};
 use crate::state::record::{RecordError, RecordKey};
 
 /// Largest number of retentions in one directory group. Beyond it the oldest ones are dropped.
-pub(crate) const RETENTIONS_MAX: usize = 131_072;
+pub(in crate::state) const RETENTIONS_MAX: usize = 131_072;
 /// Largest number of expired retentions that one command removes. The next command continues.
 pub(in crate::state) const RETENTION_SWEEP_MAX: usize = 4_096;
 /// Longest duration of a retention that expires.
@@ -72,11 +72,6 @@ impl Retentions {
             priority: retention.priority.value().into(),
             duration_ms: retention.duration_ms.unwrap_or(0),
         })
-    }
-
-    /// Returns all retentions, the oldest first.
-    pub(super) fn export(&self, now_ms: u64) -> Vec<v1::SetRetention> {
-        self.by_number.values().filter_map(|id| self.find_as_command(id, now_ms)).collect()
     }
 
     /// Has the retention of a block sent to the stores again, if the block has one.

@@ -101,7 +101,7 @@ impl NodeMetrics {
         latest.insert((revision, NodeCounts { up, down, draining, removed })).1
     }
 
-    /// Exports the groups. The series of a retired group expire in the exporter, because they are no longer set.
+    /// Exports the groups.
     fn refresh_groups(&self) {
         let (groups, holds_directory) = (self.cluster.groups(), self.cluster.holds_directory());
         gauge!("hearth_directory_node").set(u8::from(holds_directory));
