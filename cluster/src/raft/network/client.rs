@@ -37,7 +37,7 @@ const SNAPSHOT_BYTES_PER_SECOND: u64 = 256 << 20;
 /// times out begins again with the transfer.
 const RESTORE_BYTES_PER_SECOND_MIN: u64 = 4 << 20;
 
-type Snapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
+type OutgoingSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 type BoxStream<'a, T> = std::pin::Pin<Box<dyn Stream<Item = T> + Send + 'a>>;
 type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
@@ -349,7 +349,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot,
+        snapshot: OutgoingSnapshot,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
