@@ -57,12 +57,6 @@ pub enum StartError {
         /// The cluster that was to start.
         expected: ClusterId,
     },
-    /// The folder is encrypted with the key of another data folder, or not encrypted at all: restore both from one backup.
-    #[error(
-        "the metadata folder does not belong to the data key of this node; restore identity.json and the metadata folder \
-         from the same backup"
-    )]
-    OtherDataKey,
     /// The operating system refused access, or another process has the folder open.
     #[error("the metadata folder cannot be opened: {0}")]
     Io(#[source] io::Error),
@@ -91,7 +85,6 @@ impl From<OpenError> for StartError {
             OpenError::OtherCluster { found, expected } => {
                 Self::OtherCluster { found: found.cluster, expected: expected.cluster }
             }
-            OpenError::OtherDataKey => Self::OtherDataKey,
             OpenError::Io(error) => Self::Io(error),
         }
     }

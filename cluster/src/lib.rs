@@ -71,9 +71,7 @@ pub use blocks::{
 pub use cluster::Cluster;
 #[cfg(feature = "sim")]
 pub use cluster::sim;
-pub use config::{
-    ClusterConfig, DATA_FORMAT, DataDir, FolderPath, IdentityError, Member, NodeAddresses, NodeIdentity,
-};
+pub use config::{ClusterConfig, DATA_FORMAT, DataDir, IdentityError, Member, NodeAddresses, NodeIdentity};
 pub use discovery::{
     DiscoveryResult, JoinGrant, JoinRequest, JoiningNode, SeedFailure, WaitReason, request_join,
 };

@@ -83,28 +83,6 @@ pub enum OpenError {
         /// The second of the two slabs.
         path: PathBuf,
     },
-    /// The index was written with another data key, or without one. Or it is encrypted, and no key was given. Nothing was
-    /// changed.
-    #[error(
-        "the index of the store at {dir} does not belong to the data key of this node: restore identity.json and this folder \
-         from the same backup, or delete the folder and the slabs, which hold nothing but cached blocks"
-    )]
-    OtherDataKey {
-        /// The folder of the NVMe tier.
-        dir: PathBuf,
-    },
-    /// A slab is encrypted and this store is not, or the reverse. Nothing was changed.
-    #[error(
-        "the slab {path} is {}encrypted, and this store is{}: delete it, or wipe the device with blkdiscard, because it holds \
-         nothing but cached blocks; or open it as before", if *is_encrypted { "" } else { "not " },
-         if *is_encrypted { " not" } else { "" }
-    )]
-    SlabEncryption {
-        /// The file or device.
-        path: PathBuf,
-        /// Whether the slab is encrypted.
-        is_encrypted: bool,
-    },
     /// The index cannot be read. Opening renames it and starts without its blocks, which are only cached.
     #[error("the index of the store at {dir} is damaged: {detail}")]
     IndexDamaged {
@@ -156,8 +134,6 @@ impl Classified for OpenError {
             | Self::ExtentBytesChanged { .. }
             | Self::ForeignSlab { .. }
             | Self::NotASlab { .. }
-            | Self::OtherDataKey { .. }
-            | Self::SlabEncryption { .. }
             | Self::SameSlab { .. } => ErrorKind::FixRequest,
             Self::InUse { .. } => ErrorKind::Retry,
             Self::Device(error) => error.kind(),

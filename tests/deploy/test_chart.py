@@ -43,7 +43,6 @@ ALL_OPTIONS = {
     "zone": {"label": "example.com/rack"},
     "tls": {"issuerRef": {"kind": "ClusterIssuer", "name": "company"}, "engineNamespaces": ["default", "team-a"]},
     "networkPolicy": {"clients": [{"ipBlock": {"cidr": "10.0.0.0/16"}}]},
-    "encryptionSecret": "key",
     "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
     "settings": {"rdma_listen": "0.0.0.0:7403", "rdma_trusted": True, "log_level": "debug", "remove_down_after_s": 8_640_000},
     "extraEnv": [{"name": "OTEL_SERVICE_NAME", "value": "hearth"}],

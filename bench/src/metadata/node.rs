@@ -195,7 +195,7 @@ async fn start(
     };
     let MemberIdentity { cluster_id, node_id } = member;
     let cluster = Cluster::start(ClusterConfig {
-        dir: args.dir.as_path().into(),
+        dir: args.dir.clone(),
         node_id,
         cluster_id,
         epoch: ClusterEpoch(cluster_id.0),

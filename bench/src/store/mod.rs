@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use clap::Args;
-use hearth_encryption::DataKey;
 use hearth_workload::{Figure, Goal};
 
 use self::device::fio::Fio;
@@ -41,9 +40,6 @@ pub(crate) struct StoreArgs {
     /// Rounds for each system [default: 9, with --quick 3].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=99))]
     rounds: Option<u64>,
-    /// Encrypts the store. fio does not encrypt.
-    #[arg(long)]
-    encrypt: bool,
     #[command(flatten)]
     report: ReportArgs,
 }
@@ -87,7 +83,6 @@ impl StoreArgs {
             rounds: self.rounds.unwrap_or(if quick { 3 } else { 9 }) as usize,
             round_time: Duration::from_millis(if quick { 300 } else { 500 }),
             put_bytes: if quick { 128 << 20 } else { 512 << 20 },
-            data_key: self.encrypt.then(DataKey::generate),
         })
     }
 }

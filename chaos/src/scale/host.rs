@@ -178,7 +178,7 @@ impl Host {
             state.start_count
         };
         let config = ClusterConfig {
-            dir: self.dir.as_path().into(),
+            dir: self.dir.clone(),
             node_id,
             cluster_id: CLUSTER_ID,
             epoch: ClusterEpoch(CLUSTER_ID.0),

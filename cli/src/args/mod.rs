@@ -216,13 +216,6 @@ pub(crate) struct RecoverArgs {
     /// Addresses of other nodes, like --join of hearthd. Needed if their addresses have changed.
     #[arg(long, value_delimiter = ',', value_name = "HOST:PORT")]
     pub(crate) join: Vec<String>,
-    /// File with the encryption keys of the node, if its data folder is encrypted.
-    #[arg(long, env = "HEARTH_ENCRYPTION_KEY_FILE", value_hint = ValueHint::FilePath, value_name = "FILE")]
-    pub(crate) encryption_key_file: Option<PathBuf>,
-    /// Shell command that prints the encryption keys of the node.
-    #[arg(long, env = "HEARTH_ENCRYPTION_KEY_COMMAND", value_name = "COMMAND")]
-    #[arg(conflicts_with = "encryption_key_file")]
-    pub(crate) encryption_key_command: Option<String>,
     /// Recovers the cluster. Without this flag the command only shows what would be lost.
     #[arg(long)]
     pub(crate) yes: bool,

@@ -6,7 +6,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_client::Tls;
 use hearth_cluster::{DataDir, Survivor};
-use hearth_encryption::{EncryptionKeys, KeySource};
 use serde_json::json;
 
 use crate::args::{OutputFormat, RecoverArgs};
@@ -16,17 +15,12 @@ use crate::output;
 /// Shows what the recovery loses, and recovers the cluster if the operator has agreed.
 pub(crate) async fn recover(
     format: OutputFormat,
-    RecoverArgs { data_dir, join, encryption_key_file, encryption_key_command, yes }: RecoverArgs,
+    RecoverArgs { data_dir, join, yes }: RecoverArgs,
     tls_dir: Option<&Path>,
 ) -> anyhow::Result<ExitStatus> {
     check_owner(&data_dir)?;
     let tls = tls_dir.map(Tls::read).transpose()?;
-    let keys =
-        match encryption_key_file.map(KeySource::File).or(encryption_key_command.map(KeySource::Command)) {
-            Some(source) => Some(EncryptionKeys::read(&source).await?),
-            None => None,
-        };
-    let data_dir = DataDir::open_existing(&data_dir, keys.as_ref())?;
+    let data_dir = DataDir::open_existing(&data_dir)?;
     let survivor = Survivor::open(data_dir, &join, tls.as_ref()).await?;
     if format == OutputFormat::Table {
         print_losses(&survivor)?;

@@ -1,15 +1,13 @@
 //! Identity of a data folder: the node and the cluster that it belongs to, and its format.
 //!
 //! This module owns the files `identity.json` and `lock`. Invariants: only one process uses a folder at a
-//! time, and neither another node nor a program with another format opens it. An encrypted folder never opens without its key, and
-//! stays as it is.
+//! time, and neither another node nor a program with another format opens it.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use hearth_encryption::{DataKey, EncryptionKeys, UnwrapError, WrappedDataKey};
 use hearth_proto::{ClusterEpoch, ClusterId, NodeId, hex};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -20,10 +18,7 @@ pub const DATA_FORMAT: u32 = 1;
 const IDENTITY_FILE: &str = "identity.json";
 const LOCK_FILE: &str = "lock";
 
-/// Name under which the values in `identity.json` are encrypted.
-const IDENTITY_CIPHER: &str = "hearth identity";
-
-/// Content of `identity.json`, which `EncryptedIdentity` contains if the folder is encrypted.
+/// Content of `identity.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
     /// Format of the data folder.
@@ -60,39 +55,11 @@ pub struct Member {
     pub founder: bool,
 }
 
-/// Content of `identity.json` in an encrypted folder.
-#[derive(Debug, Serialize, Deserialize)]
-struct EncryptedIdentity {
-    /// Format of the data folder.
-    folder_format: u32,
-    /// The key that encrypts everything in the folder, itself encrypted with the operator's key.
-    data_key: WrappedDataKey,
-    /// The encrypted [`NodeIdentity`] as JSON, in hexadecimal.
-    identity: String,
-}
-
-/// The key of an encrypted folder, in both of its forms.
-#[derive(Debug)]
-struct FolderKey {
-    data_key: DataKey,
-    wrapped: WrappedDataKey,
-}
-
-/// A path in a data folder, and the key that encrypts the content there.
-#[derive(Clone, Debug)]
-pub struct FolderPath {
-    /// Location of the file or subfolder on the local file system.
-    pub path: PathBuf,
-    /// The key; `None` if the folder is not encrypted.
-    pub data_key: Option<DataKey>,
-}
-
 /// A data folder, locked for this process until the value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
     root: PathBuf,
     identity: NodeIdentity,
-    key: Option<FolderKey>,
     _lock: File,
 }
 
@@ -176,53 +143,10 @@ pub enum IdentityError {
         /// Cluster in the configuration.
         wanted: ClusterId,
     },
-    /// The folder is encrypted, and no key is configured.
-    #[error(
-        "the data folder {} is encrypted: start with --encryption-key-file or --encryption-key-command (the folder was \
-         not changed)", path.display()
-    )]
-    KeyMissing { path: PathBuf },
-    /// The folder is encrypted with a key that is not configured.
-    #[error(
-        "cannot decrypt the data folder {}: {source}; add the former key as a further line to the keys (the folder was \
-         not changed)", path.display()
-    )]
-    WrongKey {
-        path: PathBuf,
-        /// The keys.
-        source: UnwrapError,
-    },
-    /// A key is configured, and the folder has data that is not encrypted.
-    #[error(
-        "the data folder {} is not encrypted, and Hearth does not encrypt existing data, because the disk would keep \
-         traces of it: drain this node and start it with an empty folder, or start without an encryption key (the folder \
-         was not changed)", path.display()
-    )]
-    NotEncrypted { path: PathBuf },
-}
-
-impl From<FolderPath> for PathBuf {
-    fn from(folder: FolderPath) -> Self {
-        folder.path
-    }
-}
-
-impl From<&Path> for FolderPath {
-    /// A folder that is not encrypted.
-    fn from(path: &Path) -> Self {
-        Self { path: path.to_owned(), data_key: None }
-    }
-}
-
-impl From<&Self> for FolderPath {
-    fn from(folder: &Self) -> Self {
-        folder.clone()
-    }
 }
 
 impl DataDir {
-    /// Locks the data folder and reads its identity. Creates both if they do not exist. With `keys`, a new folder is
-    /// encrypted, and the current key replaces a former one.
+    /// Locks the data folder and reads its identity. Creates both if they do not exist.
     ///
     /// # Errors
     /// [`IdentityError`]. The identity is unchanged after an error.
@@ -231,7 +155,6 @@ impl DataDir {
         name: Option<&str>,
         default_name: &str,
         cluster: Option<ClusterId>,
-        keys: Option<&EncryptionKeys>,
     ) -> Result<Self, IdentityError> {
         let io = |path: &Path| {
             let path = path.to_owned();
@@ -246,33 +169,18 @@ impl DataDir {
             Err(TryLockError::WouldBlock) => return Err(IdentityError::InUse { path: root.to_owned() }),
             Err(TryLockError::Error(source)) => return Err(io(&lock_path)(source)),
         }
-        let (mut identity, mut key, is_new) = match read_identity_file(root)? {
-            Some(bytes) => {
-                let (identity, key) = parse_identity(root, &bytes, keys)?;
-                (identity, key, false)
-            }
-            None => {
-                let identity = NodeIdentity::new(name.unwrap_or(default_name).to_owned(), Vec::new());
-                (identity, keys.map(FolderKey::generate), true)
-            }
-        };
+        let stored = read_identity(root)?;
+        let is_new = stored.is_none();
+        let mut identity =
+            stored.unwrap_or_else(|| NodeIdentity::new(name.unwrap_or(default_name).to_owned(), Vec::new()));
         let is_renamed = identity.member.is_none() && name.is_some_and(|name| name != identity.name);
         if let Some(name) = name.filter(|_| is_renamed) {
             name.clone_into(&mut identity.name);
         }
         identity.check_owner(root, name, cluster)?;
-        let replaced_key = key.as_mut().zip(keys).and_then(|(key, keys)| key.wrap_again(keys));
-        let dir = Self { root: root.to_owned(), identity, key, _lock: lock };
-        if is_new || is_renamed || replaced_key.is_some() {
+        let dir = Self { root: root.to_owned(), identity, _lock: lock };
+        if is_new || is_renamed {
             dir.save()?;
-        }
-        if let Some(former) = replaced_key {
-            let current = dir.key.as_ref().map(|key| key.wrapped.encryption_key().as_str());
-            tracing::info!(
-                current,
-                former = former.encryption_key().as_str(),
-                "the data folder uses the current encryption key: this node no longer needs the former one"
-            );
         }
         Ok(dir)
     }
@@ -281,22 +189,20 @@ impl DataDir {
     ///
     /// # Errors
     /// [`IdentityError`]. Nothing is created.
-    pub fn open_existing(root: &Path, keys: Option<&EncryptionKeys>) -> Result<Self, IdentityError> {
+    pub fn open_existing(root: &Path) -> Result<Self, IdentityError> {
         let path = root.join(IDENTITY_FILE);
         std::fs::metadata(&path).map_err(|source| IdentityError::Io { path, source })?;
-        Self::open(root, None, "", None, keys)
+        Self::open(root, None, "", None)
     }
 
     /// Checks that this program can read the format of a data folder. Changes nothing and takes no lock, so a node may
     /// be using the folder. A folder that is empty or does not exist passes.
     ///
     /// # Errors
-    /// The errors of [`Self::open`] that depend only on the folder, not on keys, names or other processes.
+    /// The errors of [`Self::open`] that depend only on the folder, not on names or other processes.
     pub fn check_format(root: &Path) -> Result<(), IdentityError> {
-        match read_identity_file(root)?.map(|bytes| parse_identity(root, &bytes, None)) {
-            None | Some(Ok(_) | Err(IdentityError::KeyMissing { .. })) => Ok(()),
-            Some(Err(error)) => Err(error),
-        }
+        read_identity(root)?;
+        Ok(())
     }
 
     /// The identity of the node.
@@ -304,14 +210,9 @@ impl DataDir {
         &self.identity
     }
 
-    /// Returns the path of an entry of the folder: as a `PathBuf`, or as a [`FolderPath`] with the key of its content.
-    pub fn path<P: From<FolderPath>>(&self, name: &str) -> P {
-        FolderPath { path: self.root.join(name), data_key: self.data_key().cloned() }.into()
-    }
-
-    /// The key that encrypts the content of the folder; `None` if it is not encrypted.
-    pub fn data_key(&self) -> Option<&DataKey> {
-        self.key.as_ref().map(|key| &key.data_key)
+    /// Returns the path of an entry of the folder.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.root.join(name)
     }
 
     /// Records the membership durably. It never changes afterwards.
@@ -392,43 +293,18 @@ impl DataDir {
         self.save()
     }
 
-    /// The content of `identity.json`.
-    fn encode_identity(&self) -> serde_json::Result<Vec<u8>> {
-        let identity = serde_json::to_vec_pretty(&self.identity)?;
-        let Some(FolderKey { data_key, wrapped }) = &self.key else { return Ok(identity) };
-        serde_json::to_vec_pretty(&EncryptedIdentity {
-            folder_format: DATA_FORMAT,
-            data_key: wrapped.clone(),
-            identity: hex::encode(&data_key.value_cipher(IDENTITY_CIPHER).seal(&[], &identity)),
-        })
-    }
-
     /// Replaces the identity atomically: write a new file, sync it, rename it, sync the folder.
     fn save(&self) -> Result<(), IdentityError> {
         let path = self.root.join(IDENTITY_FILE);
         let write = || -> std::io::Result<()> {
             let temporary_path = self.root.join("identity.json.new");
             let mut file = File::create(&temporary_path)?;
-            file.write_all(&self.encode_identity()?)?;
+            file.write_all(&serde_json::to_vec_pretty(&self.identity)?)?;
             file.sync_all()?;
             std::fs::rename(&temporary_path, &path)?;
             File::open(&self.root)?.sync_all()
         };
         write().map_err(|source| IdentityError::Io { path: path.clone(), source })
-    }
-}
-
-impl FolderKey {
-    /// The key of a new folder.
-    fn generate(keys: &EncryptionKeys) -> Self {
-        let data_key = DataKey::generate();
-        Self { wrapped: data_key.wrap(keys), data_key }
-    }
-
-    /// Wraps the data key with the operator's current key. Returns the previous form if a former key had wrapped it.
-    fn wrap_again(&mut self, keys: &EncryptionKeys) -> Option<WrappedDataKey> {
-        let is_current = self.wrapped.is_current(keys);
-        (!is_current).then(|| std::mem::replace(&mut self.wrapped, self.data_key.wrap(keys)))
     }
 }
 
@@ -476,11 +352,11 @@ impl NodeIdentity {
     }
 }
 
-/// Returns the content of `identity.json`, or `None` if no node has used the folder.
-fn read_identity_file(root: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
+/// Reads `identity.json`. Returns `None` if no node has used the folder.
+fn read_identity(root: &Path) -> Result<Option<NodeIdentity>, IdentityError> {
     let path = root.join(IDENTITY_FILE);
     match std::fs::read(&path) {
-        Ok(bytes) => Ok(Some(bytes)),
+        Ok(bytes) => parse_identity(root, &bytes).map(Some),
         Err(source) if source.kind() != std::io::ErrorKind::NotFound => {
             Err(IdentityError::Io { path, source })
         }
@@ -489,20 +365,13 @@ fn read_identity_file(root: &Path) -> Result<Option<Vec<u8>>, IdentityError> {
     }
 }
 
-/// Parses the identity, and decrypts it if the folder is encrypted. The format is parsed first, so that a newer format is
-/// reported as such even if other fields changed.
-fn parse_identity(
-    root: &Path,
-    bytes: &[u8],
-    keys: Option<&EncryptionKeys>,
-) -> Result<(NodeIdentity, Option<FolderKey>), IdentityError> {
+/// Parses the identity. The format is parsed first, so that a newer format is reported as such even if other fields changed.
+fn parse_identity(root: &Path, bytes: &[u8]) -> Result<NodeIdentity, IdentityError> {
     #[derive(Deserialize)]
     struct Header {
         folder_format: Option<u32>,
         /// Builds before the first release have this field instead of `folder_format`, with the values 1 to 4.
         format: Option<IgnoredAny>,
-        /// Only an encrypted folder has it.
-        data_key: Option<IgnoredAny>,
     }
     let damaged = |problem: String| IdentityError::Damaged { path: root.join(IDENTITY_FILE), problem };
     let header: Header = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
@@ -514,42 +383,22 @@ fn parse_identity(
         None if header.format.is_some() => return Err(IdentityError::EarlierBuild { path: root.to_owned() }),
         _ => return Err(damaged("it has no valid folder_format".into())),
     }
-    let is_encrypted = header.data_key.is_some();
-    let (bytes, key) = match keys {
-        None if is_encrypted => return Err(IdentityError::KeyMissing { path: root.to_owned() }),
-        Some(_) if !is_encrypted => return Err(IdentityError::NotEncrypted { path: root.to_owned() }),
-        None => (bytes.to_vec(), None),
-        Some(keys) => {
-            let stored: EncryptedIdentity =
-                serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
-            let data_key = stored.data_key.unwrap(keys).map_err(|source| match source {
-                UnwrapError::OtherKey { .. } => IdentityError::WrongKey { path: root.to_owned(), source },
-                UnwrapError::Damaged => damaged(source.to_string()),
-            })?;
-            let cipher = data_key.value_cipher(IDENTITY_CIPHER);
-            let identity = hex::decode(&stored.identity).and_then(|bytes| cipher.open(&[], &bytes).ok());
-            let identity = identity.ok_or_else(|| damaged("its content cannot be decrypted".into()))?;
-            (identity, Some(FolderKey { data_key, wrapped: stored.data_key }))
-        }
-    };
-    let identity: NodeIdentity = serde_json::from_slice(&bytes).map_err(|e| damaged(e.to_string()))?;
+    let identity: NodeIdentity = serde_json::from_slice(bytes).map_err(|e| damaged(e.to_string()))?;
     if hex::decode_array::<16>(&identity.node_uuid).is_none() {
         return Err(damaged("node_uuid is not 32 hexadecimal digits".into()));
     }
-    Ok((identity, key))
+    Ok(identity)
 }
 
 #[cfg(test)]
 mod tests {
-    use hearth_encryption::KeySource;
-
     use super::*;
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
     const EPOCH: ClusterEpoch = ClusterEpoch([6; 16]);
 
     fn open(root: &Path, name: Option<&str>, cluster: Option<ClusterId>) -> Result<DataDir, IdentityError> {
-        DataDir::open(root, name, "node-1", cluster, None)
+        DataDir::open(root, name, "node-1", cluster)
     }
 
     #[test]
@@ -607,76 +456,21 @@ mod tests {
         assert_eq!(std::fs::read(&file).expect("the identity"), before);
     }
 
-    /// Keys as a file has them, each of one repeated digit.
-    async fn keys(digits: &str) -> EncryptionKeys {
-        let line = |digit: char| format!("01{}", digit.to_string().repeat(62));
-        let file = tempfile::NamedTempFile::new().expect("a temporary file");
-        let lines: Vec<_> = digits.chars().map(line).collect();
-        std::fs::write(file.path(), lines.join("\n")).expect("the file is writable");
-        EncryptionKeys::read(&KeySource::File(file.path().to_owned())).await.expect("valid keys")
-    }
-
-    #[tokio::test]
-    async fn encrypted_folder_opens_only_with_its_key() {
-        let root = tempfile::tempdir().expect("a temporary folder");
-        let open = |keys: Option<&EncryptionKeys>| DataDir::open(root.path(), Some("a"), "", None, keys);
-        let [first, second, both] = [keys("a").await, keys("b").await, keys("ba").await];
-        let mut dir = open(Some(&first)).expect("a new folder");
-        dir.leave_cluster(vec!["10.1.2.3:7400".into()]).expect("the folder is writable");
-        let key = dir.data_key().expect("it is encrypted").id();
-        assert_eq!(dir.path::<FolderPath>("meta").data_key.map(|key| key.id()), Some(key.clone()));
-        drop(dir);
-
-        let file = root.path().join(IDENTITY_FILE);
-        let before = std::fs::read_to_string(&file).expect("the identity");
-        assert!(before.contains("\"data_key\"") && !before.contains("10.1.2.3"), "{before}");
-        assert!(matches!(open(None), Err(IdentityError::KeyMissing { .. })));
-        DataDir::check_format(root.path()).expect("the format is readable without the key");
-        let error = open(Some(&second)).expect_err("the wrong key");
-        assert!(matches!(error, IdentityError::WrongKey { .. }), "{error}");
-        assert_eq!(std::fs::read_to_string(&file).expect("the identity"), before);
-
-        let dir = open(Some(&both)).expect("the second line is its key");
-        assert_eq!(dir.identity().last_members, ["10.1.2.3:7400"]);
-        drop(dir);
-        assert!(matches!(open(Some(&first)), Err(IdentityError::WrongKey { .. })), "the key was replaced");
-        let dir = open(Some(&second)).expect("the current key");
-        assert_eq!(dir.data_key().map(DataKey::id), Some(key), "the data key stays");
-    }
-
-    #[tokio::test]
-    async fn existing_folder_is_never_encrypted() {
-        let root = tempfile::tempdir().expect("a temporary folder");
-        drop(open(root.path(), None, None).expect("a new folder"));
-        let error = DataDir::open_existing(root.path(), Some(&keys("a").await)).expect_err("must be refused");
-        assert!(matches!(error, IdentityError::NotEncrypted { .. }), "{error}");
-        open(root.path(), None, None).expect("the folder is unchanged");
-    }
-
-    #[tokio::test]
-    async fn folder_of_an_earlier_build_is_refused_unchanged() {
-        let plain = |format: u32| {
-            format!(
+    #[test]
+    fn folder_of_an_earlier_build_is_refused_unchanged() {
+        for format in 1..=4 {
+            let content = format!(
                 r#"{{"format":{format},"node_uuid":"0f3e5a1c9b7d4e2f8a6c0b1d2e3f4a5b","name":"a","member":{{
                 "cluster_id":"{CLUSTER}","epoch":null,"node_id":1,"founder":true,"directory_groups":1}},
                 "has_voted":true,"start_count":3,"last_members":[]}}"#
-            )
-        };
-        let keys = keys("a").await;
-        let data_key = DataKey::generate();
-        let sealed = hex::encode(&data_key.value_cipher(IDENTITY_CIPHER).seal(&[], plain(1).as_bytes()));
-        let encrypted =
-            serde_json::json!({ "format": 4, "data_key": data_key.wrap(&keys), "identity": sealed });
-        for content in [plain(1), plain(2), plain(3), encrypted.to_string()] {
+            );
             let root = tempfile::tempdir().expect("a temporary folder");
             let file = root.path().join(IDENTITY_FILE);
             std::fs::write(&file, &content).expect("written");
             std::fs::write(root.path().join(LOCK_FILE), "").expect("written");
-            for keys in [None, Some(&keys)] {
-                let error = DataDir::open(root.path(), None, "a", None, keys).expect_err("an earlier build");
-                assert!(matches!(error, IdentityError::EarlierBuild { .. }), "{error}");
-                assert!(error.to_string().contains("empty the folder"), "{error}");
-            }
+            let error = DataDir::open(root.path(), None, "a", None).expect_err("an earlier build");
+            assert!(matches!(error, IdentityError::EarlierBuild { .. }), "{error}");
+            assert!(error.to_string().contains("empty the folder"), "{error}");
             assert_eq!(std::fs::read_to_string(&file).expect("the identity"), content);
             assert_eq!(std::fs::read_dir(root.path()).expect("the folder").count(), 2);
         }

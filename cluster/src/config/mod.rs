@@ -3,12 +3,13 @@
 mod data_dir;
 
 use std::ops::Range;
+use std::path::PathBuf;
 
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
 use hearth_tls::Tls;
 
-pub use self::data_dir::{DATA_FORMAT, DataDir, FolderPath, IdentityError, Member, NodeIdentity};
+pub use self::data_dir::{DATA_FORMAT, DataDir, IdentityError, Member, NodeIdentity};
 use crate::state::command;
 
 /// Proposals of one stream that may be in flight at a time. Each may be a full report to a directory group.
@@ -69,8 +70,8 @@ pub struct NodeAddresses {
 /// Identity, addresses and capacity of a node.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Folder of the metadata, and the key that encrypts it. No other node may use it.
-    pub dir: FolderPath,
+    /// Folder of the metadata. No other node may use it.
+    pub dir: PathBuf,
     /// The node's id: 1 for the node that bootstraps the cluster, otherwise the id that joining returned.
     pub node_id: NodeId,
     /// The cluster that the node belongs to.

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use hearth_proto::{ClusterEpoch, GroupId, NodeId, v1};
@@ -18,7 +19,6 @@ use super::replicated_state::ReplicatedState;
 use super::snapshot::SnapshotFolder;
 use super::state_machine::{ControlCopies, StateMachine};
 use super::types::{CommandBytes, Entry, LogId, Proposal, StoredMembership};
-use crate::config::FolderPath;
 use crate::state::{Control, State};
 
 /// Why the groups cannot be read.
@@ -53,7 +53,7 @@ impl StoredGroups {
     ///
     /// # Errors
     /// [`StoredGroupsError`], also while a process has the folder open.
-    pub(crate) fn open(dir: &FolderPath, identity: Identity) -> Result<Self, StoredGroupsError> {
+    pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, StoredGroupsError> {
         let database = Arc::new(Database::open(dir, identity)?);
         let sync = WalSync::start(database.clone()).map_err(OpenError::Io)?;
         let open = |id| {

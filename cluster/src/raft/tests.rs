@@ -3,7 +3,6 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_encryption::DataKey;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{BlockDelta, BlockId, BlockKey, ClusterId, GroupId, NamespaceId, NodeId, Tier, v1};
 use openraft::entry::RaftEntry;
@@ -21,12 +20,10 @@ use super::log::{Database, Identity, LogStore};
 use super::snapshot::SnapshotRate;
 use super::state_machine::StateMachine;
 use super::types::{CommandBytes, Entry, Proposal, TypeConfig};
-use crate::config::FolderPath;
 use crate::state::deltas::pack_runs;
 use crate::state::{State, command};
 
 const IDENTITY: Identity = Identity { node: NodeId(1), cluster: ClusterId([7; 16]) };
-const DATA_KEY: DataKey = DataKey::from_bytes([5; 32]);
 
 struct Builder(GroupId);
 
@@ -38,14 +35,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     }
 }
 
-/// The tests of directory groups encrypt the folder, and those of the control group do not.
-fn folder(dir: &TempDir, group: GroupId) -> FolderPath {
-    let data_key = (group != GroupId::CONTROL).then_some(DATA_KEY);
-    FolderPath { path: dir.path().to_owned(), data_key }
-}
-
 fn open(dir: &TempDir, group: GroupId) -> (LogStore, StateMachine) {
-    let database = Arc::new(Database::open(folder(dir, group), IDENTITY).unwrap());
+    let database = Arc::new(Database::open(dir.path(), IDENTITY).unwrap());
     let sync = Group::start_wal_sync(&database).unwrap();
     (LogStore::new(group, database.clone(), sync), StateMachine::open(group, &database).unwrap())
 }
@@ -228,7 +219,7 @@ async fn a_snapshot_excludes_later_entries_and_can_be_installed() {
 fn received(machine: &StateMachine, from: &std::path::Path) -> super::snapshot::SnapshotFile {
     let to = machine.snapshots().unfinished_path("arrival");
     std::fs::copy(from, &to).unwrap();
-    super::snapshot::SnapshotFile::open(to, Some(&DATA_KEY)).unwrap()
+    super::snapshot::SnapshotFile::open(to).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -250,7 +241,7 @@ async fn a_damaged_snapshot_is_refused_and_changes_nothing() {
     for bad in flipped.chain(cut) {
         std::fs::write(&path, &bad).unwrap();
         // Without a complete salt at its start, the file is not even opened.
-        let Ok(received) = super::snapshot::SnapshotFile::open(path.clone(), Some(&DATA_KEY)) else {
+        let Ok(received) = super::snapshot::SnapshotFile::open(path.clone()) else {
             continue;
         };
         machine.install_snapshot(&snapshot.meta, received).await.unwrap_err();
@@ -273,7 +264,7 @@ async fn an_unknown_command_version_stops_the_state_machine() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_snapshot_of_a_newer_build_is_refused_and_kept() {
-    use super::snapshot::{SnapshotFile, SnapshotWriter, StoredFile};
+    use super::snapshot::{SnapshotFile, SnapshotWriter};
     use super::state_machine::verify;
 
     let dir = tempfile::tempdir().unwrap();
@@ -283,18 +274,17 @@ async fn a_snapshot_of_a_newer_build_is_refused_and_kept() {
     verify(&local.snapshot, GroupId::DIRECTORY).unwrap();
     let path = local.snapshot.path.clone();
     let rate = SnapshotRate::new(Arc::default(), Instant::now());
-    let file = StoredFile::create(&path, Some(&DATA_KEY)).unwrap();
+    let file = std::fs::File::create(&path).unwrap();
     let writer =
         SnapshotWriter::create(file, GroupId::DIRECTORY, command::VERSION + 1, &local.meta, rate).unwrap();
     writer.finish().unwrap();
-    let refused =
-        verify(&SnapshotFile::open(path.clone(), Some(&DATA_KEY)).unwrap(), GroupId::DIRECTORY).unwrap_err();
+    let refused = verify(&SnapshotFile::open(path.clone()).unwrap(), GroupId::DIRECTORY).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
     let versions =
         format!("needs command version {}, this build knows {}", command::VERSION + 1, command::VERSION);
     assert!(refused.to_string().contains(&versions), "{refused}");
     let image = crash_image(&dir);
-    let database = Database::open(folder(&image, GroupId::DIRECTORY), IDENTITY).unwrap();
+    let database = Database::open(image.path(), IDENTITY).unwrap();
     let refused = StateMachine::open(GroupId::DIRECTORY, &database).unwrap_err();
     assert_eq!(refused.kind(), std::io::ErrorKind::Unsupported);
     assert!(path.exists());

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU16, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_encryption::DataKey;
 use hearth_proto::limits::DEADLINE_GRACE_MS;
 use hearth_proto::v1::command::Body;
 use hearth_proto::{
@@ -26,7 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::blocks::{BlockSource, DeltaStatus};
 use crate::cluster::Cluster;
-use crate::config::{ClusterConfig, FolderPath, NodeAddresses, Tuning};
+use crate::config::{ClusterConfig, NodeAddresses, Tuning};
 use crate::discovery::{JoinRequest, request_join};
 use crate::error::{JoinError, MemberError, StartError};
 use crate::raft::{Database, Identity};
@@ -255,16 +254,9 @@ impl Member {
         process.runtime.block_on(run(&process.cluster))
     }
 
-    /// The folder. Members with odd ids encrypt it, each with its own key, and the others do not.
-    fn folder(&self) -> FolderPath {
-        let is_encrypted = self.id.0 % 2 == 1;
-        let data_key = is_encrypted.then(|| DataKey::from_bytes([self.id.0 as u8; 32]));
-        FolderPath { path: self.dir.path().to_owned(), data_key }
-    }
-
     fn config(&self, boot: u8) -> ClusterConfig {
         ClusterConfig {
-            dir: self.folder(),
+            dir: self.dir().to_owned(),
             node_id: self.id,
             cluster_id: CLUSTER,
             epoch: ClusterEpoch(CLUSTER.0),
@@ -340,7 +332,7 @@ impl Member {
     /// Changes the database of the stopped member.
     pub(super) fn damage(&self, change: impl Fn(&Database)) {
         let identity = Identity { node: self.id, cluster: CLUSTER };
-        change(&Database::open(self.folder(), identity).unwrap());
+        change(&Database::open(self.dir(), identity).unwrap());
     }
 
     /// Stops the member's work while the rest of its process continues.

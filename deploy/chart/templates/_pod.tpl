@@ -100,9 +100,6 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
         {{- if $hasTls }}
         - {name: tls, mountPath: /etc/hearth/tls, readOnly: true}
         {{- end }}
-        {{- if $values.encryptionSecret }}
-        - {name: encryption, mountPath: /etc/hearth/encryption, readOnly: true}
-        {{- end }}
   volumes:
     {{- if .hasHostPaths }}
     - {name: data, hostPath: {path: {{ quote .pod.hostPath }}, type: Directory}}
@@ -125,9 +122,6 @@ The pod of a voter or a storage node. Takes `root`, `role`, `key` (the name of t
     {{- /* 288 is 0440. */}}
     {{- if $hasTls }}
     - {name: tls, secret: {secretName: hearth-node, defaultMode: 288}}
-    {{- end }}
-    {{- with $values.encryptionSecret }}
-    - {name: encryption, secret: {secretName: {{ quote . }}, defaultMode: 288}}
     {{- end }}
 {{- end }}
 
@@ -210,9 +204,6 @@ spec:
 - {name: HEARTH_INSECURE, value: "true"}
 {{- else }}
 - {name: HEARTH_TLS_DIR, value: /etc/hearth/tls}
-{{- end }}
-{{- if $values.encryptionSecret }}
-- {name: HEARTH_ENCRYPTION_KEY_FILE, value: /etc/hearth/encryption/key}
 {{- end }}
 {{- with $values.extraEnv }}
 {{ toYaml . }}

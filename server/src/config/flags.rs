@@ -175,15 +175,6 @@ pub(super) struct Settings {
     /// while the node runs.
     #[arg(long, env = TLS_DIR_VARIABLE, value_name = "DIR")]
     pub(super) tls_dir: Option<PathBuf>,
-    /// Encrypts the data folder and the slabs with the key in this file: 32 bytes in hexadecimal or base64, such as the output
-    /// of `openssl rand -hex 32`. To change the key, put the new one on a line before it and restart. Only for a new data
-    /// folder; the node refuses to start if existing data needs another key.
-    #[arg(long, env = "HEARTH_ENCRYPTION_KEY_FILE", value_name = "FILE")]
-    pub(super) encryption_key_file: Option<PathBuf>,
-    /// Shell command that prints the content of an --encryption-key-file, for keys in a vault or a key management service. It
-    /// runs once, at the start, for at most 30 seconds.
-    #[arg(long, env = "HEARTH_ENCRYPTION_KEY_COMMAND", value_name = "COMMAND")]
-    pub(super) encryption_key_command: Option<String>,
     /// Format of the log on standard error. Default: text.
     #[arg(long, env = "HEARTH_LOG_FORMAT", value_name = "FORMAT")]
     pub(super) log_format: Option<LogFormat>,
@@ -237,8 +228,6 @@ impl Settings {
             announce_timeout_ms: self.announce_timeout_ms.or(fallback.announce_timeout_ms),
             shutdown_timeout_s: self.shutdown_timeout_s.or(fallback.shutdown_timeout_s),
             tls_dir: self.tls_dir.or(fallback.tls_dir),
-            encryption_key_file: self.encryption_key_file.or(fallback.encryption_key_file),
-            encryption_key_command: self.encryption_key_command.or(fallback.encryption_key_command),
             log_format: self.log_format.or(fallback.log_format),
             log_level: self.log_level.or(fallback.log_level),
             insecure: self.insecure.or(fallback.insecure),

@@ -12,7 +12,6 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use hearth_encryption::KeySource;
 use hearth_fabric::default_socket_dir;
 use hearth_proto::limits::{EXTENT_BYTES, NODE_DOWN_AFTER_MS};
 use hearth_proto::{ClusterId, DirectoryGroups};
@@ -113,8 +112,6 @@ pub struct Config {
     pub shutdown_timeout_s: u64,
     /// Folder of the TLS certificates, if TLS is enabled.
     pub tls_dir: Option<PathBuf>,
-    /// Where the encryption keys come from, if data on disk is encrypted.
-    pub encryption_keys: Option<KeySource>,
     /// How the node formats each event in its log.
     pub log_format: LogFormat,
     /// The events that are logged.
@@ -251,15 +248,6 @@ impl Config {
             announce_timeout_ms: s.announce_timeout_ms.unwrap_or(ANNOUNCE_WAIT_MS),
             shutdown_timeout_s: s.shutdown_timeout_s.unwrap_or(SHUTDOWN_TIMEOUT_S).min(1 << 32),
             tls_dir: s.tls_dir,
-            encryption_keys: match (s.encryption_key_file, s.encryption_key_command) {
-                (Some(_), Some(_)) => {
-                    let problem =
-                        "not allowed together with --encryption-key-command; use one of them".into();
-                    return Err(ConfigError::InvalidValue { setting: "--encryption-key-file", problem });
-                }
-                (Some(file), None) => Some(KeySource::File(file)),
-                (None, command) => command.map(KeySource::Command),
-            },
             log_format: s.log_format.unwrap_or_default(),
             log_level: s.log_level.unwrap_or_default(),
             insecure: s.insecure.unwrap_or(false),
@@ -369,11 +357,6 @@ impl Config {
         if let Some(dir) = &self.tls_dir {
             text("tls_dir", dir.display().to_string());
         }
-        match &self.encryption_keys {
-            Some(KeySource::File(file)) => text("encryption_key_file", file.display().to_string()),
-            Some(KeySource::Command(command)) => text("encryption_key_command", command.clone()),
-            None => None,
-        };
         if let Some(id) = self.cluster_id {
             text("cluster_id", id.to_string());
         }
@@ -516,8 +499,6 @@ mod tests {
             "7",
             "--http-hosts",
             "hearth.example.com,h.example.com",
-            "--encryption-key-command",
-            "vault kv get -field=key 'hearth'",
         ];
         let config = resolve(&[&slabs[..], &others].concat()).expect("valid settings");
         assert!(config.disk.reuse_failed_extents);

@@ -25,10 +25,9 @@ use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
     ProposeError, StartError,
 };
-use hearth_encryption::{EncryptionKeys, KeyError};
 use hearth_proto::v1::NodeState;
 use hearth_router_service::Routing;
-use hearth_store::{NumaNode, NvmeConfig, Store, StoreConfig};
+use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -96,9 +95,6 @@ pub enum NodeError {
         /// The role in the certificate.
         role: &'static str,
     },
-    /// The encryption keys cannot be used.
-    #[error(transparent)]
-    EncryptionKeys(#[from] KeyError),
     /// The machine has less memory than the node needs.
     #[error(transparent)]
     InsufficientMemory(#[from] MemoryShortage),
@@ -214,10 +210,6 @@ impl Node {
         {
             return Err(NodeError::Role { role: role.name() });
         }
-        let keys = match &config.encryption_keys {
-            Some(source) => Some(EncryptionKeys::read(source).await?),
-            None => None,
-        };
         let data_plane = DataPlane::start()?;
         let router_threads = ThreadPool::start("hearth-router", Some(router_thread_count()))
             .map_err(|error| listener_failed("router", &error))?;
@@ -261,8 +253,7 @@ impl Node {
         let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
         let default_name = format!("{host}-{}", endpoints.control.port());
         let name = config.name.as_deref();
-        let mut data_dir =
-            DataDir::open(&config.data_dir, name, &default_name, config.cluster_id, keys.as_ref())?;
+        let mut data_dir = DataDir::open(&config.data_dir, name, &default_name, config.cluster_id)?;
         let store = open_store(&config, &data_dir).await?;
         let own_rails = listeners.blocks.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
         let (tls_files, control) = (tls.as_ref(), &mut listeners.control);
@@ -569,10 +560,8 @@ fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError 
 
 async fn open_store(config: &Config, data_dir: &DataDir) -> Result<Store, NodeError> {
     MemoryPlan::of(config).check().await?;
-    let nvme = (config.nvme_capacity_bytes > 0).then(|| NvmeConfig {
-        data_key: data_dir.data_key().cloned(),
-        ..config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes)
-    });
+    let nvme = (config.nvme_capacity_bytes > 0)
+        .then(|| config.disk.to_nvme_config(data_dir.path(DISK_TIER_FOLDER), config.nvme_capacity_bytes));
     let store_config = StoreConfig {
         nvme,
         numa_nodes: NumaNode::detect(),

@@ -2,7 +2,6 @@
 
 use std::path::PathBuf;
 
-use hearth_encryption::DataKey;
 use hearth_proto::limits::{BLOCK_BYTES_MAX, EXTENT_BYTES, SECTOR_BYTES};
 
 use crate::arena::NumaNode;
@@ -58,10 +57,6 @@ pub struct NvmeConfig {
     /// Returns extents that I/O errors took out of service, empty. Use it for one start after fixing the
     /// cause, such as a cable or a controller.
     pub reuse_failed_extents: bool,
-    /// Encrypts the blocks and their index. A store that was created with a key opens only with it, and one that was created
-    /// without a key only without. Encrypted slabs are accessed by threads instead of io_uring, because a thread has to
-    /// encrypt anyway.
-    pub data_key: Option<DataKey>,
 }
 
 /// One file or raw block device that holds blocks.
@@ -91,7 +86,6 @@ impl NvmeConfig {
             compression: Compression::default(),
             preallocated_bytes: PREALLOCATED_BYTES_DEFAULT,
             reuse_failed_extents: false,
-            data_key: None,
         }
     }
 }
@@ -157,9 +151,6 @@ impl NvmeConfig {
         let refuse = |detail: String| Err(OpenError::Config { detail });
         if self.slabs.is_empty() || self.slabs.len() > SLABS_MAX {
             return refuse(format!("nvme.slabs must name 1 to {SLABS_MAX} slabs, got {}", self.slabs.len()));
-        }
-        if self.data_key.is_some() && self.driver == DiskDriver::IoUring {
-            return refuse("the driver io-uring cannot encrypt slabs: use auto or threads".into());
         }
         for (n, slab) in self.slabs.iter().enumerate() {
             if slab.capacity_bytes < extent_bytes {

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use hearth_encryption::DataKey;
 use hearth_proto::{AckLevel, BlockId, BlockKey, NamespaceId, Priority, Retention};
 use hearth_store::{
     GetOutcome, Lease, MissReason, NvmeConfig, PutError, PutMeta, PutOutcome, RecoveryReport, Store,
@@ -14,10 +13,6 @@ use rand_chacha::ChaCha8Rng;
 
 pub(crate) const EXTENT_BYTES: usize = 1 << 20;
 pub(crate) const BLOCK_BYTES: usize = 16_000;
-
-/// If this variable is set, all stores are encrypted.
-pub(crate) const ENCRYPTED: &str = "HEARTH_TEST_ENCRYPTED";
-pub(crate) const DATA_KEY: DataKey = DataKey::from_bytes([7; 32]);
 
 pub(crate) fn soon() -> Instant {
     Instant::now() + Duration::from_secs(60)
@@ -38,11 +33,9 @@ pub(crate) fn payload(n: u64, len: usize) -> Vec<u8> {
 
 pub(crate) fn config(dir: Option<&Path>, arena_extents: u64, nvme_extents: u64) -> StoreConfig {
     let extent_bytes = EXTENT_BYTES as u64;
-    let data_key = std::env::var_os(ENCRYPTED).map(|_| DATA_KEY);
-    let nvme = |dir| NvmeConfig { data_key, ..NvmeConfig::one_file(dir, nvme_extents * extent_bytes) };
     StoreConfig {
         arena_bytes: arena_extents * extent_bytes,
-        nvme: dir.map(nvme),
+        nvme: dir.map(|dir| NvmeConfig::one_file(dir, nvme_extents * extent_bytes)),
         extent_bytes: EXTENT_BYTES,
         numa_nodes: Vec::new(),
         is_arena_writable: false,

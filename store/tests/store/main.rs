@@ -6,7 +6,6 @@ mod blocks;
 mod common;
 mod crash;
 mod damage;
-mod encryption;
 mod eviction_history;
 mod limits;
 mod replicas;

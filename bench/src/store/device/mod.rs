@@ -23,7 +23,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use hearth_encryption::DataKey;
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, Tier};
 use hearth_store::{GetOutcome, NvmeConfig, SlotMut, Store};
@@ -57,8 +56,6 @@ pub(crate) struct DevicePlan {
     pub(crate) round_time: Duration,
     /// Payload that is prepared in the arena before each round of puts, and the maximum that a round writes.
     pub(crate) put_bytes: u64,
-    /// Encrypts the store.
-    pub(crate) data_key: Option<DataKey>,
 }
 
 /// The measured operation of a cell.
@@ -159,11 +156,7 @@ impl DeviceBench<'_> {
     }
 
     async fn open(&self, arena_bytes: u64) -> anyhow::Result<Store> {
-        let nvme = NvmeConfig {
-            data_key: self.plan.data_key.clone(),
-            ..NvmeConfig::one_file(self.dir, self.plan.file_bytes)
-        };
-        blocks::open(arena_bytes, nvme).await
+        blocks::open(arena_bytes, NvmeConfig::one_file(self.dir, self.plan.file_bytes)).await
     }
 
     /// Verifies every byte of all blocks that the store has on NVMe.
@@ -407,7 +400,6 @@ mod tests {
             rounds: 1,
             round_time: Duration::from_millis(20),
             put_bytes: 16 << 20,
-            data_key: None,
         };
         let results = measure(&plan, None).await.unwrap();
         let cells: Vec<String> = results.cells.iter().map(DeviceCell::name).collect();

@@ -94,10 +94,7 @@ impl ProcessFacts {
 
     fn io_uring_finding(&self, config: &Config) -> Finding {
         if !wants_io_uring(config) {
-            return Finding::skipped(
-                "io-uring",
-                "unused without a disk tier, with encryption or with threads",
-            );
+            return Finding::skipped("io-uring", "unused without a disk tier or with threads");
         }
         let Err(error) = &self.io_uring else { return Finding::ok("io-uring", "the kernel created a ring") };
         let fix = match Errno::from_io_error(error) {
@@ -117,9 +114,7 @@ impl ProcessFacts {
 }
 
 fn wants_io_uring(config: &Config) -> bool {
-    config.nvme_capacity_bytes > 0
-        && config.disk.driver != DiskDriver::Threads
-        && config.encryption_keys.is_none()
+    config.nvme_capacity_bytes > 0 && config.disk.driver != DiskDriver::Threads
 }
 
 /// Returns the process that has locked the data folder. Taking the lock to test it could stop a node that is starting.
@@ -171,7 +166,6 @@ mod tests {
             (ProcessFacts { is_io_uring_disabled: true, ..refused() }, "", Level::Warning, "sysctl"),
             (refused(), "--disk-driver io-uring", Level::Error, "refuses a ring"),
             (refused(), "--disk-driver threads", Level::Skipped, "io-uring"),
-            (refused(), "--encryption-key-file key", Level::Skipped, "io-uring"),
             (refused(), "--nvme-capacity 0", Level::Skipped, "io-uring"),
         ] {
             assert_only(facts.findings(&test_config(flags)), level, text);

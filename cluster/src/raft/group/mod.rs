@@ -260,7 +260,6 @@ impl Group {
             state_check,
             snapshot_receiver: tokio::sync::Mutex::new(SnapshotReceiver::new(
                 snapshots.unfinished_path("arrival"),
-                snapshots.data_key().cloned(),
             )),
             staleness: Mutex::default(),
             may_vote: AtomicBool::new(true),

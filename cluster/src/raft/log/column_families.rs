@@ -1,6 +1,5 @@
 //! Operations of the log store on the database. In a simulation a disk in memory performs them instead of RocksDB.
 
-use std::borrow::Cow;
 use std::io;
 
 use hearth_proto::ClusterEpoch;
@@ -24,9 +23,7 @@ pub(in crate::raft) struct LogBatch<'a> {
 impl LogBatch<'_> {
     pub(super) fn put_log(&mut self, key: &[u8], value: Vec<u8>) {
         match &self.database.backend {
-            LogBackend::Rocks(_) => {
-                self.rocks.put_cf(self.database.log(), key, self.database.encrypt(key, value));
-            }
+            LogBackend::Rocks(_) => self.rocks.put_cf(self.database.log(), key, value),
             #[cfg(feature = "sim")]
             LogBackend::Simulated(_) => self.simulated.push(LogChange::PutLog(key.to_vec(), value.into())),
         }
@@ -34,9 +31,7 @@ impl LogBatch<'_> {
 
     pub(super) fn put_vote(&mut self, key: &[u8], value: Vec<u8>) {
         match &self.database.backend {
-            LogBackend::Rocks(_) => {
-                self.rocks.put_cf(self.database.vote(), key, self.database.encrypt(key, value));
-            }
+            LogBackend::Rocks(_) => self.rocks.put_cf(self.database.vote(), key, value),
             #[cfg(feature = "sim")]
             LogBackend::Simulated(_) => self.simulated.push(LogChange::PutVote(key.to_vec(), value)),
         }
@@ -114,10 +109,7 @@ impl Database {
 
     pub(super) fn vote_value(&self, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
         match &self.backend {
-            LogBackend::Rocks(db) => {
-                let value = db.get_cf(self.vote(), key).map_err(io_error)?;
-                value.map(|value| self.decrypt(key, &value).map(Cow::into_owned)).transpose()
-            }
+            LogBackend::Rocks(db) => db.get_cf(self.vote(), key).map_err(io_error),
             #[cfg(feature = "sim")]
             LogBackend::Simulated(disk) => Ok(disk.vote(key)),
         }
@@ -139,7 +131,7 @@ impl Database {
                 let mut iterator = db.raw_iterator_cf_opt(self.log(), options);
                 iterator.seek(from);
                 while let Some((key, value)) = iterator.item() {
-                    if !visit(key, &self.decrypt(key, value)?)? {
+                    if !visit(key, value)? {
                         break;
                     }
                     iterator.next();
@@ -159,30 +151,12 @@ impl Database {
                 options.set_iterate_lower_bound(from.to_vec());
                 let mut iterator = db.raw_iterator_cf_opt(self.log(), options);
                 iterator.seek_for_prev(to);
-                let last = iterator.item().map(|(key, value)| self.decrypt(key, value).map(Cow::into_owned));
+                let last = iterator.value().map(<[u8]>::to_vec);
                 iterator.status().map_err(io_error)?;
-                last.transpose()
+                Ok(last)
             }
             #[cfg(feature = "sim")]
             LogBackend::Simulated(disk) => Ok(disk.last_log(from, to)),
-        }
-    }
-
-    /// Encrypts a value if the folder is encrypted. It can be decrypted only under the same key of the database.
-    fn encrypt(&self, key: &[u8], value: Vec<u8>) -> Vec<u8> {
-        match &self.cipher {
-            None => value,
-            Some(cipher) => cipher.seal(key, &value),
-        }
-    }
-
-    fn decrypt<'a>(&self, key: &[u8], value: &'a [u8]) -> io::Result<Cow<'a, [u8]>> {
-        match &self.cipher {
-            None => Ok(Cow::Borrowed(value)),
-            Some(cipher) => {
-                let opened = cipher.open(key, value).map(Cow::Owned);
-                opened.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
-            }
         }
     }
 }

@@ -6,12 +6,10 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hearth_encryption::{DataKey, ValueCipher};
 use hearth_proto::{ClusterEpoch, ClusterId, GroupId, NodeId};
-use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{ColumnFamily, ColumnFamilyDescriptor, DB, DBRecoveryMode, Options, WriteOptions};
 
 use super::wal_check::{self, WalCheckError};
-use crate::config::FolderPath;
 
 /// The on-disk format that this build writes and reads.
 const FORMAT: u32 = 2;
@@ -19,8 +17,6 @@ const MAGIC: &[u8; 8] = b"HEARTHRL";
 const IDENTITY_KEY: &[u8] = b"identity";
 /// Key of the cluster's epoch. It exists only after this node has recovered the cluster.
 pub(super) const EPOCH_KEY: &[u8] = b"epoch";
-/// Key of the id of the data key that encrypts the log and the votes. It exists only in an encrypted folder.
-const DATA_KEY_KEY: &[u8] = b"data_key";
 const IDENTITY_BYTES: usize = 8 + 4 + 8 + 16 + 4;
 /// Size of the write-ahead log at which RocksDB flushes column families, so that it can delete old log files.
 const WAL_BYTES_MAX: u64 = 256 << 20;
@@ -47,8 +43,6 @@ pub(crate) enum OpenError {
     OtherNode { found: Identity, expected: Identity },
     #[error("the metadata folder belongs to cluster {}, not to {}", found.cluster, expected.cluster)]
     OtherCluster { found: Identity, expected: Identity },
-    #[error("the metadata folder does not belong to the data key of this node")]
-    OtherDataKey,
     #[error("the metadata folder cannot be opened")]
     Io(#[source] io::Error),
 }
@@ -58,9 +52,6 @@ pub(crate) enum OpenError {
 pub(crate) struct Database {
     pub(super) backend: LogBackend,
     snapshots: PathBuf,
-    data_key: Option<DataKey>,
-    /// Encrypts log entries, votes and pointers.
-    pub(super) cipher: Option<ValueCipher>,
 }
 
 /// Storage of the log and the votes.
@@ -76,18 +67,12 @@ impl Database {
     ///
     /// # Errors
     /// [`OpenError`]. The operator chooses another folder or another build, or restores the data.
-    pub(crate) fn open(dir: impl Into<FolderPath>, identity: Identity) -> Result<Self, OpenError> {
-        let FolderPath { path: dir, data_key } = dir.into();
+    pub(crate) fn open(dir: &Path, identity: Identity) -> Result<Self, OpenError> {
         let snapshots = dir.join("snapshots");
         std::fs::create_dir_all(&snapshots).map_err(OpenError::Io)?;
         #[cfg(feature = "sim")]
-        if let Some(disk) = crate::environment::sim_hooks::disk_of(&dir) {
-            return Ok(Self {
-                backend: LogBackend::Simulated(disk),
-                snapshots,
-                data_key: None,
-                cipher: None,
-            });
+        if let Some(disk) = crate::environment::sim_hooks::disk_of(dir) {
+            return Ok(Self { backend: LogBackend::Simulated(disk), snapshots });
         }
         let mut options = Options::default();
         options.create_if_missing(true);
@@ -116,27 +101,20 @@ impl Database {
             return Err(OpenError::Damaged("it has snapshots, but its log and votes are missing".into()));
         }
         let db = DB::open_cf_descriptors(&options, path, families).map_err(open_error)?;
-        let cipher = data_key.as_ref().map(|key| key.value_cipher("hearth raft log"));
-        let database = Self { backend: LogBackend::Rocks(db), snapshots, data_key, cipher };
+        let database = Self { backend: LogBackend::Rocks(db), snapshots };
         database.check_identity(identity)?;
         Ok(database)
     }
 
     fn check_identity(&self, expected: Identity) -> Result<(), OpenError> {
-        let data_key = self.data_key.as_ref().map(DataKey::id);
         let Some(bytes) = self.db().get(IDENTITY_KEY).map_err(open_error)? else {
             let empty = self.db().iterator_cf(self.vote(), rocksdb::IteratorMode::Start).next().is_none();
             if !empty {
                 return Err(OpenError::Damaged("it has data but no identity record".into()));
             }
-            let mut batch = WriteBatch::default();
-            batch.put(IDENTITY_KEY, encode(expected));
-            if let Some(id) = &data_key {
-                batch.put(DATA_KEY_KEY, id.as_str());
-            }
             let mut options = WriteOptions::default();
             options.set_sync(true);
-            return self.db().write_opt(batch, &options).map_err(open_error);
+            return self.db().put_opt(IDENTITY_KEY, encode(expected), &options).map_err(open_error);
         };
         let found = decode(&bytes)?;
         if found.cluster != expected.cluster {
@@ -144,10 +122,6 @@ impl Database {
         }
         if found.node != expected.node {
             return Err(OpenError::OtherNode { found, expected });
-        }
-        let found = self.db().get(DATA_KEY_KEY).map_err(open_error)?;
-        if found.as_deref() != data_key.as_ref().map(|id| id.as_str().as_bytes()) {
-            return Err(OpenError::OtherDataKey);
         }
         Ok(())
     }
@@ -181,11 +155,6 @@ impl Database {
             LogBackend::Rocks(_) => None,
             LogBackend::Simulated(disk) => Some(disk),
         }
-    }
-
-    /// The key that encrypts the metadata; `None` if it is not encrypted.
-    pub(crate) fn data_key(&self) -> Option<&DataKey> {
-        self.data_key.as_ref()
     }
 
     /// The folder of snapshot files.
@@ -286,25 +255,6 @@ mod tests {
         let error = Database::open(dir.path(), identity(1, 2)).unwrap_err();
         let [found, expected] = [1, 2].map(|cluster| ClusterId([cluster; 16]).to_string());
         assert!(error.to_string().contains(&found) && error.to_string().contains(&expected), "{error}");
-    }
-
-    #[test]
-    fn a_folder_opens_only_with_its_data_key() {
-        let keys = [Some(1), Some(2), None].map(|key| key.map(|key| DataKey::from_bytes([key; 32])));
-        let open = |dir: &Path, data_key: &Option<DataKey>| {
-            let folder = FolderPath { path: dir.to_owned(), data_key: data_key.clone() };
-            Database::open(folder, identity(1, 1))
-        };
-        for created_with in &keys {
-            let dir = tempfile::tempdir().unwrap();
-            for data_key in std::iter::once(created_with).chain(&keys) {
-                let is_same = data_key.as_ref().map(DataKey::id) == created_with.as_ref().map(DataKey::id);
-                match open(dir.path(), data_key) {
-                    Ok(_) => assert!(is_same),
-                    Err(error) => assert!(!is_same && matches!(error, OpenError::OtherDataKey), "{error}"),
-                }
-            }
-        }
     }
 
     #[test]

@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use crate::raft::group::Group;
 use crate::raft::network::PAYLOAD_VERSION;
-use crate::raft::snapshot::{SnapshotFile, SnapshotRate, SnapshotWriter, StoredFile};
+use crate::raft::snapshot::{SnapshotFile, SnapshotRate, SnapshotWriter};
 use crate::raft::types::{
     CommandBytes, Entry, LogId, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, encode,
 };
@@ -122,8 +122,8 @@ impl Forger {
     ) -> [v1::SnapshotChunk; 2] {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("snapshot");
-        let (file, rate) =
-            (StoredFile::create(&path, None).unwrap(), SnapshotRate::new(Arc::default(), Instant::now()));
+        let file = std::fs::File::create(&path).unwrap();
+        let rate = SnapshotRate::new(Arc::default(), Instant::now());
         let mut writer = SnapshotWriter::create(file, self.group.id(), 0, stored, rate).unwrap();
         key.into_iter().for_each(|key| writer.write_record(key, &[]).unwrap());
         writer.finish().unwrap();
@@ -131,7 +131,7 @@ impl Forger {
         let v1::RaftRequest { epoch, group_id, target, payload, payload_version, .. } =
             self.request(&(self.next_leader().0, sent));
         let (size_bytes, checksum) =
-            (data.len() as u64, SnapshotFile::open(path, None).unwrap().checksum().unwrap());
+            (data.len() as u64, SnapshotFile::open(path).unwrap().checksum().unwrap());
         let header = v1::SnapshotHeader {
             epoch,
             group_id,

@@ -6,13 +6,10 @@
 //! - length (u32) and content of the metadata, encoded with postcard
 //! - for each record: length of the key (u32), length of the value (u32), key, value
 //! - end marker `u32::MAX`, number of records (u64), CRC-32 of all bytes before it (u32)
-//!
-//! In an encrypted data folder this is the decrypted content ([`StoredFile`]). Nodes send it to each other decrypted,
-//! because each has its own key.
 
+mod file_cursor;
 mod rate_limiter;
 mod receiver;
-mod stored_file;
 mod write_rate;
 
 use std::fs::File;
@@ -22,15 +19,13 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_encryption::DataKey;
 use hearth_proto::GroupId;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
 use parking_lot::Mutex;
 
+use self::file_cursor::FileCursor;
 pub use self::rate_limiter::RateLimiter;
 pub(super) use self::receiver::SnapshotReceiver;
-use self::stored_file::FileCursor;
-pub(super) use self::stored_file::StoredFile;
 pub(super) use self::write_rate::SnapshotRate;
 use super::log::Database;
 use super::replicated_state::ReplicatedState;
@@ -55,8 +50,7 @@ const FIELD_BYTES_MAX: u32 = 16 << 20;
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotFile {
     pub(super) path: PathBuf,
-    pub(super) file: Arc<StoredFile>,
-    /// Size of the content.
+    pub(super) file: Arc<File>,
     pub(super) size_bytes: u64,
     /// The state in a received file, from its verification until its installation.
     pub(super) verified: Arc<Mutex<Option<ReplicatedState>>>,
@@ -64,9 +58,9 @@ pub(crate) struct SnapshotFile {
 
 impl SnapshotFile {
     /// Opens a file that was written completely.
-    pub(super) fn open(path: PathBuf, data_key: Option<&DataKey>) -> io::Result<Self> {
-        let file = StoredFile::open(&path, data_key)?;
-        let size_bytes = file.size_bytes()?;
+    pub(super) fn open(path: PathBuf) -> io::Result<Self> {
+        let file = File::open(&path)?;
+        let size_bytes = file.metadata()?.len();
         Ok(Self { path, file: Arc::new(file), size_bytes, verified: Arc::default() })
     }
 
@@ -83,7 +77,6 @@ impl SnapshotFile {
 #[derive(Debug)]
 pub(super) struct SnapshotFolder {
     dir: PathBuf,
-    data_key: Option<DataKey>,
     group: GroupId,
     current: Mutex<Option<(SnapshotMeta, SnapshotFile)>>,
     /// Held while a snapshot is built or installed, so that neither sees the other unfinished.
@@ -93,7 +86,7 @@ pub(super) struct SnapshotFolder {
 impl SnapshotFolder {
     /// Finds the newest snapshot of the group, and removes files that a crash left behind.
     pub(super) fn open(database: &Database, group: GroupId) -> io::Result<Self> {
-        let (dir, data_key) = (database.snapshot_dir(), database.data_key());
+        let dir = database.snapshot_dir();
         let prefix = format!("{group}-");
         let mut found: Vec<PathBuf> = Vec::new();
         for entry in std::fs::read_dir(dir)? {
@@ -113,7 +106,7 @@ impl SnapshotFolder {
         // would lose acknowledged entries.
         let current = match found.pop() {
             Some(path) => {
-                let file = SnapshotFile::open(path, data_key)?;
+                let file = SnapshotFile::open(path)?;
                 Some((SnapshotReader::open(&file, group)?.meta, file))
             }
             None => None,
@@ -121,18 +114,7 @@ impl SnapshotFolder {
         for path in found {
             std::fs::remove_file(&path)?;
         }
-        Ok(Self {
-            dir: dir.to_owned(),
-            data_key: data_key.cloned(),
-            group,
-            current: Mutex::new(current),
-            exclusive: Mutex::new(()),
-        })
-    }
-
-    /// The key that encrypts the files; `None` if they are not encrypted.
-    pub(super) fn data_key(&self) -> Option<&DataKey> {
-        self.data_key.as_ref()
+        Ok(Self { dir: dir.to_owned(), group, current: Mutex::new(current), exclusive: Mutex::new(()) })
     }
 
     pub(super) fn current(&self) -> Option<(SnapshotMeta, SnapshotFile)> {
@@ -159,7 +141,7 @@ impl SnapshotFolder {
         let path = self.dir.join(format!("{}-{index:020}.snap", self.group));
         std::fs::rename(written, &path)?;
         File::open(&self.dir)?.sync_all()?;
-        let file = SnapshotFile::open(path, self.data_key())?;
+        let file = SnapshotFile::open(path)?;
         if let Some((_, older)) = current.replace((meta.clone(), file.clone()))
             && older.path != file.path
         {
@@ -179,7 +161,7 @@ impl SnapshotFolder {
 
 /// Writes a snapshot file record by record.
 pub(super) struct SnapshotWriter {
-    out: BufWriter<FileCursor>,
+    out: BufWriter<File>,
     rate: SnapshotRate,
     unsynced: usize,
     crc: crc32fast::Hasher,
@@ -188,13 +170,13 @@ pub(super) struct SnapshotWriter {
 
 impl SnapshotWriter {
     pub(super) fn create(
-        file: StoredFile,
+        file: File,
         group: GroupId,
         required_version: u32,
         meta: &SnapshotMeta,
         rate: SnapshotRate,
     ) -> io::Result<Self> {
-        let out = BufWriter::with_capacity(1 << 20, FileCursor::new(Arc::new(file), 0));
+        let out = BufWriter::with_capacity(1 << 20, file);
         let mut writer = Self { out, rate, unsynced: 0, crc: crc32fast::Hasher::new(), records: 0 };
         let meta = encode(meta)?;
         writer.write(MAGIC)?;
@@ -215,7 +197,7 @@ impl SnapshotWriter {
         self.unsynced += key.len() + value.len();
         if self.unsynced >= SNAPSHOT_SYNC_BYTES {
             self.out.flush()?;
-            self.out.get_ref().file().sync()?;
+            self.out.get_ref().sync_all()?;
             self.unsynced = 0;
         }
         crate::environment::blocking_sleep(self.rate.consume(key.len() + value.len(), Instant::now()));
@@ -228,7 +210,7 @@ impl SnapshotWriter {
         self.write(&self.records.to_le_bytes())?;
         let crc = self.crc.clone().finalize();
         self.write(&crc.to_le_bytes())?;
-        self.out.into_inner().map_err(io::IntoInnerError::into_error)?.file().sync()
+        self.out.into_inner().map_err(io::IntoInnerError::into_error)?.sync_all()
     }
 
     fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
@@ -249,7 +231,7 @@ pub(super) struct SnapshotReader {
 
 impl SnapshotReader {
     pub(super) fn open(file: &SnapshotFile, group: GroupId) -> io::Result<Self> {
-        let input = BufReader::with_capacity(1 << 20, FileCursor::new(file.file.clone(), 0));
+        let input = BufReader::with_capacity(1 << 20, FileCursor::new(file.file.clone()));
         let (crc, meta) = (crc32fast::Hasher::new(), SnapshotMeta::default());
         let mut reader = Self { input, crc, records: 0, meta, required_version: 0 };
         if reader.array::<8>()? != *MAGIC {

@@ -1,17 +1,16 @@
 //! Receives a snapshot from the leader. If the transfer breaks, the received part is kept, and the next transfer
 //! continues after it.
 
+use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::Duration;
 
 use futures::{Stream, TryStreamExt};
-use hearth_encryption::DataKey;
 use hearth_proto::v1;
 use tonic::Status;
 
-use super::{FileCursor, SNAPSHOT_CHUNK_BYTES, SnapshotFile, StoredFile};
+use super::{SNAPSHOT_CHUNK_BYTES, SnapshotFile};
 use crate::environment::spawn_blocking;
 
 /// Longest wait for a chunk. The connection of a sender behind a partition stays open, and the next leader cannot send
@@ -23,7 +22,6 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(in crate::raft) struct SnapshotReceiver {
     path: PathBuf,
-    data_key: Option<DataKey>,
     partial: Option<PartialSnapshot>,
     /// Number of snapshots that were received completely.
     received_count: u64,
@@ -37,9 +35,8 @@ struct PartialSnapshot {
 }
 
 impl SnapshotReceiver {
-    /// `data_key` encrypts the file, if the data folder is encrypted.
-    pub(in crate::raft) fn new(path: PathBuf, data_key: Option<DataKey>) -> Self {
-        Self { path, data_key, partial: None, received_count: 0 }
+    pub(in crate::raft) fn new(path: PathBuf) -> Self {
+        Self { path, partial: None, received_count: 0 }
     }
 
     /// Bytes of this snapshot that were received already.
@@ -68,8 +65,9 @@ impl SnapshotReceiver {
         }
         let (size_bytes, checksum) = (header.size_bytes, header.checksum);
         let mut partial = PartialSnapshot { size_bytes, checksum, received: header.offset };
-        let (path, data_key, offset) = (self.path.clone(), self.data_key.clone(), header.offset);
-        let mut file = run_blocking(move || open(&path, data_key.as_ref(), offset)).await?;
+        let path = self.path.clone();
+        let offset = header.offset;
+        let mut file = run_blocking(move || open_at(&path, offset)).await?;
         self.partial = Some(partial);
         let stalled = |_| Status::deadline_exceeded("the sender of the snapshot has stalled");
         while let Some(chunk) =
@@ -88,14 +86,14 @@ impl SnapshotReceiver {
         if partial.received != size_bytes {
             return Err(Status::data_loss("the snapshot ended early"));
         }
-        run_blocking(move || file.file().sync()).await?;
+        run_blocking(move || file.sync_all()).await?;
         // If the transfer fails from here on, the next one starts at the beginning.
         self.partial = None;
         // The file gets its own name, because it may still be in use when the next snapshot arrives.
         self.received_count += 1;
         let complete = self.path.with_extension(format!("{}.tmp", self.received_count));
         std::fs::rename(&self.path, &complete).map_err(storage_error)?;
-        let file = SnapshotFile::open(complete, self.data_key.as_ref()).map_err(storage_error)?;
+        let file = SnapshotFile::open(complete).map_err(storage_error)?;
         let snapshot = ReceivedSnapshot { file };
         let found = snapshot.file.checksum().map_err(storage_error)?;
         if found != checksum {
@@ -123,14 +121,12 @@ impl Drop for ReceivedSnapshot {
     }
 }
 
-fn open(path: &Path, data_key: Option<&DataKey>, offset: u64) -> io::Result<FileCursor> {
-    let file = match offset {
-        0 => StoredFile::create(path, data_key)?,
-        _ => StoredFile::open(path, data_key)?,
-    };
+/// Opens or creates the file, so that writes continue at `offset`.
+fn open_at(path: &Path, offset: u64) -> io::Result<File> {
+    let file = OpenOptions::new().append(true).create(offset == 0).open(path)?;
     // Removes the rest of a chunk that was written partially. The leader sends that chunk again.
-    file.truncate(offset)?;
-    Ok(FileCursor::new(Arc::new(file), offset))
+    file.set_len(offset)?;
+    Ok(file)
 }
 
 async fn run_blocking<T: Send + 'static>(
@@ -145,7 +141,7 @@ fn storage_error(error: io::Error) -> Status {
 
 #[cfg(test)]
 mod tests {
-    use std::io::Read;
+    use std::sync::Arc;
     use std::time::Instant;
 
     use hearth_proto::GroupId;
@@ -163,20 +159,19 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let written = dir.path().join("written");
         let rate = SnapshotRate::new(Arc::default(), Instant::now());
-        let file = StoredFile::create(&written, None).unwrap();
+        let file = File::create(&written).unwrap();
         let mut writer = SnapshotWriter::create(file, GroupId(1), 0, &SnapshotMeta::default(), rate).unwrap();
         (0..100_u32).for_each(|number| writer.write_record(&number.to_le_bytes(), &[7; 100]).unwrap());
         writer.finish().unwrap();
         let bytes = std::fs::read(&written).unwrap();
-        let checksum = SnapshotFile::open(written, None).unwrap().checksum().unwrap();
+        let checksum = SnapshotFile::open(written).unwrap().checksum().unwrap();
         let header = |offset| v1::SnapshotHeader {
             size_bytes: bytes.len() as u64,
             checksum,
             offset,
             ..Default::default()
         };
-        let mut receiver =
-            SnapshotReceiver::new(dir.path().join("arrival"), Some(DataKey::from_bytes([7; 32])));
+        let mut receiver = SnapshotReceiver::new(dir.path().join("arrival"));
         assert_eq!(receiver.offset(&header(0)), 0);
         let broken = [chunk(&bytes[..3_000]), Err(Status::unavailable("cut"))];
         receiver.receive(&header(0), futures::stream::iter(broken)).await.unwrap_err();
@@ -190,9 +185,7 @@ mod tests {
         assert_eq!(receiver.offset(&header(0)), 5_000);
         let rest = [chunk(&bytes[5_000..])];
         let complete = receiver.receive(&header(5_000), futures::stream::iter(rest)).await.unwrap();
-        let mut content = Vec::new();
-        FileCursor::new(complete.file.file.clone(), 0).read_to_end(&mut content).unwrap();
-        assert_eq!(content, bytes, "the receiver encrypts the file with its own key");
+        assert_eq!(std::fs::read(&complete.file.path).unwrap(), bytes);
         let next = receiver.receive(&header(0), futures::stream::iter([chunk(&bytes)])).await.unwrap();
         assert_ne!(next.file.path, complete.file.path, "the first may still be in use");
         assert_eq!(receiver.offset(&header(0)), 0);
@@ -214,7 +207,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_silent_sender_releases_the_receiver() {
         let dir = tempfile::tempdir().unwrap();
-        let mut receiver = SnapshotReceiver::new(dir.path().join("arrival"), None);
+        let mut receiver = SnapshotReceiver::new(dir.path().join("arrival"));
         let header = v1::SnapshotHeader { size_bytes: 10, ..Default::default() };
         let chunks =
             futures::StreamExt::chain(futures::stream::iter([chunk(&[0; 4])]), futures::stream::pending());

@@ -26,9 +26,7 @@ pub(crate) use self::relay::ControlCopies;
 pub(super) use self::state_check::StateCheck;
 use super::log::{Database, LogStore};
 use super::replicated_state::ReplicatedState;
-use super::snapshot::{
-    SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter, StoredFile,
-};
+use super::snapshot::{SnapshotFile, SnapshotFolder, SnapshotRate, SnapshotReader, SnapshotWriter};
 use super::types::{Entry, LogId, Proposal, Reply, SnapshotMeta, StoredMembership, TypeConfig, encode};
 #[cfg(feature = "sim")]
 use crate::environment::sim_hooks;
@@ -342,7 +340,7 @@ impl SnapshotJob {
         let _exclusive = snapshots.exclusive.lock();
         let path = self.snapshots.unfinished_path("build");
         let rate = SnapshotRate::new(self.applied_bytes.clone(), Instant::now());
-        let file = StoredFile::create(&path, self.snapshots.data_key())?;
+        let file = std::fs::File::create(&path)?;
         let mut writer = SnapshotWriter::create(file, self.group, self.required_version, &self.meta, rate)?;
         if PlantedBug::SnapshotDropsRecord.is_on() {
             self.records.pop();

@@ -3,7 +3,6 @@
 //! The device owns the memory of a transfer and returns it with the completion. So dropping the future that
 //! waits for a transfer never frees memory that the kernel still uses.
 
-mod encryption;
 mod file;
 pub(crate) mod request;
 mod ring;
@@ -18,7 +17,6 @@ use std::io;
 use std::sync::Arc;
 
 pub(crate) use file::SlabFile;
-use hearth_encryption::SectorCipher;
 pub(crate) use request::{CompletionCallback, ReadCompletion, ReadFuture, Request};
 
 /// The driver that transfers records between arena and device.
@@ -70,22 +68,15 @@ pub(crate) trait Device: Send + Sync {
     fn stop(&self);
 }
 
-/// Starts a device on `slab`, one of the store's slabs. With a cipher, all sectors on the device are encrypted.
+/// Starts a device on `slab`, one of the store's slabs.
 ///
-/// [`DiskDriver::Auto`] uses threads where the system refuses io_uring, and logs a warning. A device with a cipher always uses
-/// threads: encryption takes longer than a system call, and must not delay the other transfers of a ring.
+/// [`DiskDriver::Auto`] uses threads where the system refuses io_uring, and logs a warning.
 ///
 /// # Errors
 /// The system refuses threads, or a ring for [`DiskDriver::IoUring`].
-pub(crate) fn start(
-    slab: impl Into<Arc<SlabFile>>,
-    driver: DiskDriver,
-    cipher: Option<SectorCipher>,
-) -> io::Result<Arc<dyn Device>> {
+pub(crate) fn start(slab: impl Into<Arc<SlabFile>>, driver: DiskDriver) -> io::Result<Arc<dyn Device>> {
     let slab = slab.into();
-    if cipher.is_some() {
-        tracing::info!("the slab is encrypted, so threads read and write it");
-    } else if driver != DiskDriver::Threads {
+    if driver != DiskDriver::Threads {
         match ring::start(&slab) {
             Ok(started) => {
                 tracing::info!("the slab is read and written through io_uring");
@@ -100,7 +91,7 @@ pub(crate) fn start(
     } else {
         tracing::info!("the slab is read and written by threads, as configured");
     }
-    thread_pool::start(&slab, cipher)
+    thread_pool::start(&slab)
 }
 
 /// The error of a device that was stopped.

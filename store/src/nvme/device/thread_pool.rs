@@ -7,11 +7,9 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::Instant;
 
-use hearth_encryption::SectorCipher;
 use parking_lot::{Condvar, Mutex};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use super::encryption::{EncryptedWriter, read_encrypted};
 use super::file::SlabFile;
 use super::request::Request;
 use super::transfer::{CompletedTransfer, TransferMemory};
@@ -23,10 +21,9 @@ const DISK_THREADS: usize = 16;
 const _: () = assert!(DISK_THREADS >= TRANSFERS_MIN, "each thread performs one transfer at a time");
 
 /// Starts the threads.
-pub(super) fn start(slab: &Arc<SlabFile>, cipher: Option<SectorCipher>) -> io::Result<Arc<dyn Device>> {
+pub(super) fn start(slab: &Arc<SlabFile>) -> io::Result<Arc<dyn Device>> {
     let shared = Arc::new(ThreadPoolShared {
         slab: Arc::clone(slab),
-        cipher,
         state: Mutex::new(ThreadPoolState { transfers: TransferTable::new(DISK_THREADS), stopping: false }),
         changed: Condvar::new(),
     });
@@ -53,8 +50,6 @@ struct ThreadPoolDevice {
 
 struct ThreadPoolShared {
     slab: Arc<SlabFile>,
-    /// Cipher for the sectors; `None` if the slab is not encrypted.
-    cipher: Option<SectorCipher>,
     state: Mutex<ThreadPoolState>,
     /// Wakes idle threads for a request, or to stop.
     changed: Condvar,
@@ -105,7 +100,6 @@ impl Device for ThreadPoolDevice {
 impl ThreadPoolShared {
     /// The loop of one thread.
     fn serve(&self) {
-        let mut writer = self.cipher.as_ref().map(EncryptedWriter::new);
         let mut state = self.state.lock();
         loop {
             let submission = state.transfers.next(Instant::now());
@@ -115,7 +109,7 @@ impl ThreadPoolShared {
                 let mut memory = state.transfers.take_memory(submission.id);
                 drop(state);
                 notify_waiters(completed);
-                let result = self.perform(&submission, memory.as_mut(), writer.as_mut());
+                let result = self.perform(&submission, memory.as_mut());
                 state = self.state.lock();
                 if let Some(memory) = memory {
                     state.transfers.return_memory(submission.id, memory);
@@ -134,27 +128,16 @@ impl ThreadPoolShared {
         }
     }
 
-    fn perform(
-        &self,
-        submission: &Submission,
-        memory: Option<&mut TransferMemory>,
-        writer: Option<&mut EncryptedWriter<'_>>,
-    ) -> io::Result<usize> {
+    fn perform(&self, submission: &Submission, memory: Option<&mut TransferMemory>) -> io::Result<usize> {
         let file = self.slab.file();
         match (&submission.operation, memory) {
             (Operation::Read(span), Some(TransferMemory::Slot(slot))) => {
                 let record = &mut slot.record_mut()[span.start..];
-                match &self.cipher {
-                    None => file.read_at(record, span.offset),
-                    Some(cipher) => read_encrypted(file, cipher, record, span.offset),
-                }
+                file.read_at(record, span.offset)
             }
             (Operation::Write(span), Some(TransferMemory::Block(block))) => {
                 let record = &block.slot().record()[span.start..];
-                match writer {
-                    None => file.write_at(record, span.offset),
-                    Some(writer) => writer.write_at(file, record, span.offset),
-                }
+                file.write_at(record, span.offset)
             }
             (Operation::Sync, _) => file.sync_data().map(|()| 0),
             (Operation::Discard { offset, len }, _) => {

@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hearth_encryption::{DataKey, KeyId, ValueCipher};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DEFAULT_COLUMN_FAMILY_NAME,
     IteratorMode, Options, WriteBatch, WriteOptions,
@@ -28,8 +27,6 @@ const FORMAT_KEY: &[u8] = b"format";
 const STORE_KEY: &[u8] = b"store";
 const EXTENT_BYTES_KEY: &[u8] = b"extent_bytes";
 const GENERATION_KEY: &[u8] = b"generation";
-/// The id of the data key, in an encrypted index.
-const DATA_KEY_KEY: &[u8] = b"data_key";
 /// Size of RocksDB's write buffer. It is small because entries are written once, and read only when the store opens.
 const WRITE_BUFFER_BYTES: usize = 8 << 20;
 const BLOCK_CACHE_BYTES: usize = 4 << 20;
@@ -47,8 +44,6 @@ pub(crate) struct RocksDiskIndex {
     /// The preallocated slots by their sectors. They change often and are few, so they are stored in one
     /// value.
     preallocated: BTreeMap<u64, PreallocatedSlot>,
-    /// Encrypts the entries of blocks. The others contain only numbers and places.
-    cipher: Option<ValueCipher>,
 }
 
 /// The initial contents of a new index.
@@ -61,12 +56,8 @@ pub(crate) struct CreateOptions {
 }
 
 impl RocksDiskIndex {
-    /// Opens the index in `dir`, or creates it. With a data key the entries of blocks are encrypted.
-    pub(crate) fn open(
-        dir: &Path,
-        create_options: CreateOptions,
-        data_key: Option<&DataKey>,
-    ) -> Result<Self, OpenError> {
+    /// Opens the index in `dir`, or creates it.
+    pub(crate) fn open(dir: &Path, create_options: CreateOptions) -> Result<Self, OpenError> {
         let path = dir.join(EARLIER_BUILD_FOLDER);
         if path.exists() {
             return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
@@ -76,9 +67,8 @@ impl RocksDiskIndex {
             must_reopen: false,
             dir: dir.to_path_buf(),
             preallocated: BTreeMap::new(),
-            cipher: data_key.map(|key| key.value_cipher("hearth index of blocks")),
         };
-        disk_index.check_format(&create_options, data_key.map(DataKey::id))?;
+        disk_index.check_format(&create_options)?;
         disk_index.preallocated =
             disk_index.read_preallocated()?.into_iter().map(|slot| (slot.sector, slot)).collect();
         Ok(disk_index)
@@ -134,7 +124,7 @@ impl RocksDiskIndex {
         Ok(aside)
     }
 
-    fn check_format(&self, create_options: &CreateOptions, data_key: Option<KeyId>) -> Result<(), OpenError> {
+    fn check_format(&self, create_options: &CreateOptions) -> Result<(), OpenError> {
         let Some(format) = self.read_u64(FORMAT_KEY)? else {
             if self.db().iterator(IteratorMode::Start).next().is_some() {
                 return Err(self.damaged("it has no format number"));
@@ -144,9 +134,6 @@ impl RocksDiskIndex {
             batch.put(STORE_KEY, create_options.store.0);
             batch.put(EXTENT_BYTES_KEY, create_options.extent_bytes.to_le_bytes());
             batch.put(GENERATION_KEY, create_options.generation.to_le_bytes());
-            if let Some(id) = data_key {
-                batch.put(DATA_KEY_KEY, id.as_str());
-            }
             return self.db().write_opt(batch, &synced()).map_err(|error| open_error(&self.dir, &error));
         };
         let found = u32::try_from(format).unwrap_or(u32::MAX);
@@ -155,10 +142,6 @@ impl RocksDiskIndex {
         }
         if found == 0 {
             return Err(self.damaged("its format number is invalid"));
-        }
-        let found = self.db().get(DATA_KEY_KEY).map_err(|error| open_error(&self.dir, &error))?;
-        if found.as_deref() != data_key.as_ref().map(|id| id.as_str().as_bytes()) {
-            return Err(OpenError::OtherDataKey { dir: self.dir.clone() });
         }
         let found = self.read_u64(EXTENT_BYTES_KEY)?.ok_or_else(|| self.damaged("it has no extent size"))?;
         let configured = create_options.extent_bytes;
@@ -255,11 +238,7 @@ impl DiskIndex for RocksDiskIndex {
         let mut unreadable = 0;
         for item in self.db().iterator_cf(self.family(BLOCKS), IteratorMode::Start) {
             let (key, value) = item.map_err(|error| open_error(&self.dir, &error))?;
-            let entry = match &self.cipher {
-                None => BlockEntry::decode(&key, &value),
-                Some(cipher) => decrypt_entry(cipher, &key, &value),
-            };
-            match entry {
+            match BlockEntry::decode(&key, &value) {
                 Some(entry) => visit(entry),
                 None => unreadable += 1,
             }
@@ -279,17 +258,10 @@ impl DiskIndex for RocksDiskIndex {
         let mut batch = WriteBatch::default();
         for change in &changes.list {
             match change {
-                DiskIndexChange::PutBlock(entry) => match &self.cipher {
-                    None => batch.put_cf(blocks, BlockEntry::key_of(&entry.id), entry.value()),
-                    Some(cipher) => {
-                        let (key, value) = encrypt_entry(cipher, entry);
-                        batch.put_cf(blocks, key, value);
-                    }
-                },
-                DiskIndexChange::DeleteBlock(id) => match &self.cipher {
-                    None => batch.delete_cf(blocks, BlockEntry::key_of(id)),
-                    Some(cipher) => batch.delete_cf(blocks, cipher.pseudonym(&BlockEntry::key_of(id))),
-                },
+                DiskIndexChange::PutBlock(entry) => {
+                    batch.put_cf(blocks, BlockEntry::key_of(&entry.id), entry.value());
+                }
+                DiskIndexChange::DeleteBlock(id) => batch.delete_cf(blocks, BlockEntry::key_of(id)),
                 DiskIndexChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
                 DiskIndexChange::PutPreallocated(_) | DiskIndexChange::DeletePreallocated(_) => {}
                 DiskIndexChange::ReserveGenerations(reserved_until) => {
@@ -307,20 +279,6 @@ impl DiskIndex for RocksDiskIndex {
             io::Error::other(error)
         })
     }
-}
-
-/// Encrypts an entry. A pseudonym takes the place of its key, which becomes a part of the value.
-fn encrypt_entry(cipher: &ValueCipher, entry: &BlockEntry) -> ([u8; 32], Vec<u8>) {
-    let key = BlockEntry::key_of(&entry.id);
-    let pseudonym = cipher.pseudonym(&key);
-    let value = cipher.seal(&pseudonym, &[&key[..], &entry.value()].concat());
-    (pseudonym, value)
-}
-
-fn decrypt_entry(cipher: &ValueCipher, pseudonym: &[u8], value: &[u8]) -> Option<BlockEntry> {
-    let entry = cipher.open(pseudonym, value).ok()?;
-    let (key, value) = entry.split_at_checked(BlockEntry::KEY_BYTES)?;
-    BlockEntry::decode(key, value)
 }
 
 fn synced() -> WriteOptions {
@@ -356,7 +314,7 @@ mod tests {
         CreateOptions { store: StoreId([7; 16]), extent_bytes: 1 << 20, generation: 5 };
 
     fn open(dir: &Path) -> Result<RocksDiskIndex, OpenError> {
-        RocksDiskIndex::open(dir, CREATE_OPTIONS, None)
+        RocksDiskIndex::open(dir, CREATE_OPTIONS)
     }
 
     #[test]
@@ -364,15 +322,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let later = CreateOptions { store: StoreId([8; 16]), generation: 9, ..CREATE_OPTIONS };
-        let found = RocksDiskIndex::open(dir.path(), later, None).unwrap().metadata().unwrap();
+        let found = RocksDiskIndex::open(dir.path(), later).unwrap().metadata().unwrap();
         assert_eq!((found.store, found.generation), (CREATE_OPTIONS.store, CREATE_OPTIONS.generation));
     }
 
     #[test]
-    fn entries_are_readable_only_with_their_key() {
+    fn committed_entries_are_found_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
-        let keys = [1, 2].map(|key| DataKey::from_bytes([key; 32]));
-        let open = |key: Option<&DataKey>| RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, key);
         let entry = |number: u8| BlockEntry {
             id: BlockId { namespace: NamespaceId(1), key: BlockKey([number; 32]) },
             sector: number.into(),
@@ -384,22 +340,16 @@ mod tests {
             priority: Priority::DEFAULT,
             expires_at_ms: None,
         };
-        let mut disk_index = open(Some(&keys[0])).unwrap();
+        let mut disk_index = open(dir.path()).unwrap();
         let mut changes = DiskIndexChanges::default();
-        [1, 2, 3].map(entry).into_iter().for_each(|entry| changes.put_block(entry));
+        for number in 1..=3 {
+            changes.put_block(entry(number));
+        }
         changes.delete_block(&entry(2).id);
         disk_index.commit(&changes).unwrap();
-        for item in disk_index.db().iterator_cf(disk_index.family(BLOCKS), IteratorMode::Start) {
-            let (key, value) = item.unwrap();
-            assert!(![key, value].iter().any(|bytes| bytes.windows(8).any(|part| part == [1; 8])));
-        }
         drop(disk_index);
-        for key in [None, Some(&keys[1])] {
-            let error = open(key).err().unwrap();
-            assert!(matches!(error, OpenError::OtherDataKey { .. }), "{error}");
-        }
         let mut found = Vec::new();
-        let unreadable = open(Some(&keys[0])).unwrap().blocks(&mut |entry| found.push(entry)).unwrap();
+        let unreadable = open(dir.path()).unwrap().blocks(&mut |entry| found.push(entry)).unwrap();
         found.sort_by_key(|entry| entry.sector);
         assert_eq!((found, unreadable), (vec![entry(1), entry(3)], 0));
     }
@@ -473,7 +423,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path()).unwrap());
         let changed = CreateOptions { extent_bytes: 2 << 20, ..CREATE_OPTIONS };
-        let error = RocksDiskIndex::open(dir.path(), changed, None).err().unwrap();
+        let error = RocksDiskIndex::open(dir.path(), changed).err().unwrap();
         assert!(
             matches!(error, OpenError::ExtentBytesChanged { found: 0x10_0000, configured: 0x20_0000, .. }),
             "{error}"

@@ -35,9 +35,6 @@ pub(crate) struct BlockEntry {
 }
 
 impl BlockEntry {
-    /// Length of [`BlockEntry::key_of`].
-    pub(crate) const KEY_BYTES: usize = BLOCK_KEY_BYTES;
-
     pub(crate) fn key_of(id: &BlockId) -> [u8; BLOCK_KEY_BYTES] {
         let mut key = [0; BLOCK_KEY_BYTES];
         key[..4].copy_from_slice(&id.namespace.0.to_be_bytes());

@@ -1,13 +1,12 @@
 //! The superblock at the start of every slab, byte by byte.
 //!
 //! ```text
-//! offset  0      8        10    12          14     16        32            40           48            80     4092
-//!         magic  version  slab  encryption  zeros  store_id  extent_bytes  data_offset  created_with  zeros  crc
+//! offset  0      8        10    12     16        32            40           48            80     4092
+//!         magic  version  slab  zeros  store_id  extent_bytes  data_offset  created_with  zeros  crc
 //! ```
 //!
-//! `encryption` is 0 for none and 1 for AES-256-XTS. Numbers are little-endian. `crc` is the crc32 of the 4,092 bytes before it, in
-//! every version, so that damage is not mistaken for a newer version. The superblock is written once, when the slab is created, and
-//! contains nothing that changes.
+//! Numbers are little-endian. `crc` is the crc32 of the 4,092 bytes before it, in every version, so that damage is not mistaken
+//! for a newer version. The superblock is written once, when the slab is created, and contains nothing that changes.
 
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
@@ -96,8 +95,6 @@ pub(crate) struct Superblock {
     /// Offset of the first extent.
     pub(crate) data_offset: u64,
     pub(crate) created_with: CreatedWith,
-    /// Whether the sectors of all extents are encrypted. The superblock itself is not.
-    pub(crate) is_encrypted: bool,
 }
 
 /// Why bytes are not a superblock that this version can use.
@@ -136,7 +133,6 @@ impl Superblock {
         bytes[0..8].copy_from_slice(MAGIC);
         bytes[8..10].copy_from_slice(&VERSION.to_le_bytes());
         bytes[10..12].copy_from_slice(&self.slab.to_le_bytes());
-        bytes[12..14].copy_from_slice(&u16::from(self.is_encrypted).to_le_bytes());
         bytes[16..32].copy_from_slice(&self.store_id.0);
         bytes[32..40].copy_from_slice(&self.extent_bytes.to_le_bytes());
         bytes[40..48].copy_from_slice(&self.data_offset.to_le_bytes());
@@ -164,10 +160,8 @@ impl Superblock {
         }
         let sound = |sound: bool, field| if sound { Ok(()) } else { Err(SuperblockError::Field(field)) };
         sound(version == VERSION, "version")?;
-        let encryption = u16::from_le_bytes(array(bytes, 12));
-        sound(encryption <= 1, "encryption")?;
         let zeros = |range: &[u8]| range.iter().all(|byte| *byte == 0);
-        sound(zeros(&bytes[14..16]) && zeros(&bytes[FIELDS_END..CRC_AT]), "reserved part")?;
+        sound(zeros(&bytes[12..16]) && zeros(&bytes[FIELDS_END..CRC_AT]), "reserved part")?;
         let extent_bytes = u64::from_le_bytes(array(bytes, 32));
         sound(is_extent_size(extent_bytes), "extent size")?;
         let data_offset = u64::from_le_bytes(array(bytes, 40));
@@ -179,7 +173,6 @@ impl Superblock {
             extent_bytes,
             data_offset,
             created_with: created_with.ok_or(SuperblockError::Field("creator"))?,
-            is_encrypted: encryption == 1,
         })
     }
 }
@@ -213,7 +206,6 @@ mod tests {
             extent_bytes: EXTENT_BYTES as u64,
             data_offset: SLAB_DATA_OFFSET_BYTES,
             created_with: CreatedWith::new("hearth 0.1.0"),
-            is_encrypted: false,
         }
     }
 
@@ -230,10 +222,6 @@ mod tests {
         // Taken from Python: `zlib.crc32` of the 4,092 bytes above.
         golden.extend(0x341e_63c1_u32.to_le_bytes());
         assert_eq!(superblock().encode().to_vec(), golden);
-        golden.truncate(CRC_AT);
-        golden[12] = 1;
-        golden.extend(0x7241_689f_u32.to_le_bytes());
-        assert_eq!(Superblock { is_encrypted: true, ..superblock() }.encode().to_vec(), golden);
     }
 
     fn resealed(mut bytes: [u8; SUPERBLOCK_BYTES]) -> [u8; SUPERBLOCK_BYTES] {
@@ -258,7 +246,7 @@ mod tests {
         assert_eq!(resealed(9, 1), Err(SuperblockError::Newer { found: 257, supported: 1 }));
         for (at, byte, field) in [
             (8, 0, "version"),
-            (12, 2, "encryption"),
+            (12, 1, "reserved part"),
             (14, 1, "reserved part"),
             (80, 1, "reserved part"),
             (4_091, 1, "reserved part"),
@@ -288,16 +276,15 @@ mod tests {
 
     fn any_superblock() -> impl Strategy<Value = Superblock> {
         let sectors = u64::MAX / SECTOR_BYTES as u64;
-        (any::<([u8; 16], u16, String, bool)>(), 1..=sectors, 1..=sectors).prop_map(
-            |(fields, extent, offset)| Superblock {
+        (any::<([u8; 16], u16, String)>(), 1..=sectors, 1..=sectors).prop_map(|(fields, extent, offset)| {
+            Superblock {
                 store_id: StoreId(fields.0),
                 slab: fields.1,
                 extent_bytes: extent * SECTOR_BYTES as u64,
                 data_offset: offset * SECTOR_BYTES as u64,
                 created_with: CreatedWith::new(&fields.2),
-                is_encrypted: fields.3,
-            },
-        )
+            }
+        })
     }
 
     proptest! {

@@ -103,7 +103,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let probed = ProbedSlabs::probe(nvme)?;
     // Nothing is written before the index has granted its lock.
     let create_options = create_options(config, &clock, probed.store_id(dir))?;
-    let disk_index = RocksDiskIndex::open(dir, create_options, nvme.data_key.as_ref())?;
+    let disk_index = RocksDiskIndex::open(dir, create_options)?;
     let OpenedSlabs { slabs, set_aside } =
         probed.open(config, nvme, &disk_index.metadata()?, clock.unix_ms())?;
     // Before the first read: memory that a device is writing to cannot be moved into a huge page.

@@ -47,13 +47,6 @@ impl ProbedSlabs {
         };
         let contents: Vec<_> =
             probed.into_iter().map(|found| found.or_else(tolerate)).collect::<Result<_, _>>()?;
-        for (slab, found) in nvme.slabs.iter().zip(&contents) {
-            if let SlabContent::Slab(Superblock { is_encrypted, .. }) = *found
-                && is_encrypted != nvme.data_key.is_some()
-            {
-                return Err(OpenError::SlabEncryption { path: slab.path.clone(), is_encrypted });
-            }
-        }
         Ok(Self { contents })
     }
 
@@ -196,9 +189,8 @@ pub(super) fn start_driver(
     file: SlabFile,
     superblock: &Superblock,
 ) -> Result<OpenSlab, OpenError> {
-    let cipher = nvme.data_key.as_ref().map(|key| key.sector_cipher(&superblock.store_id.0, superblock.slab));
     let (number, file) = (file.numa_node(), Arc::new(file));
-    let start = || device::start(Arc::clone(&file), nvme.driver, cipher);
+    let start = || device::start(Arc::clone(&file), nvme.driver);
     let started = match config.numa_nodes.iter().find(|node| Some(node.number) == number) {
         Some(node) => {
             tracing::info!(
@@ -252,7 +244,6 @@ fn new_superblock(config: &StoreConfig, nvme: &NvmeConfig, store_id: StoreId, sl
         extent_bytes: config.extent_bytes as u64,
         data_offset: SLAB_DATA_OFFSET_BYTES,
         created_with: CreatedWith::hearth_in(&nvme.dir),
-        is_encrypted: nvme.data_key.is_some(),
     }
 }
 

@@ -66,7 +66,7 @@ async fn reused_extents_contain_no_blocks() {
     }
     end(store).await;
     {
-        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS).unwrap();
         let mut changes = DiskIndexChanges::default();
         for entry in disk_index.metadata().unwrap().extents {
             changes.put_extent(ExtentEntry { failed: true, ..entry });
@@ -81,7 +81,7 @@ async fn reused_extents_contain_no_blocks() {
     put(&store, 100, AckLevel::Durable, soon()).await.unwrap();
     end(store).await;
     let mut names = Vec::new();
-    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS).unwrap();
     disk_index.blocks(&mut |entry: BlockEntry| names.push(entry.id)).unwrap();
     assert_eq!(names, [id(100)]);
 }

@@ -217,7 +217,7 @@ async fn conflicting_entries_resolve_to_the_later_put() {
     store.close().await;
     drop(store);
     {
-        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+        let mut disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS).unwrap();
         let mut entries = Vec::new();
         disk_index.blocks(&mut |entry| entries.push(entry)).unwrap();
         let second = *entries.iter().find(|entry| entry.generation == right.generation).unwrap();

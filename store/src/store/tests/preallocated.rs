@@ -67,7 +67,7 @@ async fn close_releases_all_preallocated_slots() {
     let blocks = store.stats().nvme_blocks;
     assert_eq!(store.stats().nvme_used_bytes, blocks * 16_384, "INV-LEAK");
     drop(store);
-    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS, None).unwrap();
+    let disk_index = RocksDiskIndex::open(dir.path(), CREATE_OPTIONS).unwrap();
     assert_eq!(disk_index.metadata().unwrap().preallocated, []);
     drop(disk_index);
     let (store, report) = Store::open(config(&dir)).unwrap();

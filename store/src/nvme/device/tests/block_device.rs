@@ -64,9 +64,9 @@ fn every_driver_serves_an_nvme_controller() {
 }
 
 fn is_served_by_every_driver(path: &Path, len_bytes: u64) {
-    for (name, driver, encrypts) in DRIVERS {
+    for (name, driver) in DRIVERS {
         println!("driver: {name}");
-        let bench = Bench::new(path, driver, encrypts);
+        let bench = Bench::new(path, driver);
         assert_eq!(bench.device.len_bytes(), len_bytes);
         assert_eq!(bench.device.space().unwrap(), None, "a block device has no file system");
         for n in 0..3 {
@@ -98,7 +98,7 @@ fn a_block_device_cannot_grow() {
 #[test]
 fn a_block_device_with_large_sectors_works() {
     let Some(device) = LoopDevice::new(&["--sector-size", "4096"]) else { return };
-    let bench = Bench::new(&device.path, DiskDriver::default(), false);
+    let bench = Bench::new(&device.path, DiskDriver::default());
     bench.write(4_096, bench.block(60_000, 5)).wait().unwrap();
     assert_eq!(bench.read_now(4_096, 60_000).unwrap()[..], [5; 60_000]);
     bench.device.stop();
@@ -121,10 +121,10 @@ fn a_block_device_that_is_read_only_is_refused() {
 
 #[test]
 fn a_lost_block_device_fails_only_its_transfers() {
-    for (name, driver, encrypts) in DRIVERS {
+    for (name, driver) in DRIVERS {
         println!("driver: {name}");
         let Some(device) = LoopDevice::new(&[]) else { return };
-        let bench = Bench::new(&device.path, driver, encrypts);
+        let bench = Bench::new(&device.path, driver);
         bench.write(0, bench.block(8_000, 1)).wait().unwrap();
         // The loop device keeps its length when its file is truncated, and fails the transfers.
         std::fs::OpenOptions::new().write(true).open(slab(&device._dir)).unwrap().set_len(0).unwrap();

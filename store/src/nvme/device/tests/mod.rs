@@ -8,7 +8,6 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use hearth_encryption::DataKey;
 use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority, Urgency};
 use tempfile::{TempDir, tempdir};
 
@@ -21,30 +20,20 @@ use crate::nvme::format::{Footer, RecordTag};
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 4 << 20;
 
-/// Names of the drivers, and whether they encrypt.
-const DRIVERS: [(&str, DiskDriver, bool); 3] = [
-    ("ring", DiskDriver::IoUring, false),
-    ("threads", DiskDriver::Threads, false),
-    ("threads with encryption", DiskDriver::Threads, true),
-];
+const DRIVERS: [(&str, DiskDriver); 2] = [("ring", DiskDriver::IoUring), ("threads", DiskDriver::Threads)];
 
 /// A device and an arena.
 struct Bench {
     arena: Arc<Arena>,
     device: Arc<dyn Device>,
-    encrypts: bool,
 }
 
 impl Bench {
     /// A device with an arena of 8 MiB.
-    fn new(path: &Path, driver: DiskDriver, encrypts: bool) -> Self {
-        Self::with(path, driver, encrypts, Arena::new(8 << 20, 1 << 20).unwrap())
-    }
-
-    fn with(path: &Path, driver: DiskDriver, encrypts: bool, arena: Arc<Arena>) -> Self {
-        let cipher = encrypts.then(|| DataKey::from_bytes([7; 32]).sector_cipher(&[1; 16], 2));
-        let device = start(SlabFile::open(path).unwrap(), driver, cipher).unwrap();
-        Self { arena, device, encrypts }
+    fn new(path: &Path, driver: DiskDriver) -> Self {
+        let arena = Arena::new(8 << 20, 1 << 20).unwrap();
+        let device = start(SlabFile::open(path).unwrap(), driver).unwrap();
+        Self { arena, device }
     }
 
     /// A block filled with `fill` and sealed as the store does it.
@@ -63,10 +52,10 @@ impl Bench {
         self.read(offset, len, soon()).wait()
     }
 
-    /// Checks that the device contains zeros. A device that encrypts decrypts them to other bytes.
+    /// Checks that the device contains zeros.
     fn assert_zeros(&self, offset: u64, len: usize) {
         let read = self.read_now(offset, len).unwrap();
-        assert_eq!(read.iter().all(|byte| *byte == 0), !self.encrypts);
+        assert!(read.iter().all(|byte| *byte == 0));
     }
 
     fn write(&self, offset: u64, block: Arc<HostBlock>) -> Wait {
@@ -130,10 +119,10 @@ fn block(arena: &Arc<Arena>, len: usize, fill: u8) -> Arc<HostBlock> {
 
 /// Runs a test with every driver, on a file of [`FILE_BYTES`], and checks for leaked slots.
 fn on_every_driver(test: impl Fn(&Bench, &TempDir)) {
-    for (name, driver, encrypts) in DRIVERS {
+    for (name, driver) in DRIVERS {
         println!("driver: {name}");
         let dir = tempdir().unwrap();
-        let bench = Bench::new(&slab(&dir), driver, encrypts);
+        let bench = Bench::new(&slab(&dir), driver);
         bench.device.allocate(FILE_BYTES).unwrap();
         test(&bench, &dir);
         bench.device.stop();
