@@ -73,7 +73,6 @@ pub mod policy {
 
 pub use arena::{Lease, NumaNode, SlotMut};
 pub use error::{CapacityError, DeviceError, GetError, OpenError, PinError, PutError, ReserveError};
-pub use eviction::NamespaceLimits;
 pub use index::{EvictionReason, EvictionRecord, LocalTier};
 pub use nvme::device::DiskDriver;
 pub use nvme::drive::DriveFault;

@@ -23,7 +23,7 @@ const CHAIN_BLOCKS: usize = 16;
 const CHAINS: u64 = 4;
 /// Operations of the modest tenant on one connection.
 const OPERATIONS_PER_CLIENT: u64 = 8;
-/// The floor of the modest tenant, the quota of the greedy one, and the pin quota of each.
+/// The quota of the greedy tenant, and the pin quota of each tenant.
 pub const QUOTA_BYTES: u64 = 128 << 20;
 /// Chains that the greedy tenant puts at least: 1 GiB, which is more than the memory and the disk of the node.
 const GREEDY_CHAINS: u64 = 256;
@@ -56,10 +56,13 @@ pub struct TenantResult {
 pub async fn run(duration: Duration) -> anyhow::Result<TenantResult> {
     let mut node = TargetNode::start(true).await?;
     let operator = Client::new(node.client_config("operator")?)?;
-    for (name, floor_bytes, quota_bytes) in [("modest", QUOTA_BYTES, 0), ("greedy", 0, QUOTA_BYTES)] {
-        let (name, pin_quota_bytes) = (name.to_owned(), QUOTA_BYTES);
-        let spec =
-            v1::NamespaceSpec { name, floor_bytes, quota_bytes, pin_quota_bytes, ..Default::default() };
+    for (name, quota_bytes) in [("modest", 0), ("greedy", QUOTA_BYTES)] {
+        let spec = v1::NamespaceSpec {
+            name: name.to_owned(),
+            quota_bytes,
+            pin_quota_bytes: QUOTA_BYTES,
+            ..Default::default()
+        };
         let is_put = eventually(async || Ok(operator.put_namespace(spec.clone()).await.is_ok())).await?;
         ensure!(is_put, "cannot create a namespace: {}", node.process.log_tail());
     }

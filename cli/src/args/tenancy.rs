@@ -55,9 +55,6 @@ pub(crate) struct NamespacePutArgs {
     /// Storage quota over all nodes, including replicas; 0 is unlimited.
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
     pub(crate) quota: Option<u64>,
-    /// Storage up to which other namespaces cannot displace the blocks of this one.
-    #[arg(long, value_parser = size::parse, value_name = "SIZE")]
-    pub(crate) floor: Option<u64>,
     /// Limit of pinned bytes; 0 allows no pins.
     #[arg(long, value_parser = size::parse, value_name = "SIZE")]
     pub(crate) pin_quota: Option<u64>,

@@ -54,7 +54,6 @@ fn changed_namespace(known: Option<v1::NamespaceSpec>, args: NamespacePutArgs) -
     };
     let mut spec = known.unwrap_or(new);
     spec.quota_bytes = args.quota.unwrap_or(spec.quota_bytes);
-    spec.floor_bytes = args.floor.unwrap_or(spec.floor_bytes);
     // A quota below the present pin quota lowers that too. A quota of 0 is unlimited.
     let pin_bytes_max = args.quota.filter(|bytes| *bytes > 0).unwrap_or(u64::MAX);
     spec.pin_quota_bytes = args.pin_quota.unwrap_or(spec.pin_quota_bytes.min(pin_bytes_max));
@@ -72,7 +71,7 @@ fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> any
             .map(|(spec, pinned_bytes)| {
                 json!({
                     "namespace_id": spec.namespace_id, "name": spec.name, "quota_bytes": spec.quota_bytes,
-                    "floor_bytes": spec.floor_bytes, "pin_quota_bytes": spec.pin_quota_bytes,
+                    "pin_quota_bytes": spec.pin_quota_bytes,
                     "pinned_bytes": pinned_bytes, "default_priority": spec.default_priority,
                     "default_duration_ms": spec.default_duration_ms, "replicas": spec.replicas,
                 })
@@ -80,7 +79,7 @@ fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> any
             .collect();
         output::print_json(&json!({ "namespaces": rows }))?;
     } else {
-        let header = ["ID", "NAME", "QUOTA", "FLOOR", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS"];
+        let header = ["ID", "NAME", "QUOTA", "PINNED", "PIN QUOTA", "PRIORITY", "REPLICAS"];
         output::print_table(
             &header,
             rows.map(|(spec, pinned_bytes)| {
@@ -92,7 +91,6 @@ fn list_namespaces(namespaces: &[v1::NamespaceUse], format: OutputFormat) -> any
                     } else {
                         output::format_bytes(spec.quota_bytes)
                     },
-                    output::format_bytes(spec.floor_bytes),
                     output::format_bytes(pinned_bytes),
                     output::format_bytes(spec.pin_quota_bytes),
                     spec.default_priority.to_string(),

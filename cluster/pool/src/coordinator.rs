@@ -9,7 +9,7 @@ use std::time::Duration;
 use hearth_proto::v1::{self, NodeSpace};
 
 use crate::member::{has_free_space, target_order};
-use crate::shares::{NamespaceUsage, divide_limits};
+use crate::shares::{NamespaceUsage, divide_quota};
 
 /// Interval at which each node reports.
 pub const REPORT_INTERVAL: Duration = Duration::from_millis(500);
@@ -28,7 +28,7 @@ const TARGETS_MAX: usize = 8;
 #[derive(Debug, Default)]
 pub struct PoolCoordinator {
     reports: BTreeMap<u64, SpaceReport>,
-    /// The shares of each node in the limits of namespaces.
+    /// The shares of each node in the quotas of namespaces.
     shares: BTreeMap<u64, Vec<v1::NamespaceShare>>,
     /// The nodes that accept blocks, the best target first.
     ranking: Vec<u64>,
@@ -46,11 +46,11 @@ struct SpaceReport {
 }
 
 impl PoolCoordinator {
-    /// Records a report and answers it. `limits` are the namespaces with a quota or a floor.
+    /// Records a report and answers it. `quotas` are the namespaces with a quota.
     pub fn report(
         &mut self,
         request: v1::ReportSpaceRequest,
-        limits: &[v1::NamespaceSpec],
+        quotas: &[v1::NamespaceSpec],
         now: Duration,
     ) -> v1::ReportSpaceResponse {
         let space = request.space.unwrap_or_default();
@@ -65,7 +65,7 @@ impl PoolCoordinator {
         let is_due = now.saturating_sub(self.computed_at) >= age_max;
         if is_due {
             self.reports.retain(|_, report| now.saturating_sub(report.at) < REPORT_LIFETIME);
-            self.divide_limits(limits);
+            self.divide_quotas(quotas);
             self.computed_at = now;
         }
         if is_due || is_new {
@@ -87,16 +87,16 @@ impl PoolCoordinator {
         shares
     }
 
-    fn divide_limits(&mut self, limits: &[v1::NamespaceSpec]) {
+    fn divide_quotas(&mut self, quotas: &[v1::NamespaceSpec]) {
         self.shares.clear();
-        for spec in limits {
-            // A node that does not know the limit yet gets no share, because its usage is unknown.
+        for spec in quotas {
+            // A node that does not know the quota yet gets no share, because its usage is unknown.
             let usage_of = |report: &SpaceReport| report.namespaces.get(&spec.namespace_id).copied();
             let nodes =
                 self.reports.iter().filter_map(|(id, report)| Some((*id, usage_of(report)?))).collect();
-            divide_limits(spec, nodes)
-                .into_iter()
-                .for_each(|(id, share)| self.shares.entry(id).or_default().push(share));
+            for (id, share) in divide_quota(spec, nodes) {
+                self.shares.entry(id).or_default().push(share);
+            }
         }
     }
 
@@ -188,7 +188,7 @@ mod tests {
 
         /// With `knows_quota` false, the nodes learn of the quota between their report and its answer.
         fn run_round(&mut self, quota_bytes: u64, knows_quota: bool) {
-            let limits = [v1::NamespaceSpec { quota_bytes, ..Default::default() }];
+            let quotas = [v1::NamespaceSpec { quota_bytes, ..Default::default() }];
             let gap = REPORT_INTERVAL / self.used_bytes.len() as u32;
             for (id, used_bytes) in (0..).zip(&mut self.used_bytes) {
                 self.now += gap;
@@ -199,8 +199,8 @@ mod tests {
                     namespaces: Vec::from_iter(knows_quota.then_some(space)),
                     ..Default::default()
                 };
-                let shares = self.coordinator.report(request, &limits, self.now).shares;
-                let share = shares.first().and_then(|share| share.quota_bytes);
+                let shares = self.coordinator.report(request, &quotas, self.now).shares;
+                let share = shares.first().map(|share| share.quota_bytes);
                 *used_bytes = share.unwrap_or(quota_bytes).min(*used_bytes);
             }
         }
@@ -226,9 +226,9 @@ mod tests {
         let mut nodes = ReportingNodes::new(3);
         let total_bytes = nodes.total_bytes();
         nodes.run_round(total_bytes * 2, true);
-        let limits = [v1::NamespaceSpec { quota_bytes: total_bytes, ..Default::default() }];
+        let quotas = [v1::NamespaceSpec { quota_bytes: total_bytes, ..Default::default() }];
         let request = v1::ReportSpaceRequest { space: Some(node(3, 0, 0)), ..Default::default() };
-        assert_eq!(nodes.coordinator.report(request, &limits, nodes.now).shares, []);
+        assert_eq!(nodes.coordinator.report(request, &quotas, nodes.now).shares, []);
     }
 
     #[test]

@@ -14,7 +14,7 @@ const OLDER_MS_MIN: u64 = 500;
 
 /// Whether it is worth a transfer to evict the block `victim` on one node instead of `block` on another.
 ///
-/// Floors, priorities and demotion decide as within one store. A store evicts from probation only while that queue
+/// Priorities and demotion decide as within one store. A store evicts from probation only while that queue
 /// exceeds its share, so a victim on probation yields to every protected block, and a protected victim only to younger
 /// blocks.
 pub fn is_clearly_below(victim: &BlockRank, block: &BlockRank) -> bool {
@@ -38,8 +38,8 @@ pub(crate) fn eviction_order(rank: &BlockRank) -> impl Ord + use<> {
 }
 
 /// The parts of a rank that take precedence over any age.
-fn class(rank: &BlockRank) -> (bool, u32, bool) {
-    (rank.is_below_floor, rank.priority, rank.queue() != EvictionQueue::Demoted)
+fn class(rank: &BlockRank) -> (u32, bool) {
+    (rank.priority, rank.queue() != EvictionQueue::Demoted)
 }
 
 /// Returns how many of the `offered` blocks a node accepts, counted from the first. Each has to fit into `free_bytes`, or
@@ -72,7 +72,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn floors_priorities_and_demotion_precede_the_age() {
+    fn priorities_and_demotion_precede_the_age() {
         let in_queue = |queue: EvictionQueue, seconds| BlockRank { queue: queue.into(), ..idle(seconds) };
         for (victim, block, is_below) in [
             (idle(200), idle(100), true),
@@ -80,7 +80,6 @@ pub(crate) mod tests {
             (idle(u64::MAX / 1_000), idle(u64::MAX / 1_000), false),
             (BlockRank { priority: 34, ..idle(1) }, idle(100), true),
             (BlockRank { priority: 36, ..idle(900) }, idle(100), false),
-            (BlockRank { priority: 100, ..idle(1) }, BlockRank { is_below_floor: true, ..idle(100) }, true),
             (in_queue(EvictionQueue::Demoted, 1), idle(100), true),
             (in_queue(EvictionQueue::Demoted, 900), in_queue(EvictionQueue::Demoted, 1), false),
             (idle(900), in_queue(EvictionQueue::Demoted, 1), false),

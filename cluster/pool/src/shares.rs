@@ -1,4 +1,4 @@
-//! The division of a namespace's quota and floor among the nodes, by what each of them stores.
+//! The division of a namespace's quota among the nodes, by what each of them stores.
 //!
 //! Each node may use all of the quota that the others do not use. Several nodes can therefore exceed it together until
 //! their next reports. The nodes with the least valuable blocks of the namespace then evict the excess.
@@ -32,7 +32,7 @@ impl NamespaceUsage {
 
     /// Records the share that the node receives as the answer to its report.
     pub(crate) fn record_answer(&mut self, share: &NamespaceShare) {
-        self.evicted_bytes = self.reported.used_bytes.saturating_sub(share.quota_bytes.unwrap_or(u64::MAX));
+        self.evicted_bytes = self.reported.used_bytes.saturating_sub(share.quota_bytes);
     }
 
     /// The reported bytes that no other node has reported too.
@@ -49,8 +49,8 @@ impl NamespaceUsage {
     }
 }
 
-/// The limits that each node applies, by its id. `nodes` has what each node stores of the namespace.
-pub(crate) fn divide_limits(
+/// The quota that each node applies, by its id. `nodes` has what each node stores of the namespace.
+pub(crate) fn divide_quota(
     spec: &NamespaceSpec,
     mut nodes: Vec<(u64, NamespaceUsage)>,
 ) -> Vec<(u64, NamespaceShare)> {
@@ -62,7 +62,8 @@ pub(crate) fn divide_limits(
     let excess = |bytes: u64| bytes.saturating_sub(spec.quota_bytes - unused_bytes);
     let mut left_bytes = excess(sum(NamespaceUsage::evictable_bytes));
     nodes.sort_by_cached_key(|(_, usage)| usage.reported.lowest.as_ref().map(eviction_order));
-    let share = |(id, usage): (u64, NamespaceUsage)| {
+    let mut shares = Vec::with_capacity(nodes.len());
+    for (id, usage) in nodes {
         // The step follows from the reports alone, so that it does not depend on which nodes were answered first.
         let own_bytes = usage.settled_bytes();
         let proportional_bytes = part(excess(settled_bytes), own_bytes, settled_bytes).saturating_add(1);
@@ -75,14 +76,9 @@ pub(crate) fn divide_limits(
         } else {
             kept_bytes + spec.quota_bytes.saturating_sub(total_bytes)
         };
-        let floor_bytes = match spec.floor_bytes.checked_sub(total_bytes) {
-            Some(unused_bytes) => kept_bytes + unused_bytes,
-            None => part(spec.floor_bytes, kept_bytes, total_bytes),
-        };
-        let quota_bytes = (spec.quota_bytes > 0).then_some(quota_bytes);
-        (id, NamespaceShare { namespace_id: spec.namespace_id, quota_bytes, floor_bytes })
-    };
-    nodes.into_iter().map(share).collect()
+        shares.push((id, NamespaceShare { namespace_id: spec.namespace_id, quota_bytes }));
+    }
+    shares
 }
 
 /// The part of `bytes` for a node that has `own_bytes` of `total_bytes`.
@@ -95,34 +91,31 @@ mod tests {
     use super::*;
     use crate::rank::tests::idle;
 
-    /// The quota and the floor of each node, for nodes with these bytes and ages.
-    fn shares(quota_bytes: u64, floor_bytes: u64, nodes: &[(u64, u64)]) -> Vec<(u64, u64)> {
-        let spec = NamespaceSpec { quota_bytes, floor_bytes, ..Default::default() };
+    /// The quota of each node, for nodes with these bytes and ages.
+    fn shares(quota_bytes: u64, nodes: &[(u64, u64)]) -> Vec<u64> {
+        let spec = NamespaceSpec { quota_bytes, ..Default::default() };
         let space = |&(used_bytes, idle_s)| NamespaceSpace {
             used_bytes,
             lowest: (used_bytes > 0).then(|| idle(idle_s)),
             ..Default::default()
         };
         let mut shares =
-            divide_limits(&spec, (0..).zip(nodes.iter().map(space).map(NamespaceUsage::new)).collect());
+            divide_quota(&spec, (0..).zip(nodes.iter().map(space).map(NamespaceUsage::new)).collect());
         shares.sort_by_key(|(id, _)| *id);
-        shares.iter().map(|(_, share)| (share.quota_bytes.unwrap_or(u64::MAX), share.floor_bytes)).collect()
+        shares.iter().map(|(_, share)| share.quota_bytes).collect()
     }
 
     #[test]
     fn one_node_may_use_what_the_others_do_not() {
-        assert_eq!(
-            shares(3_200, 1_000, &[(0, 0), (300, 5), (0, 0)]),
-            [(2_900, 700), (3_200, 1_000), (2_900, 700)]
-        );
-        assert_eq!(shares(3_200, 1_000, &[(4_000, 5)]), [(3_200, 1_000)]);
-        assert_eq!(shares(u64::MAX, u64::MAX, &[(7, 1), (0, 0)])[0], (u64::MAX, u64::MAX));
+        assert_eq!(shares(3_200, &[(0, 0), (300, 5), (0, 0)]), [2_900, 3_200, 2_900]);
+        assert_eq!(shares(3_200, &[(4_000, 5)]), [3_200]);
+        assert_eq!(shares(u64::MAX, &[(7, 1), (0, 0)])[0], u64::MAX);
     }
 
     #[test]
     fn the_node_with_the_oldest_blocks_makes_space_for_the_others() {
-        assert_eq!(shares(3_200, 0, &[(0, 0), (1_200, 5), (2_000, 9)]), [(0, 0), (1_200, 0), (1_900, 0)]);
-        assert_eq!(shares(3_200, 0, &[(0, 0), (1_200, 5), (1_900, 9)]), [(100, 0), (1_300, 0), (2_000, 0)]);
+        assert_eq!(shares(3_200, &[(0, 0), (1_200, 5), (2_000, 9)]), [0, 1_200, 1_900]);
+        assert_eq!(shares(3_200, &[(0, 0), (1_200, 5), (1_900, 9)]), [100, 1_300, 2_000]);
     }
 
     #[test]
@@ -133,20 +126,19 @@ mod tests {
             NamespaceUsage::new(NamespaceSpace { namespace_id: 0, used_bytes, lowest, incoming_bytes })
         };
         let allowed_bytes = |incoming_bytes| {
-            let shares = divide_limits(&spec, vec![(1, usage(3_100, 0)), (2, usage(400, incoming_bytes))]);
-            shares.iter().filter_map(|(_, share)| share.quota_bytes).sum::<u64>()
+            let shares = divide_quota(&spec, vec![(1, usage(3_100, 0)), (2, usage(400, incoming_bytes))]);
+            shares.iter().map(|(_, share)| share.quota_bytes).sum::<u64>()
         };
         assert_eq!([0, 300, 400, u64::MAX].map(allowed_bytes), [3_100, 3_400, 3_500, 3_500]);
 
         // An eviction of the moving blocks would not reduce the excess, and would repeat until they are all gone.
-        let shares = divide_limits(&spec, vec![(2, usage(400, 400)), (1, usage(3_150, 0))]);
-        assert_eq!((shares[0].1.quota_bytes, shares[1].1.quota_bytes), (Some(400), Some(3_100)));
+        let shares = divide_quota(&spec, vec![(2, usage(400, 400)), (1, usage(3_150, 0))]);
+        assert_eq!((shares[0].1.quota_bytes, shares[1].1.quota_bytes), (400, 3_100));
     }
 
     #[test]
-    fn a_lower_quota_holds_after_one_report_and_floors_add_up() {
-        let shares = shares(320, 100, &[(3_000, 1), (1_000, 2)]);
-        assert!((300..=320).contains(&(shares[0].0 + shares[1].0)), "{shares:?}");
-        assert_eq!((shares[0].1, shares[1].1), (75, 25));
+    fn a_lower_quota_holds_after_one_report() {
+        let shares = shares(320, &[(3_000, 1), (1_000, 2)]);
+        assert!((300..=320).contains(&(shares[0] + shares[1])), "{shares:?}");
     }
 }

@@ -40,15 +40,3 @@ pub(crate) struct QueuedBlock {
     pub(crate) queue_position: QueuePosition,
     pub(crate) depth: u16,
 }
-
-/// Limits for the blocks of a namespace in the last tier of a store. Memory above a disk tier has them in proportion
-/// to its size, and only while it is full.
-///
-/// *Units*: payload bytes, but at least a sector for each block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct NamespaceLimits {
-    /// The blocks of the namespace take no more than this. `None` is unlimited.
-    pub quota_bytes: Option<u64>,
-    /// While they take less than this, blocks of other namespaces are evicted first.
-    pub floor_bytes: u64,
-}

@@ -12,7 +12,6 @@ pub mod lirs;
 mod priority;
 mod retention;
 
-pub use block::NamespaceLimits;
 pub(crate) use block::{EntryHandle, EvictionGoal, QueuedBlock};
 pub(crate) use lirs::{
     BlockValue, CandidateState, ChainLink, EvictionCandidates, EvictionQueues, LirsPolicy, QueuePosition,

@@ -32,7 +32,6 @@ pub use replica::{BlockCopy, EvictionRank};
 
 use crate::arena::{Lease, SlotMut};
 use crate::error::{CapacityError, GetError, OpenError, PinError, PutError, ReserveError};
-use crate::eviction::NamespaceLimits;
 use crate::index::{EvictionRecord, NvmeReplica};
 use crate::nvme::drive::{Drive, DriveFault};
 use crate::tiers::deltas::DeltaStatus;
@@ -277,10 +276,12 @@ impl Store {
         self.core().apply_capacity()
     }
 
-    /// Replaces the limits of all namespaces, and evicts the blocks that exceed them in the last
-    /// tier. Takes time if it changes which namespaces have limits.
-    pub fn set_namespace_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceLimits>) {
-        self.core().set_namespace_limits(limits);
+    /// Replaces the quotas of all namespaces, and evicts the blocks that exceed them in the last tier. A namespace without
+    /// an entry is unlimited. Memory above a disk tier has the quotas in proportion to its size, and only while it is full.
+    ///
+    /// *Units*: payload bytes, but at least a sector for each block.
+    pub fn set_quotas(&self, quotas: &BTreeMap<NamespaceId, u64>) {
+        self.core().set_quotas(quotas);
     }
 
     /// Marks a block as no longer needed: it is evicted before all others of its priority. Any later use cancels this, and

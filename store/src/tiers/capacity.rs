@@ -42,13 +42,12 @@ impl Core {
     /// The extents without pinned blocks, the least valuable first: by their most valuable block.
     fn rank_extents(&self, nvme: &NvmeTier, extents: &[u32]) -> Vec<u32> {
         let blocks = NvmeCandidates { core: self, nvme, now_us: self.clock.now_us() };
-        let mut ranked: BTreeMap<(Option<(bool, BlockValue)>, u32), u32> = BTreeMap::new();
+        let mut ranked: BTreeMap<(Option<BlockValue>, u32), u32> = BTreeMap::new();
         for extent in extents.iter().copied().filter(|extent| nvme.space.lock().is_in_service(*extent)) {
             let records: Vec<_> = nvme.space.lock().records_in(extent).collect();
             let owners = records.iter().filter_map(|record| record.owner).map(EntryHandle::from_bits);
-            let values: Option<Vec<_>> = owners
-                .map(|owner| blocks.value(owner, true).map(|value| nvme.evictor.lock().rank(value)))
-                .collect();
+            let values: Option<Vec<_>> =
+                owners.map(|owner| blocks.value(owner, true).map(|(_, value)| value)).collect();
             if let Some(values) = values {
                 ranked.insert((values.into_iter().max(), extent), extent);
             }

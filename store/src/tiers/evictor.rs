@@ -1,8 +1,7 @@
-//! Evicts blocks of a tier until a record fits, and enforces the limits of namespaces.
+//! Evicts blocks of a tier until a record fits, and enforces the quotas of namespaces.
 //!
 //! Each namespace has eviction queues of its own, and the least valuable of their first blocks is evicted. If a namespace
-//! exceeds its quota, its blocks are evicted first. The blocks of a namespace that is below its floor are evicted only if
-//! no others can be.
+//! exceeds its quota, its blocks are evicted first.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -12,8 +11,7 @@ use parking_lot::Mutex;
 
 use crate::arena::space::SpaceMap;
 use crate::eviction::{
-    BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, LirsPolicy, NamespaceLimits,
-    QueuedBlock, Tick,
+    BlockValue, EntryHandle, EvictionCandidates, EvictionGoal, EvictionQueues, LirsPolicy, QueuedBlock, Tick,
 };
 
 /// Maximum number of blocks that one call evicts in their order. A long record among short ones may need many. The
@@ -41,7 +39,7 @@ type Victim = (EntryHandle, (NamespaceId, BlockValue));
 /// The blocks of a tier that can be evicted, in order.
 #[derive(Default)]
 pub(crate) struct Evictor {
-    /// All namespaces with blocks or limits.
+    /// All namespaces with blocks or a quota.
     namespaces: BTreeMap<NamespaceId, EvictableNamespace>,
 }
 
@@ -49,7 +47,8 @@ pub(crate) struct Evictor {
 struct EvictableNamespace {
     queues: EvictionQueues<EntryHandle>,
     charged_bytes: u64,
-    limits: NamespaceLimits,
+    /// `None` is unlimited.
+    quota_bytes: Option<u64>,
     front: Front,
 }
 
@@ -67,11 +66,7 @@ enum Front {
 
 impl EvictableNamespace {
     fn exceeds_quota(&self) -> bool {
-        self.limits.quota_bytes.is_some_and(|quota_bytes| self.charged_bytes > quota_bytes)
-    }
-
-    fn exceeds_floor(&self) -> bool {
-        self.charged_bytes > self.limits.floor_bytes
+        self.quota_bytes.is_some_and(|quota_bytes| self.charged_bytes > quota_bytes)
     }
 
     fn expire(&mut self, now_us: u64, blocks: &impl EvictableBlocks) {
@@ -94,18 +89,20 @@ impl Evictor {
         namespace.front = Front::Unknown;
         namespace.charged_bytes -= u64::from(queued.charged_bytes);
         namespace.queues.remove(block, queued.priority, queued.queue_position);
-        if namespace.charged_bytes == 0 && namespace.limits == NamespaceLimits::default() {
+        if namespace.charged_bytes == 0 && namespace.quota_bytes.is_none() {
             self.namespaces.remove(&queued.namespace);
         }
     }
 
-    /// Replaces the limits of all namespaces. The caller then calls [`Evictor::enforce_quotas`].
-    pub(crate) fn set_limits(&mut self, limits: &BTreeMap<NamespaceId, NamespaceLimits>) {
-        self.namespaces.values_mut().for_each(|namespace| namespace.limits = NamespaceLimits::default());
-        for (id, limits) in limits {
-            self.namespaces.entry(*id).or_default().limits = *limits;
+    /// Replaces the quotas of all namespaces. The caller then calls [`Evictor::enforce_quotas`].
+    pub(crate) fn set_quotas(&mut self, quotas: &BTreeMap<NamespaceId, u64>) {
+        for namespace in self.namespaces.values_mut() {
+            namespace.quota_bytes = None;
         }
-        self.namespaces.retain(|id, namespace| namespace.charged_bytes > 0 || limits.contains_key(id));
+        for (id, quota_bytes) in quotas {
+            self.namespaces.entry(*id).or_default().quota_bytes = Some(*quota_bytes);
+        }
+        self.namespaces.retain(|id, namespace| namespace.charged_bytes > 0 || quotas.contains_key(id));
     }
 
     /// Evicts up to [`EVICTIONS_MAX`] blocks of namespaces that exceed their quota. Returns true if more have to go.
@@ -129,8 +126,10 @@ impl Evictor {
     }
 
     fn least_valuable(&mut self, now_us: u64, blocks: &impl EvictableBlocks) -> Option<Victim> {
-        let groups = [EvictableNamespace::exceeds_quota, EvictableNamespace::exceeds_floor, |_: &_| true];
-        groups.into_iter().find_map(|is_included| self.next_of(is_included, now_us, blocks))
+        if let Some(victim) = self.next_of(EvictableNamespace::exceeds_quota, now_us, blocks) {
+            return Some(victim);
+        }
+        self.next_of(|_| true, now_us, blocks)
     }
 
     fn copied_instead_of(
@@ -184,12 +183,11 @@ impl Evictor {
         mut visit: impl FnMut(EntryHandle, v1::BlockRank) -> ControlFlow<()>,
     ) {
         self.namespaces.values_mut().for_each(|namespace| namespace.expire(now_us, blocks));
-        // The order depends on the lengths of the queues and on the limits, so the blocks leave the queues for a moment.
+        // The order depends on the lengths of the queues and on the quotas, so the blocks leave the queues for a moment.
         let mut taken = Vec::new();
         while taken.len() < EVICTIONS_MAX {
-            let Some((next, value)) = self.least_valuable(now_us, blocks) else { break };
-            let (is_below_floor, value) = self.rank(value);
-            if visit(next, value.to_rank(is_below_floor, now_us)).is_break() {
+            let Some((next, (_, value))) = self.least_valuable(now_us, blocks) else { break };
+            if visit(next, value.to_rank(now_us)).is_break() {
                 break;
             }
             let queued = blocks.queued(next);
@@ -214,15 +212,9 @@ impl Evictor {
             let next = namespace.queues.next(Tick::from_us(now_us), blocks);
             let value = next.and_then(|next| blocks.value(next, true));
             space.used_bytes = namespace.charged_bytes;
-            space.lowest = value.map(|(_, value)| value.to_rank(false, now_us));
+            space.lowest = value.map(|(_, value)| value.to_rank(now_us));
         }
         space
-    }
-
-    /// Ranks a block for evictions out of order. The blocks of a namespace that is below its floor are last.
-    pub(crate) fn rank(&self, (namespace, value): (NamespaceId, BlockValue)) -> (bool, BlockValue) {
-        let namespace = self.namespaces.get(&namespace);
-        (namespace.is_some_and(|namespace| !namespace.exceeds_floor()), value)
     }
 
     /// Evicts blocks until a record of `sectors` fits. Returns false if it does not fit.
@@ -277,9 +269,8 @@ impl Evictor {
     /// one of them is in use by now.
     fn clear_window(&mut self, space: &Mutex<SpaceMap>, sectors: u32, blocks: &impl EvictableBlocks) -> bool {
         // A record without an owner is being written or read.
-        let value = |owner: Option<u32>| {
-            blocks.value(EntryHandle::from_bits(owner?), false).map(|value| self.rank(value))
-        };
+        let value =
+            |owner: Option<u32>| blocks.value(EntryHandle::from_bits(owner?), false).map(|(_, value)| value);
         let window = space.lock().cheapest_window(sectors, value);
         window.is_some_and(|window| {
             let mut owners = window.owners.into_iter().map(EntryHandle::from_bits);

@@ -11,9 +11,7 @@ use super::victims::{HostCandidates, NvmeCandidates};
 use super::{Core, NvmeTier};
 use crate::arena::HostBlock;
 use crate::error::PutError;
-use crate::eviction::{
-    BlockRetention, EntryHandle, EvictionGoal, NamespaceLimits, QueuePosition, QueuedBlock, Segment,
-};
+use crate::eviction::{BlockRetention, EntryHandle, EvictionGoal, QueuePosition, QueuedBlock, Segment};
 use crate::index::{
     BlockVersion, DurabilityResult, EvictionReason, IndexEntry, LocalTier, NvmeReplica, Shard,
 };
@@ -231,32 +229,28 @@ impl Core {
         }
     }
 
-    /// Replaces the limits of all namespaces, and evicts what exceeds them in the last tier.
-    pub(crate) fn set_namespace_limits(&self, limits: &BTreeMap<NamespaceId, NamespaceLimits>) {
+    /// Replaces the quotas of all namespaces, and evicts what exceeds them in the last tier.
+    pub(crate) fn set_quotas(&self, quotas: &BTreeMap<NamespaceId, u64>) {
         let now_us = self.clock.now_us();
         match &self.nvme {
             Some(nvme) => {
                 let blocks = NvmeCandidates { core: self, nvme, now_us };
-                // The limits of each namespace are scaled down to the size of the arena. Otherwise a namespace with a
+                // The quota of each namespace is scaled down to the size of the arena. Otherwise a namespace with a
                 // high priority would displace all others from the arena.
                 let (host_bytes, nvme_bytes) = (self.arena.len_bytes(), nvme.volume.capacity_bytes());
                 let scale = |bytes: u64| {
                     (u128::from(bytes) * u128::from(host_bytes) / u128::from(nvme_bytes.max(host_bytes)))
                         as u64
                 };
-                let host_limits = limits.iter().map(|(namespace, limits)| {
-                    let (quota_bytes, floor_bytes) =
-                        (limits.quota_bytes.map(scale), scale(limits.floor_bytes));
-                    (*namespace, NamespaceLimits { quota_bytes, floor_bytes })
-                });
-                self.host_evictor.lock().set_limits(&host_limits.collect());
-                nvme.evictor.lock().set_limits(limits);
+                let host_quotas = quotas.iter().map(|(namespace, bytes)| (*namespace, scale(*bytes)));
+                self.host_evictor.lock().set_quotas(&host_quotas.collect());
+                nvme.evictor.lock().set_quotas(quotas);
                 // Other calls can evict blocks in between.
                 while nvme.evictor.lock().enforce_quotas(now_us, &blocks) {}
             }
             None => {
                 let blocks = HostCandidates { core: self, now_us };
-                self.host_evictor.lock().set_limits(limits);
+                self.host_evictor.lock().set_quotas(quotas);
                 while self.host_evictor.lock().enforce_quotas(now_us, &blocks) {}
             }
         }

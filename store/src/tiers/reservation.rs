@@ -13,7 +13,6 @@ use crate::arena::space::record_sectors;
 use crate::error::ReserveError;
 use crate::eviction::{EntryHandle, EvictionGoal};
 use crate::index::{LocalTier, NvmeReplica};
-use crate::tiers::evictor::Evictor;
 
 /// How often a call evicts blocks and loses the space to another call, before it waits in the queue.
 const EVICTION_ATTEMPTS_MAX: usize = 16;
@@ -102,7 +101,7 @@ impl Core {
     fn drain_window_for(&self, payload_len: usize, sectors: u32) -> Option<SlotMut> {
         let mut evictor = self.host_evictor.lock();
         let now_us = self.clock.now_us();
-        for block in self.reserve_window(&evictor, sectors)? {
+        for block in self.reserve_window(sectors)? {
             // A block that is being written leaves with a later attempt. Leased slots become free with the last lease.
             let shard = self.index.shard_of(block);
             drop(self.evict_host(&mut evictor, shard, block, EvictionGoal::Window, now_us));
@@ -113,7 +112,7 @@ impl Core {
 
     /// The blocks in the window that is reserved for `sectors`. Reserves one if none is, and skips those with a block that
     /// has to stay. The caller has locked the eviction queues of the arena, so no block is removed meanwhile.
-    fn reserve_window(&self, evictor: &Evictor, sectors: u32) -> Option<Vec<EntryHandle>> {
+    fn reserve_window(&self, sectors: u32) -> Option<Vec<EntryHandle>> {
         let value = |owner: Option<u32>| {
             // A put, a read or a write that uses the record will end. That may take longer than the end of a lease.
             let Some(block) = owner.map(EntryHandle::from_bits) else { return Some((true, None)) };
@@ -121,7 +120,8 @@ impl Core {
             let entry = shard.try_entry(block)?;
             let may_go = !entry.is_pinned() || entry.nvme() != NvmeReplica::Absent;
             let position = shard.host(block)?.queue_position();
-            may_go.then(|| (false, Some(evictor.rank(block_value(entry, LocalTier::Host, position)))))
+            let (_, value) = block_value(entry, LocalTier::Host, position);
+            may_go.then_some((false, Some(value)))
         };
         let mut space = self.arena.space().lock();
         if space.reserved_range().is_none() {

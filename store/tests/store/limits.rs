@@ -1,4 +1,4 @@
-//! Tests of the limits of namespaces and of a smaller NVMe tier.
+//! Tests of the quotas of namespaces and of a smaller NVMe tier.
 
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{AckLevel, BlockId, NamespaceId, Retention};
-use hearth_store::{CapacityError, NamespaceLimits, PinError, PutMeta, Store};
+use hearth_store::{CapacityError, PinError, PutMeta, Store};
 use tempfile::tempdir;
 
 use crate::common::*;
@@ -34,9 +34,9 @@ fn count(store: &Store, namespace: u32, blocks: std::ops::Range<u64>) -> u64 {
     blocks.filter(|n| store.contains(&id_in(namespace, *n)).nvme).count() as u64
 }
 
-fn limits(quota_blocks: Option<u64>, floor_blocks: u64) -> NamespaceLimits {
-    let bytes = |blocks: u64| blocks * BLOCK_BYTES as u64;
-    NamespaceLimits { quota_bytes: quota_blocks.map(bytes), floor_bytes: bytes(floor_blocks) }
+/// Gives one namespace a quota of `block_count` blocks, and the others none.
+fn set_quota(store: &Store, namespace: u32, block_count: u64) {
+    store.set_quotas(&BTreeMap::from([(NamespaceId(namespace), block_count * BLOCK_BYTES as u64)]));
 }
 
 #[tokio::test]
@@ -47,7 +47,7 @@ async fn a_namespace_stays_within_its_quota() {
         put_in(&store, 1, n).await;
         put_in(&store, 2, n).await;
     }
-    store.set_namespace_limits(&BTreeMap::from([(NamespaceId(2), limits(Some(25), 0))]));
+    set_quota(&store, 2, 25);
     assert_eq!((count(&store, 1, 0..40), count(&store, 2, 0..40)), (40, 25));
     for n in 40..80 {
         put_in(&store, 2, n).await;
@@ -62,7 +62,7 @@ async fn a_namespace_stays_within_its_quota() {
         (40, 25),
         "only its own blocks are evicted"
     );
-    store.set_namespace_limits(&BTreeMap::new());
+    store.set_quotas(&BTreeMap::new());
     for n in 80..120 {
         put_in(&store, 2, n).await;
     }
@@ -77,8 +77,7 @@ async fn tiny_blocks_count_as_a_sector() {
         put_sized(&store, 1, n, 1, Retention::default()).await;
     }
     let sectors = |count: u64| count * SECTOR_BYTES as u64;
-    let quota = NamespaceLimits { quota_bytes: Some(sectors(10)), floor_bytes: 0 };
-    store.set_namespace_limits(&BTreeMap::from([(NamespaceId(1), quota)]));
+    store.set_quotas(&BTreeMap::from([(NamespaceId(1), sectors(10))]));
     assert_eq!(count(&store, 1, 0..40), 10);
     let pinned = (0..40).filter(|n| store.pin(&id_in(1, *n), Duration::from_secs(60), sectors(3)).is_ok());
     assert_eq!(pinned.count(), 3);
@@ -105,58 +104,18 @@ async fn a_namespace_pins_no_more_than_its_quota() {
 }
 
 #[tokio::test]
-async fn limits_hold_in_memory_above_a_disk() {
+async fn a_quota_holds_in_memory_above_a_disk() {
     // Memory is a quarter of the disk.
-    for (namespace, limits) in [(1, limits(None, 80)), (2, limits(Some(120), 0))] {
-        let dir = tempdir().unwrap();
-        let (store, _) = open(Some(dir.path()), 1, 4);
-        store.set_namespace_limits(&BTreeMap::from([(NamespaceId(namespace), limits)]));
-        for n in 0..16 {
-            put_in(&store, 1, n).await;
-        }
-        for n in 0..BLOCKS_PER_EXTENT * 2 {
-            put_sized(&store, 2, n, BLOCK_BYTES, retention(100)).await;
-        }
-        assert_eq!((0..16).filter(|n| store.contains(&id_in(1, *n)).host).count(), 16, "{limits:?}");
-    }
-}
-
-#[tokio::test]
-async fn other_namespaces_do_not_displace_a_floor() {
     let dir = tempdir().unwrap();
-    let (store, _) = open(Some(dir.path()), 1, 2);
-    store.set_namespace_limits(&BTreeMap::from([(NamespaceId(1), limits(None, 20))]));
-    for n in 0..40 {
-        put_in(&store, 1, n).await;
-    }
-    for n in 0..BLOCKS_PER_EXTENT * 4 {
-        put_in(&store, 2, n).await;
-    }
-    let kept = count(&store, 1, 0..40);
-    assert!((20..=21).contains(&kept), "{kept} blocks are left");
-    // Its own blocks still replace each other when nothing else is there.
-    for n in 100..100 + BLOCKS_PER_EXTENT * 4 {
-        put_in(&store, 1, n).await;
-    }
-    assert!(count(&store, 1, 100..100 + BLOCKS_PER_EXTENT * 4) > BLOCKS_PER_EXTENT);
-}
-
-#[tokio::test]
-async fn longer_blocks_do_not_displace_a_floor() {
-    let dir = tempdir().unwrap();
-    let (store, _) = open(Some(dir.path()), 1, 2);
-    store.set_namespace_limits(&BTreeMap::from([(NamespaceId(1), limits(None, 20))]));
-    for n in 0..20 {
+    let (store, _) = open(Some(dir.path()), 1, 4);
+    set_quota(&store, 2, 120);
+    for n in 0..16 {
         put_in(&store, 1, n).await;
     }
     for n in 0..BLOCKS_PER_EXTENT * 2 {
-        put_in(&store, 2, n).await;
+        put_sized(&store, 2, n, BLOCK_BYTES, retention(100)).await;
     }
-    // Each of these needs the space of several adjacent blocks.
-    for n in 1_000..1_040 {
-        put_with(&store, n, 9 * BLOCK_BYTES, retention(35), AckLevel::Durable).await.unwrap();
-    }
-    assert_eq!(count(&store, 1, 0..20), 20);
+    assert_eq!((0..16).filter(|n| store.contains(&id_in(1, *n)).host).count(), 16);
 }
 
 #[tokio::test]
@@ -166,8 +125,8 @@ async fn pinned_blocks_without_a_replica_on_disk_are_written() {
     for n in 0..10 {
         put_in(&store, 1, n).await;
     }
-    store.set_namespace_limits(&BTreeMap::from([(NamespaceId(1), limits(Some(4), 0))]));
-    store.set_namespace_limits(&BTreeMap::new());
+    set_quota(&store, 1, 4);
+    store.set_quotas(&BTreeMap::new());
     assert_eq!(count(&store, 1, 0..10), 4);
     for n in 0..10 {
         store.pin(&id_in(1, n), Duration::from_secs(60), u64::MAX).unwrap();

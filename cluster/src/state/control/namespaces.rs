@@ -150,12 +150,10 @@ fn check(spec: &v1::NamespaceSpec) -> Result<(), String> {
     if spec.replicas > limits::REPLICAS_MAX {
         return Err(format!("a block has up to {} copies, not {}", limits::REPLICAS_MAX, spec.replicas));
     }
-    let least = spec.floor_bytes.max(spec.pin_quota_bytes);
-    if spec.quota_bytes != 0 && least > spec.quota_bytes {
-        let name = if least == spec.floor_bytes { "floor" } else { "pin quota" };
+    if spec.quota_bytes != 0 && spec.pin_quota_bytes > spec.quota_bytes {
         return Err(format!(
-            "the quota is {} bytes, but the {name} is {least}: lower that too",
-            spec.quota_bytes
+            "the quota is {} bytes, but the pin quota is {}: lower that too",
+            spec.quota_bytes, spec.pin_quota_bytes
         ));
     }
     Ok(())

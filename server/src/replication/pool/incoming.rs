@@ -114,20 +114,27 @@ impl Pool {
 
     /// Numbers the blocks of an offer, and drops those that are here already or would displace their own namespace.
     fn without_stored_and_over_quota(&self, offer: Vec<OfferedBlock>) -> Vec<(u32, OfferedBlock)> {
-        let (limits, mut unused) = (self.limits.lock().clone(), BTreeMap::new());
+        let mut unused_quotas = self.quotas.lock().clone();
+        unused_quotas.retain(|namespace, _| offer.iter().any(|block| block.id.namespace == *namespace));
         let incoming = self.incoming.lock().bytes_by_namespace(Instant::now());
-        let is_wanted = |(_, block): &(u32, OfferedBlock)| {
-            let namespace = block.id.namespace;
-            let unused_bytes = unused.entry(namespace).or_insert_with(|| {
-                let quota_bytes = limits.get(&namespace).and_then(|limits| limits.quota_bytes);
-                quota_bytes.map_or(u64::MAX, |quota| {
-                    quota.saturating_sub(self.namespace_space(namespace, &incoming).used_bytes)
-                })
-            });
-            let left = unused_bytes.checked_sub(block.charged_bytes());
-            left.filter(|_| !self.store.contains(&block.id).any()).map(|left| *unused_bytes = left).is_some()
-        };
-        (0..).zip(offer).filter(is_wanted).collect()
+        for (namespace, unused_bytes) in &mut unused_quotas {
+            let used_bytes = self.namespace_space(*namespace, &incoming).used_bytes;
+            *unused_bytes = unused_bytes.saturating_sub(used_bytes);
+        }
+        let mut wanted = Vec::new();
+        for (number, block) in (0..).zip(offer) {
+            if self.store.contains(&block.id).any() {
+                continue;
+            }
+            if let Some(unused_bytes) = unused_quotas.get_mut(&block.id.namespace) {
+                if block.charged_bytes() > *unused_bytes {
+                    continue;
+                }
+                *unused_bytes -= block.charged_bytes();
+            }
+            wanted.push((number, block));
+        }
+        wanted
     }
 }
 

@@ -1,7 +1,7 @@
 //! This node's part in the pool of all stores. [`hearth_pool`] has the decisions; this module connects them to the store
 //! and the network.
 //!
-//! `reports` informs the coordinator and applies the limits of namespaces. `outgoing` moves cold blocks away, and `incoming`
+//! `reports` informs the coordinator and applies the quotas of namespaces. `outgoing` moves cold blocks away, and `incoming`
 //! reserves space for those of other nodes. `popular` keeps copies of blocks that are read often. `service` answers the
 //! calls of other nodes, and `usage` has the figures for operators.
 
@@ -22,7 +22,7 @@ use hearth_pool::{PoolCoordinator, PoolMember, TierSpace, is_only_voter};
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NamespaceId, Priority, v1};
 use hearth_server_common::peers::open_channel;
-use hearth_store::{NamespaceLimits, PutOrigin, Store};
+use hearth_store::{PutOrigin, Store};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
@@ -47,7 +47,7 @@ const CALL_BLOCKS_MAX: usize = 1_024;
 pub(crate) struct Pool {
     cluster: Cluster,
     store: Store,
-    /// Whether this node moves, accepts and copies blocks. The limits of namespaces apply in any case.
+    /// Whether this node moves, accepts and copies blocks. The quotas of namespaces apply in any case.
     is_enabled: bool,
     /// The origin of the times of the pure code.
     started_at: Instant,
@@ -55,8 +55,8 @@ pub(crate) struct Pool {
     member: Mutex<(PoolMember, u64)>,
     /// Used while this node leads the control group.
     coordinator: Mutex<PoolCoordinator>,
-    /// The limits that the store has.
-    limits: Mutex<BTreeMap<NamespaceId, NamespaceLimits>>,
+    /// The quotas that the store has, in bytes.
+    quotas: Mutex<BTreeMap<NamespaceId, u64>>,
     /// Set once the store has its pins. Before, a quota could evict pinned blocks.
     has_pins: AtomicBool,
     /// The rank of the next victim when the store was last asked. Lookups use it, so that they never wait for an eviction.
@@ -98,7 +98,7 @@ impl Pool {
             started_at,
             member: Mutex::new((PoolMember::new(zone), 0)),
             coordinator: Mutex::default(),
-            limits: Mutex::default(),
+            quotas: Mutex::default(),
             has_pins: AtomicBool::new(false),
             known_lowest: Mutex::default(),
             largest_node: Mutex::default(),

@@ -1,6 +1,6 @@
-//! Reports of this node's space to the coordinator, whose answers contain the targets and the limits of namespaces.
+//! Reports of this node's space to the coordinator, whose answers contain the targets and the quotas of namespaces.
 //!
-//! Without a coordinator the node keeps its last limits and moves nothing, because the directory could not list a move.
+//! Without a coordinator the node keeps its last quotas and moves nothing, because the directory could not list a move.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,6 @@ use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{NamespaceId, v1};
 use hearth_server_common::run_blocking;
-use hearth_store::NamespaceLimits;
 
 use super::{CALL_TIMEOUT, Pool};
 
@@ -43,8 +42,8 @@ impl Pool {
 
     /// Answers a report as the coordinator.
     pub(super) fn coordinate(&self, report: v1::ReportSpaceRequest) -> v1::ReportSpaceResponse {
-        let limited = self.limited_namespaces();
-        self.coordinator.lock().report(report, &limited, self.started_at.elapsed())
+        let quotas = self.namespaces_with_quota();
+        self.coordinator.lock().report(report, &quotas, self.started_at.elapsed())
     }
 
     fn build_report(&self) -> v1::ReportSpaceRequest {
@@ -59,7 +58,7 @@ impl Pool {
         v1::ReportSpaceRequest {
             cluster_id: self.cluster_id(),
             space: Some(self.node_space()),
-            namespaces: self.limited_namespaces().iter().map(space_of).collect(),
+            namespaces: self.namespaces_with_quota().iter().map(space_of).collect(),
             unreachable_node_ids,
         }
     }
@@ -77,29 +76,26 @@ impl Pool {
             .map(tonic::Response::into_inner)
     }
 
-    /// Gives the store its limits. A namespace without a share keeps its last one, or has the limits of the whole cluster.
+    /// Gives the store its quotas. A namespace without a share keeps its last one, or has the quota of the whole cluster.
     fn apply_shares(&self, shares: &[v1::NamespaceShare]) {
-        let known = self.limits.lock().clone();
-        let limits_of = |spec: v1::NamespaceSpec| {
+        let known = self.quotas.lock().clone();
+        let mut quotas = BTreeMap::new();
+        for spec in self.namespaces_with_quota() {
             let id = NamespaceId(spec.namespace_id);
-            let share = shares.iter().find(|share| share.namespace_id == id.0);
-            let share = share.map(|share| NamespaceLimits {
-                quota_bytes: share.quota_bytes,
-                floor_bytes: share.floor_bytes,
-            });
-            let quota_bytes = Some(spec.quota_bytes).filter(|bytes| *bytes > 0);
-            let whole = NamespaceLimits { quota_bytes, floor_bytes: spec.floor_bytes };
-            (id, share.or(known.get(&id).copied()).unwrap_or(whole))
-        };
-        let limits: BTreeMap<_, _> = self.limited_namespaces().into_iter().map(limits_of).collect();
-        if limits != known && self.has_pins.load(Ordering::Relaxed) {
-            self.store.set_namespace_limits(&limits);
-            *self.limits.lock() = limits;
+            let quota_bytes = match shares.iter().find(|share| share.namespace_id == id.0) {
+                Some(share) => share.quota_bytes,
+                None => known.get(&id).copied().unwrap_or(spec.quota_bytes),
+            };
+            quotas.insert(id, quota_bytes);
+        }
+        if quotas != known && self.has_pins.load(Ordering::Relaxed) {
+            self.store.set_quotas(&quotas);
+            *self.quotas.lock() = quotas;
         }
     }
 
-    fn limited_namespaces(&self) -> Vec<v1::NamespaceSpec> {
+    fn namespaces_with_quota(&self) -> Vec<v1::NamespaceSpec> {
         let specs = self.cluster.namespaces().into_iter().filter_map(|namespace| namespace.spec);
-        specs.filter(|spec| spec.quota_bytes.max(spec.floor_bytes) > 0).collect()
+        specs.filter(|spec| spec.quota_bytes > 0).collect()
     }
 }

@@ -16,7 +16,7 @@ pub(crate) struct BlockValue {
 
 impl BlockValue {
     /// The value in the form that other nodes understand.
-    pub(crate) fn to_rank(self, is_below_floor: bool, now_us: u64) -> BlockRank {
+    pub(crate) fn to_rank(self, now_us: u64) -> BlockRank {
         let QueuePosition { segment, queued_at } = self.queue_position;
         let queue = match segment {
             Segment::Demoted => EvictionQueue::Demoted,
@@ -24,7 +24,7 @@ impl BlockValue {
             Segment::Protected => EvictionQueue::Protected,
         };
         let idle_ms = now_us.saturating_sub(queued_at.begin_us()) / 1_000;
-        BlockRank { is_below_floor, priority: self.level.value().into(), queue: queue.into(), idle_ms }
+        BlockRank { priority: self.level.value().into(), queue: queue.into(), idle_ms }
     }
 }
 
