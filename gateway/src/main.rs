@@ -1,13 +1,15 @@
 //! The `hearth-gateway` program.
 
-use clap::Parser;
 use hearth_gateway::startup;
-use hearth_gateway::startup::config::Flags;
+use hearth_gateway::startup::config::Settings;
+use hearth_server::config::sources::SettingSources;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    startup::run(Flags::parse()).await
+    let sources =
+        SettingSources::parse(Settings::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
+    startup::run(Settings::read(&sources)?).await
 }

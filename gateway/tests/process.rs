@@ -10,9 +10,8 @@ use std::time::{Duration, Instant};
 use axum::body::Bytes;
 use axum::routing::{get, post};
 use axum::{Json, Router};
-use clap::Parser;
 use hearth_server::Node;
-use hearth_server::config::{Config, Flags};
+use hearth_server::config::Config;
 use hearth_tests::{CertificateAuthority, TestCluster};
 use hearth_tls::Tls;
 use parking_lot::Mutex;
@@ -139,7 +138,7 @@ async fn engines_are_registered_in_a_cluster_with_tls() {
          --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
         dirs[0], dirs[1]
     );
-    let config = Config::resolve(Flags::parse_from(flags.split(' '))).expect("valid settings");
+    let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
     let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
     let (control, http) = (node.endpoints().control, node.endpoints().http);
 

@@ -16,13 +16,12 @@
 //! # Example
 //!
 //! ```no_run
-//! use clap::Parser;
 //! use hearth_server::Node;
-//! use hearth_server::config::{Config, Flags};
+//! use hearth_server::config::Config;
 //! use tokio_util::sync::CancellationToken;
 //!
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! let config = Config::resolve(Flags::parse())?;
+//! let config = Config::from_arguments(std::env::args_os())?;
 //! let stop = CancellationToken::new();
 //! Node::start(config, stop).await?.run_until_stopped().await?;
 //! # Ok(())

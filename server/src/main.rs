@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
-use hearth_server::config::{Config, Flags};
+use hearth_server::config::Config;
+use hearth_server::config::sources::SettingSources;
 use hearth_server::process;
 use hearth_server::telemetry::LogFormat;
 
@@ -13,11 +13,11 @@ use hearth_server::telemetry::LogFormat;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
-    let flags = Flags::parse();
-    let is_print_only = flags.print_config;
+    let sources =
+        SettingSources::parse(Config::command(), std::env::args_os()).unwrap_or_else(|error| error.exit());
     let mut logs_json = false;
-    let result = Config::resolve(flags).map_err(anyhow::Error::from).and_then(|config| {
-        if is_print_only {
+    let result = Config::read(&sources).map_err(anyhow::Error::from).and_then(|config| {
+        if config.print_config {
             print_config(&config);
             return Ok(());
         }

@@ -52,6 +52,36 @@ fn unknown_flags_and_keys_are_named_in_the_error() {
 }
 
 #[test]
+fn variables_override_the_file_but_not_flags_and_unknown_variables_are_ignored() {
+    let folder = tempfile::tempdir().expect("a temporary folder");
+    let file = folder.path().join("hearth.toml");
+    let text = "data_dir = '/file'\nzone = 'file'\nname = 'file'\nstorage_only = true\n";
+    std::fs::write(&file, text).expect("the file is writable");
+    let output = Command::new(hearthd_binary().expect("hearthd is built"))
+        .args(["--print-config", "--name", "flag"])
+        // Without HOME, `data_dir` has no default.
+        .env_clear()
+        .env("HEARTH_CONFIG", &file)
+        .env("HEARTH_NAME", "variable")
+        .env("HEARTH_ZONE", "variable")
+        .env("HEARTH_STORAGE_ONLY", "false")
+        .env("HEARTH_MADE_UP", "1")
+        .output()
+        .expect("hearthd runs");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert_contains_all(
+        &String::from_utf8_lossy(&output.stdout),
+        &[
+            r#"name = "flag""#,
+            r#"zone = "variable""#,
+            r#"data_dir = "/file""#,
+            "storage_only = false",
+            "shutdown_timeout_s = 20",
+        ],
+    );
+}
+
+#[test]
 fn a_public_address_needs_tls_or_the_insecure_flag() {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let error = run_refused(folder.path(), &["--listen", "0.0.0.0:1"]);

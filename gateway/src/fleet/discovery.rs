@@ -5,14 +5,12 @@ use std::fmt;
 use std::str::FromStr;
 
 use rustls::pki_types::ServerName;
-use serde::Deserialize;
 
 /// Prefix of an engine's URL whose host name resolves to one address for each engine.
 const DNS: &str = "dns+";
 
 /// An engine, or a host name with several of them, as in the setting `engine`.
-#[derive(Debug, Clone, PartialEq, Eq, Hash, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct NamedEngine {
     /// The name for Hearth's router.
     pub name: String,
@@ -44,14 +42,6 @@ impl FromStr for NamedEngine {
             is_resolved,
             server_name: None,
         })
-    }
-}
-
-impl TryFrom<String> for NamedEngine {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
     }
 }
 

@@ -4,7 +4,6 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use rustls::sign::CertifiedKey;
-use serde::Deserialize;
 
 use crate::tenants::Tenants;
 
@@ -37,8 +36,7 @@ impl Policy {
 }
 
 /// The meaning of `priority` in the requests of an engine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize, clap::ValueEnum)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum PriorityOrder {
     /// As SGLang reports it; lower numbers first for other engines.
     #[default]
@@ -52,8 +50,7 @@ pub enum PriorityOrder {
 }
 
 /// Other names for a model, written as `PATTERN=MODEL`. A `*` in the pattern stands for any text.
-#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ModelAlias {
     pattern: String,
     model: String,
@@ -78,13 +75,5 @@ impl FromStr for ModelAlias {
         let (pattern, model) = parts
             .ok_or_else(|| format!("{text:?} is no alias; write PATTERN=MODEL, such as *haiku*=small"))?;
         Ok(Self { pattern: pattern.into(), model: model.into() })
-    }
-}
-
-impl TryFrom<String> for ModelAlias {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        text.parse()
     }
 }

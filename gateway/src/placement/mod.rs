@@ -452,10 +452,9 @@ impl Drop for Reservation {
 
 #[cfg(test)]
 mod tests {
-    use clap::Parser;
     use hearth_client::ClientConfig;
     use hearth_server::Node;
-    use hearth_server::config::{Config, Flags};
+    use hearth_server::config::Config;
     use tokio_util::sync::CancellationToken;
 
     use super::*;
@@ -509,7 +508,7 @@ mod tests {
              --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
             folder.path().display()
         );
-        let config = Config::resolve(Flags::parse_from(flags.split(' '))).expect("valid settings");
+        let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
         let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
         let hearth = connect(node.endpoints().control.to_string());
         let end = Instant::now() + Duration::from_secs(60);

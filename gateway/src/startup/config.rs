@@ -1,7 +1,7 @@
 //! The settings of `hearth-gateway`.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use anyhow::{Context, bail, ensure};
 use axum::http::HeaderValue;
-use clap::Parser;
+use clap::{Args, Command};
+use hearth_server::Endpoints;
+use hearth_server::config::sources::{FIXED, RELOADED, SettingSources, SettingsFileError};
 use hearth_server::telemetry::{LogFormat, LogLevel};
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
-use serde::Deserialize;
 
 use crate::engines::{crypto_provider, is_called};
 use crate::fleet::{FleetSettings, NamedEngine};
@@ -22,41 +23,29 @@ use crate::gateway::{ModelAlias, Policy, PriorityOrder};
 use crate::protocols::is_own_field;
 use crate::tenants::{TenantSettings, Tenants, read_keys};
 
-const PORT: u16 = 7500;
-/// Default of `--engine-requests`: vLLM runs up to 256 sequences at a time by default.
-const ENGINE_REQUESTS: usize = 256;
-/// Default of `--engine-stall-s`. It is long, because engines compile kernels for some models at the first request.
-const ENGINE_STALL: Duration = Duration::from_secs(120);
-/// Default of `--retained-percent`. Larger shares lower the hit rate of small caches (`bench/results/policy.md`).
-const RETAINED_PERCENT: f64 = 5.0;
+/// The key of the tables with the tenants, which have no flag.
+const TENANTS_KEY: &str = "tenants";
 /// The files in `--listen-tls-dir`, as in a Kubernetes Secret of the type `kubernetes.io/tls`.
 const TLS_FILES: [&str; 2] = ["tls.crt", "tls.key"];
 
-/// Serves the protocols of agents (chat completions, Responses and Messages) with the engines of a cluster.
-#[derive(Debug, Default, Clone, Parser)]
+/// The settings of the gateway. Each field declares a flag and a key of the file; [`SettingSources`] merges them.
+#[derive(Debug, Clone, Args)]
 #[command(
-    name = "hearth-gateway",
     version,
+    about = "Serves the protocols of agents (chat completions, Responses and Messages) with the engines of a cluster",
+    long_about = None,
+    next_help_heading = RELOADED,
     after_help = "Settings are taken from flags, then HEARTH_* variables, then the file, then defaults. The file is read again \
     when it changes."
 )]
-pub struct Flags {
+pub struct Settings {
     /// TOML file with settings. The keys are the names of the flags, with underscores; tables [tenants.NAME] have the keys
     /// and the limits of tenants.
-    #[arg(long, value_name = "FILE", env = "HEARTH_GATEWAY_CONFIG")]
+    #[arg(long, value_name = "FILE", env = "HEARTH_GATEWAY_CONFIG", help_heading = None)]
     pub config: Option<PathBuf>,
     /// Starts a node of Hearth in this process, for a single host. Its settings are the HEARTH_* variables of hearthd.
-    #[arg(long)]
+    #[arg(long, help_heading = None)]
     pub with_node: bool,
-    /// The settings that can also be in the file.
-    #[command(flatten)]
-    pub settings: Settings,
-}
-
-/// One source of settings: the command line with the environment, or a file.
-#[derive(Debug, Default, Clone, PartialEq, Deserialize, clap::Args)]
-#[serde(deny_unknown_fields, default)]
-pub struct Settings {
     /// An engine: its name for Hearth's router (`--instance` of the engine) and its address. Can be repeated. With
     /// NAME=dns+http://HOST:PORT, each address of the host is an engine with the name NAME-ADDRESS.
     #[arg(long, value_name = "NAME=URL", env = "HEARTH_GATEWAY_ENGINES", value_delimiter = ',')]
@@ -65,13 +54,13 @@ pub struct Settings {
     #[arg(long, value_name = "FILE")]
     pub engine_key: Option<PathBuf>,
     /// PEM file with the authorities that sign the certificates of engines with https:// addresses. Default: the public ones.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", help_heading = FIXED)]
     pub engine_ca: Option<PathBuf>,
     /// Addresses of Hearth's nodes. Without them, each session always uses the same engine.
-    #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST:PORT,...", env = "HEARTH_ADDR", value_delimiter = ',', help_heading = FIXED)]
     pub addr: Vec<String>,
     /// Folder with the certificates for Hearth's nodes: with the role reader, or operator for --register-at.
-    #[arg(long, value_name = "FOLDER", env = "HEARTH_TLS_DIR")]
+    #[arg(long, value_name = "FOLDER", env = "HEARTH_TLS_DIR", help_heading = FIXED)]
     pub tls_dir: Option<PathBuf>,
     /// HTTP address of a node, at which the engines are registered so that the router follows their blocks.
     #[arg(long, value_name = "URL")]
@@ -80,9 +69,9 @@ pub struct Settings {
     /// They only make placement faster. The gateway also tries the path or name that the engines report.
     #[arg(long, value_name = "FOLDER")]
     pub model_folder: Option<PathBuf>,
-    /// Address for clients. Default: 127.0.0.1:7500.
-    #[arg(long, env = "HEARTH_GATEWAY_LISTEN")]
-    pub listen: Option<SocketAddr>,
+    /// Address for clients.
+    #[arg(long, env = "HEARTH_GATEWAY_LISTEN", default_value = "127.0.0.1:7500", help_heading = FIXED)]
+    pub listen: SocketAddr,
     /// Folder with the files tls.crt and tls.key, with which clients use HTTPS. Renewed files apply without a restart.
     #[arg(long, value_name = "FOLDER")]
     pub listen_tls_dir: Option<PathBuf>,
@@ -94,20 +83,22 @@ pub struct Settings {
     #[arg(long, value_name = "FILE")]
     pub metrics_keys: Option<PathBuf>,
     /// Public host names of a gateway without keys. IP addresses, names without a dot, and private ones need no setting.
-    #[arg(long, value_name = "HOST,...", value_delimiter = ',')]
+    #[arg(long, value_name = "HOST,...", value_delimiter = ',', help_heading = FIXED)]
     pub http_hosts: Vec<String>,
     /// Accepts clients from other machines without keys.
     #[arg(long)]
     pub insecure: bool,
-    /// How the engines order requests by `priority`. Default: auto.
-    #[arg(long, value_enum)]
-    pub engine_priority: Option<PriorityOrder>,
-    /// Requests that an engine serves at a time. Others wait, and tenants take turns. Default: 256.
-    #[arg(long, value_name = "N")]
-    pub engine_requests: Option<usize>,
-    /// Seconds without any progress after which an engine that has requests counts as failed. Default: 120.
-    #[arg(long, value_name = "SECONDS")]
-    pub engine_stall_s: Option<NonZeroU64>,
+    /// How the engines order requests by `priority`.
+    #[arg(long, default_value = "auto")]
+    pub engine_priority: PriorityOrder,
+    /// Requests that an engine serves at a time. Others wait, and tenants take turns.
+    // vLLM runs up to 256 sequences at a time by default.
+    #[arg(long, value_name = "N", default_value = "256")]
+    pub engine_requests: usize,
+    /// Seconds without any progress after which an engine that has requests counts as failed.
+    // The default is long, because engines compile kernels for some models at the first request.
+    #[arg(long, value_name = "SECONDS", default_value = "120")]
+    pub engine_stall_s: NonZeroU64,
     /// Other names for a model, in which * stands for any text, such as '*haiku*=small'. Can be repeated.
     #[arg(long, value_name = "PATTERN=MODEL")]
     pub alias: Vec<ModelAlias>,
@@ -118,87 +109,67 @@ pub struct Settings {
     #[arg(long)]
     pub no_rewrites: bool,
     /// Share of Hearth's capacity that all tenants together may retain with cache markers, instructions and tool calls.
-    /// 0 turns retention off. Default: 5.
-    #[arg(long, value_name = "PERCENT")]
-    pub retained_percent: Option<f64>,
-    /// Format of the log on standard error. Default: text.
-    #[arg(long, value_name = "FORMAT", env = "HEARTH_LOG_FORMAT")]
-    pub log_format: Option<LogFormat>,
-    /// Events to log, such as `debug` or `info,hearth_gateway=debug`. Default: info.
-    #[arg(long, value_name = "LEVEL", env = "HEARTH_LOG")]
-    pub log_level: Option<LogLevel>,
+    /// 0 turns retention off.
+    // Larger shares than the default lower the hit rate of small caches (`bench/results/policy.md`).
+    #[arg(long, value_name = "PERCENT", default_value = "5")]
+    pub retained_percent: f64,
+    /// Format of the log on standard error.
+    #[arg(long, value_name = "FORMAT", env = "HEARTH_LOG_FORMAT", default_value = "text", help_heading = FIXED)]
+    pub log_format: LogFormat,
+    /// Events to log, such as `debug` or `info,hearth_gateway=debug`.
+    #[arg(long, value_name = "LEVEL", env = "HEARTH_LOG", default_value = "info")]
+    pub log_level: LogLevel,
     /// The tenants by name.
     #[arg(skip)]
     pub tenants: BTreeMap<String, TenantSettings>,
-}
-
-impl Flags {
-    /// Returns the settings of the command line and the file.
-    ///
-    /// # Errors
-    /// The file cannot be read, or has an unknown key or an invalid value.
-    pub fn read(&self) -> anyhow::Result<Settings> {
-        let Some(path) = &self.config else { return Ok(self.settings.clone()) };
-        let text =
-            std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-        let file: Settings = toml::from_str(&text).map_err(|error| {
-            // The error names only the line number. The parser's own message quotes the whole line, which could contain
-            // a key.
-            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
-            anyhow::anyhow!("{} is invalid in line {line}: {}", path.display(), error.message())
-        })?;
-        Ok(self.settings.clone().with_fallback(file))
-    }
+    /// Where the settings come from, to read them again.
+    #[arg(skip)]
+    pub(super) sources: SettingSources,
+    /// The addresses of the node in this process, once that node runs.
+    #[arg(skip)]
+    local_node: Option<Endpoints>,
 }
 
 impl Settings {
-    /// Takes absent settings from `file`.
-    fn with_fallback(self, file: Self) -> Self {
-        fn list<T>(ours: Vec<T>, theirs: Vec<T>) -> Vec<T> {
-            if ours.is_empty() { theirs } else { ours }
-        }
-        Self {
-            engine: list(self.engine, file.engine),
-            engine_key: self.engine_key.or(file.engine_key),
-            engine_ca: self.engine_ca.or(file.engine_ca),
-            addr: list(self.addr, file.addr),
-            tls_dir: self.tls_dir.or(file.tls_dir),
-            register_at: self.register_at.or(file.register_at),
-            model_folder: self.model_folder.or(file.model_folder),
-            listen: self.listen.or(file.listen),
-            listen_tls_dir: self.listen_tls_dir.or(file.listen_tls_dir),
-            api_keys: self.api_keys.or(file.api_keys),
-            metrics_keys: self.metrics_keys.or(file.metrics_keys),
-            http_hosts: list(self.http_hosts, file.http_hosts),
-            insecure: self.insecure || file.insecure,
-            engine_priority: self.engine_priority.or(file.engine_priority),
-            engine_requests: self.engine_requests.or(file.engine_requests),
-            engine_stall_s: self.engine_stall_s.or(file.engine_stall_s),
-            alias: list(self.alias, file.alias),
-            pass_fields: list(self.pass_fields, file.pass_fields),
-            no_rewrites: self.no_rewrites || file.no_rewrites,
-            retained_percent: self.retained_percent.or(file.retained_percent),
-            log_format: self.log_format.or(file.log_format),
-            log_level: self.log_level.or(file.log_level),
-            tenants: file.tenants,
-        }
+    /// Returns the command line of the gateway, for [`SettingSources::parse`].
+    pub fn command() -> Command {
+        Self::augment_args(Command::new("hearth-gateway"))
     }
 
-    /// The address for clients.
-    pub fn listen(&self) -> SocketAddr {
-        self.listen.unwrap_or((Ipv4Addr::LOCALHOST, PORT).into())
+    /// Returns the settings of the command line, the environment and the file.
+    ///
+    /// # Errors
+    /// The file cannot be read, or has an unknown key or an invalid value.
+    pub fn read(sources: &SettingSources) -> Result<Self, SettingsFileError> {
+        let mut file = sources.read_file()?;
+        let sources = sources.merge(&file, &[TENANTS_KEY])?;
+        let mut settings: Self = sources.settings();
+        if let Some(tenants) = file.remove(TENANTS_KEY) {
+            settings.tenants = serde_path_to_error::deserialize(tenants).map_err(|error| {
+                let problem = error.inner().message();
+                sources.invalid_file(format!("`{TENANTS_KEY}`, at {}: {problem}", error.path()))
+            })?;
+        }
+        settings.sources = sources;
+        Ok(settings)
     }
 
-    /// The settings that need a restart.
-    pub fn fixed(&self) -> impl PartialEq + use<> {
-        let paths = [self.tls_dir.clone(), self.engine_ca.clone()];
-        (
-            self.listen(),
-            self.listen_tls_dir.is_some(),
-            [self.addr.clone(), self.http_hosts.clone()],
-            paths,
-            self.log_format,
-        )
+    /// Returns the settings with the present content of the file.
+    pub(super) fn read_again(&self) -> Result<Self, SettingsFileError> {
+        let mut settings = Self::read(&self.sources)?;
+        if let Some(endpoints) = self.local_node {
+            settings.use_local_node(endpoints);
+        }
+        Ok(settings)
+    }
+
+    /// Replaces the addresses of Hearth with those of the node in this process.
+    pub(super) fn use_local_node(&mut self, endpoints: Endpoints) {
+        self.addr = vec![endpoints.control.to_string()];
+        if !self.sources.overrides_file("register_at") {
+            self.register_at = Some(format!("http://{}", endpoints.http));
+        }
+        self.local_node = Some(endpoints);
     }
 
     /// Returns the settings for the engines.
@@ -213,10 +184,8 @@ impl Settings {
             engines: self.engine.clone(),
             register_at: self.register_at.clone(),
             model_folder: self.model_folder.clone(),
-            engine_requests: self.engine_requests.unwrap_or(ENGINE_REQUESTS).max(1),
-            stall_limit: self
-                .engine_stall_s
-                .map_or(ENGINE_STALL, |seconds| Duration::from_secs(seconds.get().min(u32::MAX.into()))),
+            engine_requests: self.engine_requests.max(1),
+            stall_limit: Duration::from_secs(self.engine_stall_s.get().min(u32::MAX.into())),
         })
     }
 
@@ -240,14 +209,14 @@ impl Settings {
         if let Some(field) = self.pass_fields.iter().find(|field| is_own_field(field)) {
             bail!("the gateway sets or reads the field {field} itself; remove it from `pass_fields`");
         }
-        let retained_percent = self.retained_percent.unwrap_or(RETAINED_PERCENT);
+        let retained_percent = self.retained_percent;
         ensure!(
             (0.0..=100.0).contains(&retained_percent),
             "`retained_percent` is {retained_percent}; use 0 to 100"
         );
         let certificate = self.listen_tls_dir.as_deref().map(read_certified_key).transpose()?;
         Ok(Policy {
-            priority_order: self.engine_priority.unwrap_or_default(),
+            priority_order: self.engine_priority,
             aliases: self.alias.clone(),
             passed_fields: self.pass_fields.clone(),
             rewrites: !self.no_rewrites,
@@ -322,4 +291,56 @@ fn read_authorization(file: &Path) -> anyhow::Result<HeaderValue> {
     let mut header = HeaderValue::try_from(format!("Bearer {}", key.trim()))?;
     header.set_sensitive(true);
     Ok(header)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(file_text: &str, flags: &[&str]) -> Result<Settings, SettingsFileError> {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        std::fs::write(file.path(), file_text).expect("the file is writable");
+        let path = file.path().to_str().expect("a printable path");
+        let arguments = [&["hearth-gateway", "--config", path][..], flags].concat();
+        Settings::read(&SettingSources::parse(Settings::command(), arguments).expect("the flags exist"))
+    }
+
+    #[test]
+    fn flags_override_the_file_and_the_file_overrides_defaults() {
+        let file = "pass_fields = ['a', 'b']\nhttp_hosts = ['a', 'b']\nretained_percent = 2.5\ninsecure = true\n\
+                    no_rewrites = false\n[tenants.one]\nkeys = 'k'";
+        let settings = read(file, &["--pass-fields", "c"]).expect("valid settings");
+        assert_eq!(settings.pass_fields, ["c"]);
+        assert_eq!(settings.http_hosts, ["a", "b"]);
+        assert_eq!(settings.retained_percent, 2.5);
+        assert!(settings.insecure && !settings.no_rewrites);
+        assert_eq!(settings.tenants["one"].keys, Path::new("k"));
+        assert_eq!(settings.engine_requests, 256);
+    }
+
+    #[test]
+    fn errors_in_the_file_name_the_problem_but_no_secret() {
+        for (file, expected) in [
+            ("made_up = 's3cret'", "`made_up` is not a setting; use one of engine, "),
+            ("with_node = true", "`with_node` is not a setting"),
+            ("[tenant.one]", ", tenants"),
+            ("[tenants.one]\nkeys = 'k'\nmade_up = 's3cret'", "one.made_up: unknown field"),
+            ("api_keys = ['s3cret']", "`api_keys` must be a string"),
+            ("insecure = 's3cret'", "`insecure` must be true or false"),
+            ("insecure = true\napi_keys = s3cret", "line 2"),
+            ("engine_priority = 'made-up'", "lower-first"),
+        ] {
+            let error = read(file, &[]).expect_err(file).to_string();
+            assert!(error.starts_with("the settings file") && error.contains(expected), "{error}");
+            assert!(!error.contains("s3cret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn changes_are_divided_by_whether_they_need_a_restart() {
+        let old = read("http_hosts = ['a']", &[]).expect("valid settings").sources;
+        let new = read("engine_requests = 7\nengine_stall_s = 120", &[]).expect("valid settings").sources;
+        assert_eq!(new.changed_keys(&old, FIXED), ["http_hosts"]);
+        assert_eq!(new.changed_keys(&old, RELOADED), ["engine_requests"]);
+    }
 }

@@ -29,7 +29,7 @@ use crate::engines::crypto_provider;
 use crate::fleet::Fleet;
 use crate::gateway::{Gateway, Policy};
 use crate::server::{ServerState, routes};
-use config::{Flags, Settings};
+use config::Settings;
 use node::LocalNode;
 
 /// Largest number of client connections. With HTTP/1, each streamed answer needs a connection of its own.
@@ -52,37 +52,34 @@ const AGGREGATION_INTERVAL: Duration = Duration::from_secs(5);
 ///
 /// # Errors
 /// The settings are invalid, or the address is in use.
-pub async fn run(mut flags: Flags) -> anyhow::Result<()> {
-    let Settings { log_format, log_level, .. } = flags.read()?;
-    let _telemetry =
-        Telemetry::start("hearth-gateway", log_format.unwrap_or_default(), &log_level.unwrap_or_default());
-    if flags.with_node {
+pub async fn run(mut settings: Settings) -> anyhow::Result<()> {
+    let _telemetry = Telemetry::start("hearth-gateway", settings.log_format, &settings.log_level);
+    if settings.with_node {
         process::prepare();
     } else {
         process::raise_open_file_limit();
     }
     let signals = Signals::new()?;
     ensure!(
-        !flags.settings.engine.is_empty() || flags.config.is_some(),
+        !settings.engine.is_empty() || settings.config.is_some(),
         "there is no engine: set --engine NAME=http://HOST:PORT, or --config FILE"
     );
     let prometheus = metrics_builder()?.install_recorder()?;
     tokio::spawn(aggregate_samples(prometheus.clone()));
     let mut node = None;
-    if flags.with_node {
+    if settings.with_node {
         let started = LocalNode::start(prometheus.clone())
             .await
             .context("the node cannot start; its settings are the HEARTH_* variables of hearthd")?;
-        flags.settings.addr = vec![started.endpoints.control.to_string()];
-        flags.settings.register_at.get_or_insert_with(|| format!("http://{}", started.endpoints.http));
+        settings.use_local_node(started.endpoints);
         node = Some(started);
     }
-    let settings = flags.read()?;
-    let (listen, http_hosts) = (settings.listen(), settings.http_hosts.clone());
+    let listen = settings.listen;
+    let own_hosts = OwnHosts::new(settings.http_hosts.clone());
     let listener = TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))?;
-    let (gateway, _tasks) = start(flags, settings)?;
+    let (gateway, _tasks) = start(settings)?;
     let public_tls = gateway.policy().certificate.is_some().then(|| tls_for_clients(&gateway)).transpose()?;
-    let state = ServerState::new(gateway, prometheus, OwnHosts::new(http_hosts));
+    let state = ServerState::new(gateway, prometheus, own_hosts);
     let (refuses, ends) = (CancellationToken::new(), CancellationToken::new());
     tokio::spawn(drain(signals, Arc::clone(&state.is_stopping), refuses.clone(), ends.clone()));
     tracing::info!(address = %listener.local_addr()?, "ready for clients");
@@ -178,7 +175,7 @@ async fn drain(
 ///
 /// # Errors
 /// The settings are invalid.
-pub fn start(flags: Flags, settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
+pub fn start(settings: Settings) -> anyhow::Result<(Arc<Gateway>, Tasks)> {
     let hearth = match settings.addr.as_slice() {
         [] => None,
         seeds => {
@@ -186,14 +183,14 @@ pub fn start(flags: Flags, settings: Settings) -> anyhow::Result<(Arc<Gateway>, 
             Some(Client::new(ClientConfig { tls, ..ClientConfig::new(seeds) })?)
         }
     };
-    let policy = settings.policy(settings.listen(), &Policy::default())?;
+    let policy = settings.policy(settings.listen, &Policy::default())?;
     let fleet = Arc::new(Fleet::new(hearth));
     let gateway = Arc::new(Gateway::new(Arc::clone(&fleet), policy));
     let (sender, receiver) = watch::channel(Arc::new(settings.fleet()?));
     let tasks = [
         tokio::spawn(Arc::clone(&fleet).follow_capacity()).abort_handle(),
         tokio::spawn(fleet.follow(receiver)).abort_handle(),
-        tokio::spawn(reload::follow_files(flags, settings, Arc::clone(&gateway), sender)).abort_handle(),
+        tokio::spawn(reload::follow_files(settings, Arc::clone(&gateway), sender)).abort_handle(),
     ];
     Ok((gateway, Tasks(tasks)))
 }

@@ -1,6 +1,5 @@
 //! A node of Hearth in the process of the gateway.
 
-use clap::Parser;
 use hearth_server::{Endpoints, Node, config, process};
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::task::JoinHandle;
@@ -20,7 +19,7 @@ impl LocalNode {
     /// # Errors
     /// A setting is invalid, or a port or the data folder is in use.
     pub(super) async fn start(metrics: PrometheusHandle) -> anyhow::Result<Self> {
-        let config = config::Config::resolve(config::Flags::parse_from(["hearthd"]))?;
+        let config = config::Config::from_arguments(["hearthd"])?;
         process::share_metrics(metrics);
         let stop = CancellationToken::new();
         let node = Node::start(config, stop.clone()).await?;

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use hearth_server::Node;
-use hearth_server::config::{self, Config};
+use hearth_server::config::Config;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
@@ -372,7 +372,7 @@ async fn a_router_knows_all_ranks_and_keeps_subagents_near_their_parents() {
          --listen 127.0.0.1:0 --data-listen 127.0.0.1:0 --http-listen 127.0.0.1:0",
         folder.path().display()
     );
-    let config = Config::resolve(config::Flags::parse_from(flags.split(' '))).expect("valid settings");
+    let config = Config::from_arguments(flags.split(' ')).expect("valid settings");
     let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
     let (control, http) = (node.endpoints().control, node.endpoints().http);
     let settings = format!("addr = [\"{control}\"]\nregister_at = \"http://{http}\"");

@@ -1,72 +1,30 @@
-//! Settings of the disk tier: slabs, I/O driver and compression.
-//!
-//! This module parses and checks them; [`super`] merges their sources.
+//! Settings of the disk tier: slabs, I/O driver and compression. They are a part of [`super::Config`].
 
 use std::path::PathBuf;
 
 use hearth_proto::size;
 use hearth_store::{Compression, DiskDriver, NvmeConfig, SlabConfig};
 
-use super::ConfigError;
-
-/// Disk settings as the user wrote them. [`super::Flags`] documents each of them.
-#[derive(Debug, Default)]
-pub(crate) struct DiskSettings {
-    pub(crate) nvme_slab: Option<Vec<String>>,
-    pub(crate) disk_driver: Option<String>,
-    pub(crate) nvme_reuse_failed_extents: Option<bool>,
-    pub(crate) compression: Option<String>,
-}
-
-/// Checked settings of the disk tier.
-#[derive(Debug, Clone)]
+/// Settings of the disk tier.
+#[derive(Debug, Clone, clap::Args)]
 pub struct DiskConfig {
-    /// Files and devices for blocks. If empty, the data folder gets one slab file.
+    /// File or raw block device for blocks, with the size to use. Repeat the flag to stripe blocks over several
+    /// devices. It replaces --nvme-capacity.
+    #[arg(long = "nvme-slab", env = "HEARTH_NVME_SLAB", value_name = "PATH:SIZE")]
+    #[arg(value_parser = parse_slab, value_delimiter = ',')]
     pub slabs: Vec<SlabConfig>,
-    /// I/O interface for the slabs.
-    pub driver: DiskDriver,
-    /// Compression of blocks on disk.
-    pub compression: Compression,
-    /// Whether extents that I/O errors took out of service are used again, empty.
+    /// Returns extents that I/O errors took out of service, empty. Use it for one start after fixing the cause.
+    #[arg(long = "nvme-reuse-failed-extents", env = "HEARTH_NVME_REUSE_FAILED_EXTENTS", value_name = "BOOL")]
+    #[arg(num_args = 0..=1)]
     pub reuse_failed_extents: bool,
-}
-
-impl DiskSettings {
-    pub(crate) fn validate(self) -> Result<DiskConfig, ConfigError> {
-        let slabs = self.nvme_slab.unwrap_or_default();
-        let driver = match self.disk_driver.as_deref().unwrap_or("auto") {
-            "auto" => DiskDriver::Auto,
-            "io-uring" => DiskDriver::IoUring,
-            "threads" => DiskDriver::Threads,
-            other => {
-                let problem = format!("{other:?} is not a disk driver; use auto, io-uring or threads");
-                return Err(ConfigError::InvalidValue { setting: "--disk-driver", problem });
-            }
-        };
-        let compression = match self.compression.as_deref().unwrap_or("off") {
-            "off" => Compression::Off,
-            "lz4" => Compression::Lz4,
-            other => {
-                let problem = format!("{other:?} is not a compression codec; use off or lz4");
-                return Err(ConfigError::InvalidValue { setting: "--compression", problem });
-            }
-        };
-        Ok(DiskConfig {
-            slabs: slabs.iter().map(|text| parse_slab(text)).collect::<Result<_, _>>()?,
-            driver,
-            compression,
-            reuse_failed_extents: self.nvme_reuse_failed_extents.unwrap_or(false),
-        })
-    }
-}
-
-fn parse_slab(text: &str) -> Result<SlabConfig, ConfigError> {
-    let refuse = |problem| ConfigError::InvalidValue { setting: "--nvme-slab", problem };
-    let (path, bytes) = text.rsplit_once(':').filter(|(path, _)| !path.is_empty()).ok_or_else(|| {
-        refuse(format!("{text:?} does not have the form PATH:SIZE; write, for example, /dev/nvme1n1:3840GB"))
-    })?;
-    let capacity_bytes = size::parse(bytes).map_err(|error| refuse(error.to_string()))?;
-    Ok(SlabConfig { path: path.into(), capacity_bytes })
+    /// I/O interface for the disks: auto, io-uring or threads.
+    #[arg(long = "disk-driver", env = "HEARTH_DISK_DRIVER", value_name = "DRIVER")]
+    #[arg(default_value = "auto", value_parser = parse_driver)]
+    pub driver: DiskDriver,
+    /// Compression of blocks on disk: off or lz4.
+    #[arg(long, env = "HEARTH_COMPRESSION", value_name = "CODEC")]
+    #[arg(default_value = "off", value_parser = parse_compression)]
+    pub compression: Compression,
 }
 
 impl DiskConfig {
@@ -91,25 +49,28 @@ impl DiskConfig {
             ..single_file
         }
     }
+}
 
-    /// Adds these settings to a table for a TOML file.
-    pub(crate) fn write_toml(&self, table: &mut toml::Table) {
-        if !self.slabs.is_empty() {
-            let slab = |slab: &SlabConfig| format!("{}:{}", slab.path.display(), slab.capacity_bytes);
-            let slabs: Vec<_> = self.slabs.iter().map(|s| toml::Value::from(slab(s))).collect();
-            table.insert("nvme_slab".into(), slabs.into());
-        }
-        let driver = match self.driver {
-            DiskDriver::Auto => "auto",
-            DiskDriver::IoUring => "io-uring",
-            DiskDriver::Threads => "threads",
-        };
-        let compression = match self.compression {
-            Compression::Off => "off",
-            Compression::Lz4 => "lz4",
-        };
-        table.insert("disk_driver".into(), driver.into());
-        table.insert("compression".into(), compression.into());
-        table.insert("nvme_reuse_failed_extents".into(), self.reuse_failed_extents.into());
+fn parse_slab(text: &str) -> Result<SlabConfig, String> {
+    let Some((path, capacity)) = text.rsplit_once(':').filter(|(path, _)| !path.is_empty()) else {
+        return Err("write PATH:SIZE, such as /dev/nvme1n1:3840GB".into());
+    };
+    Ok(SlabConfig { path: path.into(), capacity_bytes: size::parse(capacity)? })
+}
+
+fn parse_driver(text: &str) -> Result<DiskDriver, &'static str> {
+    match text {
+        "auto" => Ok(DiskDriver::Auto),
+        "io-uring" => Ok(DiskDriver::IoUring),
+        "threads" => Ok(DiskDriver::Threads),
+        _ => Err("use auto, io-uring or threads"),
+    }
+}
+
+fn parse_compression(text: &str) -> Result<Compression, &'static str> {
+    match text {
+        "off" => Ok(Compression::Off),
+        "lz4" => Ok(Compression::Lz4),
+        _ => Err("use off or lz4"),
     }
 }

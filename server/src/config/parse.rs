@@ -1,152 +1,136 @@
-//! Parsers for the values of single settings. Each error names the flag, the value found and a valid form.
+//! Parsers for the values of single settings. Each error states a valid form; clap adds the flag and the value found.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use hearth_proto::limits;
+use hearth_proto::{DirectoryGroups, limits, size};
 
-use super::ConfigError;
+use super::ARENA_BYTES_MIN;
 
-pub(super) fn invalid_value(setting: &'static str, problem: &dyn std::fmt::Display) -> ConfigError {
-    ConfigError::InvalidValue { setting, problem: problem.to_string() }
+pub(super) fn address(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))
 }
 
-pub(super) fn parse_address(
-    setting: &'static str,
-    given: Option<String>,
-    default: &str,
-) -> Result<SocketAddr, ConfigError> {
-    let text = given.as_deref().unwrap_or(default);
-    text.parse().map_err(|_| {
-        invalid_value(setting, &format!("{text:?} is not an address; write IP:PORT, such as 127.0.0.1:7400"))
-    })
-}
-
-/// Parses the address of an optional listener. `off` and an absent setting disable it.
-pub(super) fn parse_optional_address(
-    setting: &'static str,
-    given: Option<String>,
-) -> Result<Option<SocketAddr>, ConfigError> {
-    given.filter(|text| text != "off").map(|text| parse_address(setting, Some(text), "")).transpose()
+pub(super) fn address_or_off(text: &str) -> Result<Option<SocketAddr>, String> {
+    if text == "off" {
+        return Ok(None);
+    }
+    address(text).map(Some)
 }
 
 /// Parses the addresses of the RDMA listeners. Port 0 is refused because a node advertises these addresses
 /// before it listens.
-pub(super) fn parse_rdma_addresses(given: Option<String>) -> Result<Vec<SocketAddr>, ConfigError> {
-    const SETTING: &str = "--rdma-listen";
-    let Some(given) = given.filter(|text| text != "off") else { return Ok(Vec::new()) };
-    let parsed = given.split(',').map(|text| parse_address(SETTING, Some(text.trim().to_owned()), ""));
-    let found = parsed.collect::<Result<Vec<_>, _>>()?;
-    if found.iter().any(|address| address.port() == 0) {
-        return Err(invalid_value(SETTING, &"an RDMA address has no port; add one, such as 7403"));
+pub(super) fn rdma_addresses(text: &str) -> Result<Vec<SocketAddr>, String> {
+    if text == "off" {
+        return Ok(Vec::new());
     }
-    if found.len() > 1 && found.iter().any(|address| address.ip().is_unspecified()) {
-        return Err(invalid_value(
-            SETTING,
-            &"0.0.0.0 selects all devices; use it alone, or list the address of each device",
-        ));
+    let addresses = text.split(',').map(|part| address(part.trim())).collect::<Result<Vec<_>, _>>()?;
+    if addresses.iter().any(|address| address.port() == 0) {
+        return Err("an RDMA address has no port; add one, such as 7403".into());
     }
-    if join_addresses(&found).len() > limits::NODE_TEXT_BYTES_MAX {
-        let problem = format!(
+    if addresses.len() > 1 && addresses.iter().any(|address| address.ip().is_unspecified()) {
+        return Err("0.0.0.0 selects all devices; use it alone, or list the address of each device".into());
+    }
+    let advertised = addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",");
+    if advertised.len() > limits::NODE_TEXT_BYTES_MAX {
+        return Err(format!(
             "the list is longer than {} bytes; use fewer addresses, or 0.0.0.0 for all devices",
             limits::NODE_TEXT_BYTES_MAX
-        );
-        return Err(invalid_value(SETTING, &problem));
+        ));
     }
-    Ok(found)
+    Ok(addresses)
 }
 
-/// Joins addresses with commas, the form that `--rdma-listen` takes.
-pub(super) fn join_addresses(addresses: &[SocketAddr]) -> String {
-    addresses.iter().map(SocketAddr::to_string).collect::<Vec<_>>().join(",")
+pub(super) fn folder_or_off(path: PathBuf) -> Option<PathBuf> {
+    (path.as_os_str() != "off").then_some(path)
 }
 
-pub(super) fn parse_size(
-    setting: &'static str,
-    given: Option<String>,
-    default: u64,
-) -> Result<u64, ConfigError> {
-    given.map_or(Ok(default), |text| hearth_proto::size::parse(&text).map_err(|e| invalid_value(setting, &e)))
-}
-
-pub(super) fn parse_election_timeout(given_ms: Option<u64>) -> Result<u64, ConfigError> {
-    let (min, max) = (limits::RAFT_ELECTION_MS_MAX, 10_000);
-    let timeout_ms = given_ms.unwrap_or(min);
-    match (min..=max).contains(&timeout_ms) {
-        true => Ok(timeout_ms),
-        false => Err(invalid_value(
-            "--election-timeout-ms",
-            &format!("{timeout_ms} is not between {min} and {max}"),
-        )),
+pub(super) fn name(text: &str) -> Result<String, String> {
+    let is_valid = (1..=64).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+    if !is_valid {
+        return Err("use 1 to 64 letters, digits, '-', '_' or '.'".into());
     }
+    Ok(text.to_owned())
 }
 
-pub(super) fn parse_voter_lost_after(seconds: Option<u64>) -> Result<u64, ConfigError> {
-    let ms = seconds.map_or(limits::VOTER_LOST_AFTER_MS, |seconds| seconds.saturating_mul(1_000));
-    if ms < limits::NODE_DOWN_AFTER_MS {
-        let least = limits::NODE_DOWN_AFTER_MS.div_ceil(1_000);
-        let problem = format!(
-            "{ms} ms is less than the time until a silent node counts as down; use at least {least} seconds"
-        );
-        return Err(ConfigError::InvalidValue { setting: "--voter-lost-after-s", problem });
+pub(super) fn host(text: &str) -> Result<String, String> {
+    let is_valid = (1..=253).contains(&text.len())
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '[' | ']'));
+    if !is_valid {
+        return Err(format!("{text:?} is not a host; write a host name or an IP address, without a port"));
+    }
+    Ok(text.to_owned())
+}
+
+/// Parses hosts that are separated by commas. An empty text is an empty list.
+pub(super) fn hosts(text: &str) -> Result<Vec<String>, String> {
+    if text.is_empty() {
+        return Ok(Vec::new());
+    }
+    text.split(',').map(|part| host(part.trim())).collect()
+}
+
+/// Parses the address of another node.
+pub(super) fn seed(text: &str) -> Result<String, String> {
+    let seed = text.trim();
+    let has_port = seed.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && !host.contains("//") && port.parse::<u16>().is_ok_and(|port| port != 0)
+    });
+    if !has_port {
+        return Err("write HOST:PORT, the --listen address of a node".into());
+    }
+    Ok(seed.to_owned())
+}
+
+pub(super) fn directory_groups(text: &str) -> anyhow::Result<DirectoryGroups> {
+    Ok(DirectoryGroups::new(text.parse()?)?)
+}
+
+/// Parses seconds, and returns milliseconds.
+pub(super) fn seconds_as_ms(text: &str) -> Result<u64, String> {
+    let seconds: u64 = text.parse().map_err(|_| "write a whole number of seconds")?;
+    // 136 years never expire, and can be added to any clock without overflow.
+    Ok(seconds.min(u32::MAX.into()) * 1_000)
+}
+
+pub(super) fn voter_lost_after_ms(text: &str) -> Result<u64, String> {
+    let duration_ms = seconds_as_ms(text)?;
+    if duration_ms < limits::NODE_DOWN_AFTER_MS {
+        return Err(format!(
+            "this is less than the time until a silent node counts as down; use at least {} seconds",
+            limits::NODE_DOWN_AFTER_MS.div_ceil(1_000)
+        ));
     }
     // A year never expires in practice, and in milliseconds it fits every integer type that stores it.
-    Ok(ms.min(365 * 24 * 3_600_000))
+    Ok(duration_ms.min(365 * 24 * 3_600_000))
 }
 
-pub(super) fn parse_name(setting: &'static str, name: String) -> Result<String, ConfigError> {
-    let fits = (1..=64).contains(&name.len())
-        && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
-    if fits {
-        Ok(name)
-    } else {
-        let problem = format!("{name:?} is not a valid name; use 1 to 64 letters, digits, '-', '_' or '.'");
-        Err(ConfigError::InvalidValue { setting, problem })
+pub(super) fn memory_bytes(text: &str) -> Result<usize, String> {
+    Ok(usize::try_from(size::parse(text)?).unwrap_or(usize::MAX))
+}
+
+/// Parses the size of a tier.
+pub(super) fn capacity_bytes(text: &str) -> Result<u64, String> {
+    let bytes = size::parse(text)?;
+    if bytes < ARENA_BYTES_MIN {
+        return Err(format!("{bytes} bytes are too small; use at least {} MiB", ARENA_BYTES_MIN >> 20));
     }
+    Ok(bytes)
 }
 
-pub(super) fn parse_host(setting: &'static str, host: String) -> Result<String, ConfigError> {
-    let fits = (1..=253).contains(&host.len())
-        && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.' | ':' | '[' | ']'));
-    if fits {
-        Ok(host)
-    } else {
-        let problem = format!("{host:?} is not a host; write a host name or an IP address, without a port");
-        Err(ConfigError::InvalidValue { setting, problem })
+/// Parses the size of a tier that 0 disables.
+pub(super) fn capacity_bytes_or_zero(text: &str) -> Result<u64, String> {
+    if size::parse(text)? == 0 {
+        return Ok(0);
     }
+    capacity_bytes(text)
 }
 
-/// Parses the addresses of other nodes, separated by commas.
-pub(super) fn parse_seeds(seeds: &str) -> Result<Vec<String>, ConfigError> {
-    seeds.split(',').map(|seed| parse_seed(seed.trim())).collect()
-}
-
-fn parse_seed(seed: &str) -> Result<String, ConfigError> {
-    let has_port = seed.rsplit_once(':').is_some_and(|(host, port)| {
-        !host.is_empty() && !host.contains("//") && port.parse::<u16>().is_ok_and(|p| p != 0)
-    });
-    if has_port {
-        Ok(seed.to_owned())
-    } else {
-        let problem = format!("{seed:?} is not an address; write HOST:PORT, the --listen address of a node");
-        Err(ConfigError::InvalidValue { setting: "--join", problem })
+pub(super) fn block_bytes(text: &str) -> Result<u64, String> {
+    let bytes = size::parse(text)?;
+    if !(1..=limits::BLOCK_BYTES_MAX as u64).contains(&bytes) {
+        return Err(format!("no block has {bytes} bytes; use up to 64MiB"));
     }
-}
-
-pub(super) fn parse_expected_nodes(count: u32) -> Result<u32, ConfigError> {
-    let max = limits::NODES_MAX;
-    match (1..=max).contains(&(count as usize)) {
-        true => Ok(count),
-        false => Err(invalid_value("--expect", &format!("{count} is not a number of nodes; use 1 to {max}"))),
-    }
-}
-
-pub(super) fn default_data_dir() -> Result<PathBuf, ConfigError> {
-    let from = |name| std::env::var_os(name).filter(|v| !v.is_empty()).map(PathBuf::from);
-    from("XDG_DATA_HOME")
-        .or_else(|| from("HOME").map(|home| home.join(".local/share")))
-        .map(|base| base.join("hearth"))
-        .ok_or_else(|| {
-            invalid_value("--data-dir", &"neither XDG_DATA_HOME nor HOME is set; name a folder for the data")
-        })
+    Ok(bytes)
 }

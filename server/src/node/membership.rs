@@ -40,7 +40,7 @@ pub(super) async fn resolve(
         let request = JoinRequest {
             node_uuid: identity.uuid_bytes(),
             name: identity.name.clone(),
-            zone: config.zone.clone(),
+            zone: config.zone.clone().unwrap_or_default(),
             addresses: addresses.clone(),
             expected_cluster: config.cluster_id.or(identity.last_cluster),
             storage_only: config.storage_only,

@@ -277,9 +277,9 @@ impl Node {
             epoch: member.epoch,
             seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
             expected_nodes: config.expected_nodes.unwrap_or(1),
-            directory_groups: config.directory_groups.unwrap_or_default(),
+            directory_groups: config.directory_groups,
             name: data_dir.identity().name.clone(),
-            zone: config.zone.clone(),
+            zone: config.zone.clone().unwrap_or_default(),
             storage_only: config.storage_only,
             election_timeout_ms: config.election_timeout_ms,
             directory_memory_bytes: config
@@ -310,7 +310,7 @@ impl Node {
             pool: Pool::new(
                 cluster.clone(),
                 store.clone(),
-                config.zone.clone(),
+                config.zone.clone().unwrap_or_default(),
                 config.move_bytes_per_second,
                 data_plane.handle().clone(),
                 own_rails.clone(),
@@ -340,7 +340,7 @@ impl Node {
             forwarded_routes,
             console,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
-            shutdown_timeout: Duration::from_secs(config.shutdown_timeout_s),
+            shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
             socket_dir: config.socket_dir,
             data_address: addresses.data,
             stop,
@@ -510,7 +510,7 @@ async fn follow_settings(
     let mut log_level = started_with.log_level.clone();
     let mut settings = SettingsFile::new(started_with);
     while stop.run_until_cancelled(tokio::time::sleep(FILE_CHECK_INTERVAL)).await.is_some() {
-        // One statement for each of `RELOADED_SETTINGS`.
+        // One statement for each setting under the help heading `RELOADED`.
         settings.reload(|config| {
             hosts.set(config.own_hosts());
             // A level that an operator has set over HTTP stays while only other settings change.

@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::Path;
 
-use clap::CommandFactory;
 use hearth_cluster::{CommandError, ProposeError, UnreachableVoters};
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::v1::RefusalReason;
@@ -17,7 +16,8 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use serde_json::Value;
 
 use crate::callers::{CALLS, has_access};
-use crate::config::Flags;
+use crate::config::Config;
+use crate::config::sources::RELOADED;
 
 /// The kinds of errors, with their names in the page and what the caller does.
 const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
@@ -37,29 +37,42 @@ const ERROR_KINDS: [(ErrorKind, &str, &str); 4] = [
 
 #[test]
 fn configuration_page_is_current() {
-    let command = Flags::command();
-    let rows = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(|arg| {
-        let mut flag = format!("--{}", arg.get_long().expect("every setting has a long flag"));
-        if let Some([value_name, ..]) = arg.get_value_names()
-            && arg.get_action().takes_values()
-        {
-            flag = format!("{flag} {value_name}");
-        }
-        let variable = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();
-        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        let (meaning, default) = help.split_once("Default: ").unwrap_or((help.as_str(), ""));
-        [code(&flag), code(variable), prose(default), prose(meaning)]
-    });
+    let mut command = Config::command().disable_help_flag(true).disable_version_flag(true);
+    command.build();
+    let rows = command.get_arguments().filter(|arg| !arg.is_hide_set()).map(setting_row);
     let settings = table(["Flag", "Environment variable", "Default", "Meaning"], rows);
     check_page(
         "configuration.md",
         &format!(
             "# Configuration\n\nSettings of `hearthd`. Flags take precedence over environment variables, the file \
              of `--config` and the defaults, in this order. The keys of the file are the names of the flags, with \
-             underscores: `data_dir = \"/data\"`. A SIZE is a number of bytes, or has a unit such as `64GiB`.\n\n\
+             underscores: `data_dir = \"/data\"`. A SIZE is a number of bytes, or has a unit such as `64GiB`. \
+             Unknown flags and keys are refused. Unknown variables are ignored, because clients use the prefix `HEARTH_` too.\n\n\
              {settings}"
         ),
     );
+}
+
+/// Returns the flag, the environment variable, the default and the meaning of a setting.
+fn setting_row(arg: &clap::Arg) -> [String; 4] {
+    let mut flag = format!("--{}", arg.get_long().expect("every setting has a long flag"));
+    let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
+    // The help describes the defaults that are no constants.
+    let (meaning, mut default) = help.split_once("Default: ").unwrap_or((help.as_str(), ""));
+    if arg.get_num_args().is_some_and(|count| count.takes_values()) {
+        flag = format!("{flag} {}", arg.get_value_names().expect("every value has a name")[0]);
+        if let [value] = arg.get_default_values()
+            && !arg.is_hide_default_value_set()
+        {
+            default = value.to_str().expect("a printable default");
+        }
+    }
+    let mut meaning = prose(meaning);
+    if arg.get_help_heading() == Some(RELOADED) {
+        meaning.push_str(". A change in the file applies without a restart");
+    }
+    let variable = arg.get_env().and_then(OsStr::to_str).unwrap_or_default();
+    [code(&flag), code(variable), prose(default), meaning]
 }
 
 /// Returns all calls in the `.proto` files of a folder.

@@ -20,10 +20,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use clap::Parser;
 use hearth_client::{Client, ClientConfig, Tls};
 use hearth_cluster::DataDir;
-use hearth_server::config::{Config, Flags};
+use hearth_server::config::Config;
 use serde_json::json;
 
 use self::certificates::CertificateFacts;
@@ -81,12 +80,7 @@ impl Examination {
     async fn read_settings(&mut self, args: &DoctorArgs) -> Option<Arc<Config>> {
         let file = args.config.iter().flat_map(|file| ["--config".into(), file.clone().into_os_string()]);
         let words: Vec<_> = ["hearthd".into()].into_iter().chain(file).chain(args.flags.clone()).collect();
-        let resolve = move || {
-            let flags = Flags::try_parse_from(words).map_err(|error| {
-                error.to_string().lines().next().unwrap_or_default().replace("error: ", "")
-            })?;
-            Config::resolve(flags).map_err(|error| error.to_string())
-        };
+        let resolve = move || Config::from_arguments(words).map_err(|error| error.to_string());
         match self.probe("settings", resolve).await? {
             Ok(config) => {
                 let file = args.config.as_ref();
@@ -249,5 +243,5 @@ fn read_text(path: impl AsRef<std::path::Path>) -> String {
 #[cfg(test)]
 fn test_config(flags: &str) -> Config {
     let words = "hearthd --data-dir /data --insecure".split(' ').chain(flags.split_whitespace());
-    Config::resolve(Flags::parse_from(words)).expect("valid settings")
+    Config::from_arguments(words).expect("valid settings")
 }

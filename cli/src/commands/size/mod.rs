@@ -244,7 +244,7 @@ fn whole_gib(bytes: f64) -> u64 {
 mod tests {
     use clap::Parser;
     use hearth_server::SystemMemory;
-    use hearth_server::config::{Config, Flags};
+    use hearth_server::config::Config;
 
     use super::*;
     use crate::args::{Arguments, Command};
@@ -294,7 +294,7 @@ mod tests {
         ] {
             let sizing = calculate(workload).unwrap();
             let words = ["hearthd", "--data-dir", "d"].into_iter().chain(sizing.hearthd_flags.split(' '));
-            let node = Config::resolve(Flags::parse_from(words)).unwrap();
+            let node = Config::from_arguments(words).unwrap();
             let router_bytes = node.router_memory_bytes as u64;
             let plan = MemoryPlan::of(&node);
             let host = SystemMemory {
@@ -307,7 +307,7 @@ mod tests {
             let words = ["hearthd", "--data-dir=d", "--join=seed:7400"]
                 .into_iter()
                 .chain(sizing.storage_node_flags.split(' '));
-            let plan = MemoryPlan::of(&Config::resolve(Flags::parse_from(words)).unwrap());
+            let plan = MemoryPlan::of(&Config::from_arguments(words).unwrap());
             assert!(
                 plan.needed_bytes(&SystemMemory { limit_bytes: sizing.memory_bytes, ..host }).is_ok(),
                 "{workload}"

@@ -1,0 +1,238 @@
+//! The declaration of each setting of `hearthd`.
+//!
+//! One field yields the flag, the environment variable, the key in the file, the line in `--print-config` and the row in
+//! `docs/reference/configuration.md`. Its docstring is the text of `--help`. [`super`] checks how settings combine.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::sync::LazyLock;
+
+use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
+use clap::{ArgAction, value_parser};
+use hearth_fabric::{SOCKET_DIR_VARIABLE, default_socket_dir};
+use hearth_proto::limits::{NODE_DOWN_AFTER_MS, NODES_MAX, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
+use hearth_proto::{ClusterId, DirectoryGroups, size};
+use hearth_tls::TLS_DIR_VARIABLE;
+
+use super::sources::{FIXED, RELOADED, SettingSources};
+use super::{DiskConfig, parse};
+use crate::telemetry::{LogFormat, LogLevel};
+
+/// Default for `--repair-grace-ms`. It covers a restart, after which the blocks on disk are available again.
+const REPAIR_GRACE_MS: u64 = 10_000;
+
+// The grace period must outlast failure detection, or repairs would begin before a silent node counts as
+// down.
+const _: () = assert!(REPAIR_GRACE_MS > NODE_DOWN_AFTER_MS);
+
+/// Default for `--data-dir`. It is empty if the user has no home folder.
+static DEFAULT_DATA_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_data_dir().unwrap_or_default());
+static DEFAULT_SOCKET_DIR: LazyLock<PathBuf> = LazyLock::new(|| default_socket_dir().unwrap_or("off".into()));
+static DEFAULT_DIRECTORY_GROUPS: LazyLock<String> =
+    LazyLock::new(|| DirectoryGroups::default().count().to_string());
+
+/// A value that `off` disables. Under its own name, clap would take the `Option` for a flag that may be absent.
+type OrOff<T> = Option<T>;
+/// A list that one parser checks as a whole. Under its own name, clap would take the `Vec` for a repeated flag.
+type CommaList<T> = Vec<T>;
+
+/// The settings of a node. [`Config::read`] and [`Config::from_arguments`] return them checked.
+#[derive(Debug, Clone, clap::Args)]
+#[command(
+    version,
+    about = "Runs one node of Hearth. Without arguments, the node forms a single-node cluster on loopback",
+    long_about = None,
+    next_help_heading = FIXED,
+    after_help = "Settings are taken from flags, then HEARTH_* variables, then the file, then defaults.\n\n\
+    Examples:\n  hearthd                                       a single-node cluster on 127.0.0.1:7400\n  \
+    hearthd --data-dir /data/b --listen 127.0.0.1:7410 --data-listen 127.0.0.1:7411 \\\n          \
+    --http-listen 127.0.0.1:7412 --join 127.0.0.1:7400   a second node on the same host"
+)]
+pub struct Config {
+    /// TOML file with settings. The keys are the names of the flags, with underscores.
+    #[arg(long, env = "HEARTH_CONFIG", value_name = "FILE", help_heading = None)]
+    pub config: Option<PathBuf>,
+    /// Name of this node, fixed at the first start. A new node with the name of one that is down replaces it. Default:
+    /// the host name, a hyphen and the port of --listen.
+    #[arg(long, env = "HEARTH_NAME", value_name = "NAME", value_parser = parse::name)]
+    pub name: Option<String>,
+    /// Folder for all data of this node. Default: $XDG_DATA_HOME/hearth or ~/.local/share/hearth.
+    // The parser accepts an empty default, because the file may still name a folder.
+    #[arg(long, env = "HEARTH_DATA_DIR", value_name = "DIR")]
+    #[arg(default_value = DEFAULT_DATA_DIR.as_os_str())]
+    #[arg(value_parser = OsStringValueParser::new().map(PathBuf::from), hide_default_value = true)]
+    pub data_dir: PathBuf,
+    /// Address of the gRPC services (directory, admin, Raft).
+    #[arg(long, env = "HEARTH_LISTEN", value_name = "IP:PORT")]
+    #[arg(default_value = "127.0.0.1:7400", value_parser = parse::address)]
+    pub listen: SocketAddr,
+    /// Address of the block service.
+    #[arg(long, env = "HEARTH_DATA_LISTEN", value_name = "IP:PORT")]
+    #[arg(default_value = "127.0.0.1:7401", value_parser = parse::address)]
+    pub data_listen: SocketAddr,
+    /// Addresses of the block service over RDMA, one for each network device, separated by commas; 0.0.0.0 selects all
+    /// RDMA devices. `off` disables it.
+    #[arg(long, env = "HEARTH_RDMA_LISTEN", value_name = "IP:PORT[,IP:PORT]...")]
+    #[arg(default_value = "off", value_parser = parse::rdma_addresses)]
+    pub rdma_listen: CommaList<SocketAddr>,
+    /// Declares that only hosts which may read and write the blocks of all tenants can reach the RDMA network. RDMA has
+    /// no TLS, so a node with --tls-dir uses it only with this flag.
+    #[arg(long, env = "HEARTH_RDMA_TRUSTED", value_name = "BOOL", num_args = 0..=1)]
+    pub rdma_trusted: bool,
+    /// Folder of the Unix socket through which clients on this host read blocks in shared memory. The clients must use
+    /// the same folder. Every process that can open the socket can read every block in memory. `off` disables it.
+    /// Default: $XDG_RUNTIME_DIR/hearth, or /run/hearth for root.
+    #[arg(long, env = SOCKET_DIR_VARIABLE, value_name = "DIR")]
+    #[arg(default_value = DEFAULT_SOCKET_DIR.as_os_str())]
+    #[arg(value_parser = PathBufValueParser::new().map(parse::folder_or_off), hide_default_value = true)]
+    pub socket_dir: OrOff<PathBuf>,
+    /// Lets the clients of that socket write to the node's memory. Set it only if an engine reports that its GPU cannot
+    /// pin read-only memory. Checksums still find damaged blocks.
+    #[arg(long, env = "HEARTH_WRITABLE_ARENA", value_name = "BOOL", num_args = 0..=1)]
+    pub writable_arena: bool,
+    /// Address of the HTTP service: /livez, /readyz, /metrics, /version and the router API (/register, /query and
+    /// others).
+    #[arg(long, env = "HEARTH_HTTP_LISTEN", value_name = "IP:PORT")]
+    #[arg(default_value = "127.0.0.1:7402", value_parser = parse::address)]
+    pub http_listen: SocketAddr,
+    /// Address that serves only /livez and /readyz, without TLS and on a thread of its own, so that probes do not wait
+    /// for other callers of the HTTP service. `off` disables it.
+    #[arg(long, env = "HEARTH_PROBE_LISTEN", value_name = "IP:PORT")]
+    #[arg(default_value = "off", value_parser = parse::address_or_off)]
+    pub probe_listen: OrOff<SocketAddr>,
+    /// Public host names under which clients reach the HTTP service, separated by commas. IP addresses, names without a
+    /// dot, and private ones such as *.internal and *.svc.cluster.local need no setting.
+    #[arg(long, env = "HEARTH_HTTP_HOSTS", value_name = "HOST[,HOST]...")]
+    #[arg(default_value = "", value_parser = parse::hosts, hide_default_value = true)]
+    #[arg(help_heading = RELOADED)]
+    pub http_hosts: CommaList<String>,
+    /// Host name or IP address under which other nodes and clients reach this node. Default: the address that it
+    /// listens on, or for 0.0.0.0 the one from which it reaches the nodes of --join.
+    #[arg(long, env = "HEARTH_ADVERTISE_HOST", value_name = "HOST")]
+    #[arg(value_parser = parse::host)]
+    pub advertise_host: Option<String>,
+    /// The --listen addresses of other nodes, separated by commas; the address of this node may be among them. A node
+    /// without data joins the cluster that they belong to. Later it finds the others through them if addresses have
+    /// changed. Names are resolved again each time.
+    #[arg(long, env = "HEARTH_JOIN", value_name = "HOST:PORT[,HOST:PORT]...")]
+    #[arg(value_parser = parse::seed, value_delimiter = ',')]
+    pub join: Vec<String>,
+    /// Number of nodes without data that form a cluster together, if the nodes of --join belong to none. Without this
+    /// flag a node with --join only joins, and a node without --join forms a cluster alone.
+    #[arg(long = "expect", env = "HEARTH_EXPECT", value_name = "N")]
+    #[arg(value_parser = value_parser!(u32).range(1..=NODES_MAX as i64))]
+    pub expected_nodes: Option<u32>,
+    /// Id of the cluster that this node must belong to. The node refuses to join or to start in another cluster. A
+    /// cluster that it forms gets this id.
+    #[arg(long, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
+    pub cluster_id: Option<ClusterId>,
+    /// Number of Raft groups that share the directory, 1 to 64, if this node forms the cluster. It cannot be changed
+    /// later.
+    #[arg(long, env = "HEARTH_DIRECTORY_GROUPS", value_name = "N")]
+    #[arg(default_value = DEFAULT_DIRECTORY_GROUPS.as_str(), value_parser = parse::directory_groups)]
+    pub directory_groups: DirectoryGroups,
+    /// Failure domain of this node, such as a rack. Voters and replicas are spread over zones. Default: one zone
+    /// without a name.
+    #[arg(long, env = "HEARTH_ZONE", value_name = "NAME", value_parser = parse::name)]
+    pub zone: Option<String>,
+    /// Keeps this node from ever becoming a directory node. It stores blocks, and asks the directory nodes.
+    #[arg(long, env = "HEARTH_STORAGE_ONLY", value_name = "BOOL", num_args = 0..=1)]
+    pub storage_only: bool,
+    /// Longest election timeout in milliseconds, 400 to 10000; the same on all nodes. Raise it if busy leaders are
+    /// deposed. A silent node is declared down after 7.5 times as long.
+    #[arg(long, env = "HEARTH_ELECTION_TIMEOUT_MS", value_name = "MS")]
+    #[arg(default_value_t = RAFT_ELECTION_MS_MAX)]
+    #[arg(value_parser = value_parser!(u64).range(RAFT_ELECTION_MS_MAX..=10_000))]
+    pub election_timeout_ms: u64,
+    /// Memory for the directory, if this node is a directory node. Beyond it, new blocks are not listed. Default: a
+    /// quarter of the memory of the host or container.
+    #[arg(long = "directory-memory", env = "HEARTH_DIRECTORY_MEMORY", value_name = "SIZE")]
+    #[arg(value_parser = size::parse)]
+    pub directory_memory_bytes: Option<u64>,
+    /// Allocates all memory for blocks at the start, so that no put waits for a page.
+    #[arg(long, env = "HEARTH_PREFAULT_ARENA", value_name = "BOOL")]
+    #[arg(default_value = "true", action = ArgAction::Set)]
+    pub prefault_arena: bool,
+    /// Seconds that a voter may be down before another node replaces it as a voter.
+    #[arg(long = "voter-lost-after-s", env = "HEARTH_VOTER_LOST_AFTER_S", value_name = "SECONDS")]
+    #[arg(default_value_t = VOTER_LOST_AFTER_MS / 1_000, value_parser = parse::voter_lost_after_ms)]
+    pub voter_lost_after_ms: u64,
+    /// Seconds that a node may be down before the cluster removes it. It can then only return as a new node. The
+    /// default is a week.
+    #[arg(long = "remove-down-after-s", env = "HEARTH_REMOVE_DOWN_AFTER_S", value_name = "SECONDS")]
+    #[arg(default_value = "604800", value_parser = parse::seconds_as_ms)]
+    pub remove_down_after_ms: u64,
+    /// Size of the memory for blocks. The node allocates all of it at the start.
+    #[arg(long = "host-capacity", env = "HEARTH_HOST_CAPACITY", value_name = "SIZE")]
+    #[arg(default_value = "1GiB", value_parser = parse::capacity_bytes)]
+    pub host_capacity_bytes: u64,
+    /// Memory for the router's index of the blocks that engines hold.
+    #[arg(long = "router-memory", env = "HEARTH_ROUTER_MEMORY", value_name = "SIZE")]
+    #[arg(default_value = "256MiB", value_parser = parse::memory_bytes)]
+    pub router_memory_bytes: usize,
+    /// Disk space for blocks; 0 disables the disk tier.
+    // With --nvme-slab, `Config::read` replaces the default with the total size of the slabs.
+    #[arg(long = "nvme-capacity", env = "HEARTH_NVME_CAPACITY", value_name = "SIZE")]
+    #[arg(default_value = "8GiB", value_parser = parse::capacity_bytes_or_zero, conflicts_with = "slabs")]
+    pub nvme_capacity_bytes: u64,
+    /// Mean size of the blocks that clients store. The node needs 256 bytes of memory for each block on disk, and
+    /// checks at its start that it has them. The setting does not limit blocks.
+    #[arg(long = "expected-block-size", env = "HEARTH_EXPECTED_BLOCK_SIZE", value_name = "SIZE")]
+    #[arg(default_value = "1MiB", value_parser = parse::block_bytes)]
+    pub expected_block_bytes: u64,
+    /// Settings of the disk tier.
+    #[command(flatten)]
+    pub disk: DiskConfig,
+    /// Bytes per second that this node may send to others to free space and to copy popular blocks. With 0 it stays a
+    /// separate cache, which neither moves nor accepts blocks.
+    #[arg(long = "move-rate", env = "HEARTH_MOVE_RATE", value_name = "SIZE")]
+    #[arg(default_value = "2GiB", value_parser = size::parse)]
+    pub move_bytes_per_second: u64,
+    /// Time that an unreachable node has to return before its replicas are copied again, in milliseconds.
+    #[arg(long, env = "HEARTH_REPAIR_GRACE_MS", value_name = "MS")]
+    #[arg(default_value_t = REPAIR_GRACE_MS, hide = true)]
+    pub repair_grace_ms: u64,
+    /// Longest time that a put waits for other nodes to confirm its announcement, in milliseconds.
+    #[arg(long, env = "HEARTH_ANNOUNCE_TIMEOUT_MS", value_name = "MS")]
+    #[arg(default_value = "20", hide = true)]
+    pub announce_timeout_ms: u64,
+    /// Time after SIGTERM for requests in flight and for writing blocks to disk, in seconds. After that, blocks that
+    /// were not put as durable may be lost.
+    #[arg(long = "shutdown-timeout-s", env = "HEARTH_SHUTDOWN_TIMEOUT_S", value_name = "S")]
+    #[arg(default_value = "20", value_parser = parse::seconds_as_ms)]
+    pub shutdown_timeout_ms: u64,
+    /// Folder with ca.crt, tls.crt and tls.key. Enables mutual TLS: nodes and clients need certificates of this
+    /// authority. Those of nodes need the DNS name `hearth` and the URI `hearth://node`. The files may change while the
+    /// node runs.
+    #[arg(long, env = TLS_DIR_VARIABLE, value_name = "DIR")]
+    pub tls_dir: Option<PathBuf>,
+    /// Format of the log on standard error.
+    #[arg(long, env = "HEARTH_LOG_FORMAT", value_name = "FORMAT")]
+    #[arg(default_value = "text")]
+    pub log_format: LogFormat,
+    /// Events to log: off, error, warn, info, debug or trace, and other levels for some modules, as in
+    /// `info,hearth_store=debug`.
+    #[arg(long, env = "HEARTH_LOG", value_name = "LEVEL")]
+    #[arg(default_value = "info", help_heading = RELOADED)]
+    pub log_level: LogLevel,
+    /// Allows listeners beyond loopback without TLS. Anyone who can reach such a port can read and write every block.
+    #[arg(long, env = "HEARTH_INSECURE", value_name = "BOOL", num_args = 0..=1)]
+    pub insecure: bool,
+    /// Prints the resulting settings as TOML and exits.
+    #[arg(long, help_heading = None)]
+    pub print_config: bool,
+    /// Where the settings come from, to print them and to read them again.
+    #[arg(skip)]
+    pub(super) sources: SettingSources,
+}
+
+fn default_data_dir() -> Option<PathBuf> {
+    if let Some(data_home) = folder_in_variable("XDG_DATA_HOME") {
+        return Some(data_home.join("hearth"));
+    }
+    Some(folder_in_variable("HOME")?.join(".local/share/hearth"))
+}
+
+fn folder_in_variable(name: &str) -> Option<PathBuf> {
+    std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
+}

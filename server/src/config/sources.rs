@@ -1,0 +1,233 @@
+//! The sources of a program's settings: flags, environment variables, a TOML file and defaults, in this order of
+//! precedence. `hearthd` and the gateway use this module.
+//!
+//! A program declares each setting as one field of a [`clap::Args`], under the help heading [`FIXED`] or [`RELOADED`].
+//! Its key in the file is the name of its flag, with underscores. The values of the file are passed to clap as further
+//! flags, so one parser checks the values of all sources. The program checks how settings combine, and applies changes.
+
+use std::ffi::OsString;
+use std::fmt;
+use std::path::{Path, PathBuf};
+
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches};
+use toml::{Table, Value};
+
+/// Help heading of the settings that a program reads only at its start.
+pub const FIXED: &str = "Settings that need a restart";
+/// Help heading of the settings that a running program takes from its changed file.
+pub const RELOADED: &str = "Settings that apply when the file changes";
+
+/// The command line and the environment of a program, with the values of its settings file once these are merged.
+#[derive(Clone, Default)]
+pub struct SettingSources {
+    command: Command,
+    /// The command line, which begins with the name of the program.
+    arguments: Vec<OsString>,
+    without_file: ArgMatches,
+    with_file: ArgMatches,
+}
+
+/// Error in the settings file.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
+pub enum SettingsFileError {
+    /// The file cannot be read.
+    #[error("cannot read the settings file {}: {source}; check --config", path.display())]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    /// The file is not TOML, or has an unknown key or an invalid value.
+    #[error("the settings file {} is invalid: {problem}", path.display())]
+    Invalid { path: PathBuf, problem: String },
+}
+
+impl SettingSources {
+    /// Parses a command line and the environment. `command` must have the argument `config`, the path of the file.
+    ///
+    /// # Errors
+    /// A flag is unknown, a value is invalid, or the user asks for help. [`clap::Error::exit`] prints the message.
+    pub fn parse(
+        mut command: Command,
+        arguments: impl IntoIterator<Item = impl Into<OsString>>,
+    ) -> Result<Self, clap::Error> {
+        let arguments: Vec<OsString> = arguments.into_iter().map(Into::into).collect();
+        let matches = command.try_get_matches_from_mut(&arguments)?;
+        Ok(Self { command, arguments, without_file: matches.clone(), with_file: matches })
+    }
+
+    /// Returns whether the command line or the environment sets the field with this name.
+    pub fn overrides_file(&self, field: &str) -> bool {
+        is_given(&self.without_file, field)
+    }
+
+    /// Returns the content of the settings file, which is empty if the program has no file.
+    ///
+    /// # Errors
+    /// The file cannot be read, or is not TOML.
+    pub fn read_file(&self) -> Result<Table, SettingsFileError> {
+        let Some(path) = self.file() else { return Ok(Table::new()) };
+        let text = std::fs::read_to_string(path)
+            .map_err(|source| SettingsFileError::Unreadable { path: path.to_owned(), source })?;
+        text.parse().map_err(|error: toml::de::Error| {
+            // The parser's own message quotes the whole line, which could contain a secret.
+            let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
+            self.invalid_file(format!("line {line}: {}", error.message()))
+        })
+    }
+
+    /// Returns these sources with the values of `file` in place of those of an earlier file. `own_keys` are the keys that
+    /// have no flag, and that the program reads itself.
+    ///
+    /// # Errors
+    /// The file has an unknown key or an invalid value.
+    pub fn merge(&self, file: &Table, own_keys: &[&str]) -> Result<Self, SettingsFileError> {
+        let mut file_flags = Vec::new();
+        for (key, value) in file {
+            if own_keys.contains(&key.as_str()) {
+                continue;
+            }
+            let Some(setting) = self.declared().find(|setting| key_of(setting) == *key) else {
+                let mut keys: Vec<String> = self.declared().map(key_of).collect();
+                keys.extend(own_keys.iter().map(ToString::to_string));
+                let problem = format!("`{key}` is not a setting; use one of {}", keys.join(", "));
+                return Err(self.invalid_file(problem));
+            };
+            let flags =
+                to_flags(setting, value).map_err(|fix| self.invalid_file(format!("`{key}` {fix}")))?;
+            if !self.overrides_file(setting.get_id().as_str()) {
+                file_flags.extend(flags);
+            }
+        }
+        // The file's flags come first, because the command line may end with `--`.
+        let (program, given_flags) = self.arguments.split_at(1);
+        let arguments = [program, &file_flags, given_flags].concat();
+        let mut merged = self.clone();
+        // The command line and the environment were valid without the file, so the file causes any error.
+        merged.with_file = merged
+            .command
+            .try_get_matches_from_mut(arguments)
+            .map_err(|error| self.invalid_file(summarize(&error)))?;
+        Ok(merged)
+    }
+
+    /// Returns the parsed settings. `S` must be the type that has declared the arguments of the command.
+    pub fn settings<S: FromArgMatches>(&self) -> S {
+        S::from_arg_matches(&self.with_file).expect("clap has checked the arguments that this type declares")
+    }
+
+    /// Returns the value of each setting, including the defaults, as a file that [`Self::merge`] accepts.
+    pub fn to_table(&self) -> Table {
+        let mut table = Table::new();
+        for setting in self.declared() {
+            let Some(texts) = self.with_file.get_raw(setting.get_id().as_str()) else { continue };
+            // In a file, a default would count as given, and conflict with the setting that replaces it.
+            let rivals = self.command.get_arg_conflicts_with(setting);
+            if rivals.iter().any(|rival| is_given(&self.with_file, rival.get_id().as_str())) {
+                continue;
+            }
+            let mut values: Vec<Value> = texts.map(|text| to_value(&text.to_string_lossy())).collect();
+            let value = if is_list(setting) { Value::Array(values) } else { values.remove(0) };
+            table.insert(key_of(setting), value);
+        }
+        table
+    }
+
+    /// Returns the keys of the settings under `heading` whose values differ from those in `earlier`.
+    pub fn changed_keys(&self, earlier: &Self, heading: &str) -> Vec<String> {
+        let mut keys = Vec::new();
+        for setting in self.declared().filter(|setting| setting.get_help_heading() == Some(heading)) {
+            let field = setting.get_id().as_str();
+            let new_texts = self.with_file.get_raw(field).unwrap_or_default();
+            let old_texts = earlier.with_file.get_raw(field).unwrap_or_default();
+            if new_texts.ne(old_texts) {
+                keys.push(key_of(setting));
+            }
+        }
+        keys
+    }
+
+    /// Returns the error for a problem in the content of the settings file.
+    pub fn invalid_file(&self, problem: String) -> SettingsFileError {
+        SettingsFileError::Invalid { path: self.file().map(Path::to_owned).unwrap_or_default(), problem }
+    }
+
+    fn file(&self) -> Option<&Path> {
+        self.without_file.get_one::<PathBuf>("config").map(PathBuf::as_path)
+    }
+
+    /// Returns the arguments that are settings. The others, such as `--config` and `--help`, have no key in the file.
+    fn declared(&self) -> impl Iterator<Item = &Arg> {
+        self.command.get_arguments().filter(|arg| matches!(arg.get_help_heading(), Some(FIXED | RELOADED)))
+    }
+}
+
+impl fmt::Debug for SettingSources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("SettingSources")
+    }
+}
+
+/// Returns the message of a clap error in one line, without the usage.
+pub(super) fn summarize(error: &clap::Error) -> String {
+    let text = error.to_string();
+    let first_paragraph = text.trim_start_matches("error: ").lines().take_while(|line| !line.is_empty());
+    first_paragraph.map(str::trim).collect::<Vec<_>>().join(" ")
+}
+
+fn is_given(matches: &ArgMatches, field: &str) -> bool {
+    matches!(matches.value_source(field), Some(ValueSource::CommandLine | ValueSource::EnvVariable))
+}
+
+fn is_list(setting: &Arg) -> bool {
+    matches!(setting.get_action(), ArgAction::Append)
+}
+
+fn flag_of(setting: &Arg) -> &str {
+    setting.get_long().expect("every setting has a long flag")
+}
+
+fn key_of(setting: &Arg) -> String {
+    flag_of(setting).replace('-', "_")
+}
+
+/// Returns the flags that give `setting` a value of the file. The error is the fix. It omits the value, which could be a
+/// secret.
+fn to_flags(setting: &Arg, value: &Value) -> Result<Vec<OsString>, &'static str> {
+    let flag = flag_of(setting);
+    if matches!(setting.get_action(), ArgAction::SetTrue) {
+        return match value {
+            Value::Boolean(true) => Ok(vec![format!("--{flag}").into()]),
+            Value::Boolean(false) => Ok(Vec::new()),
+            _ => Err("must be true or false"),
+        };
+    }
+    let items = match value {
+        Value::Array(items) if is_list(setting) => items.as_slice(),
+        single => std::slice::from_ref(single),
+    };
+    let mut flags = Vec::new();
+    for item in items {
+        let text = match item {
+            Value::String(text) => text.clone(),
+            Value::Integer(number) => number.to_string(),
+            Value::Float(number) => number.to_string(),
+            Value::Boolean(is_on) => is_on.to_string(),
+            Value::Datetime(_) | Value::Array(_) | Value::Table(_) => {
+                return Err("must be a string, a number, true or false");
+            }
+        };
+        flags.push(format!("--{flag}={text}").into());
+    }
+    Ok(flags)
+}
+
+/// Returns the value of a flag as TOML, with quotes unless it is a number, `true` or `false`.
+fn to_value(text: &str) -> Value {
+    if let Ok(is_on) = text.parse() {
+        return Value::Boolean(is_on);
+    }
+    match text.parse::<i64>() {
+        // A name such as 007 must keep its zeros.
+        Ok(number) if number.to_string() == text => Value::Integer(number),
+        _ => Value::String(text.to_owned()),
+    }
+}
