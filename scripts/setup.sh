@@ -47,8 +47,6 @@ command -v python3 >/dev/null || required+=(python3)
 if [ -n "${WITH_PEERS:-}" ]; then
   command -v fio >/dev/null || required+=(fio)
   command -v etcd >/dev/null || required+=(etcd-server)
-  # hearth-bench installs Mooncake from PyPI into a separate Python environment.
-  set -- python mooncake "$@"
 fi
 python="${PYTHON:-python3}"
 headers='import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")'

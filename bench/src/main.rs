@@ -18,7 +18,6 @@
 //! | `metadata/` | `metadata`, `directory`, `processes` | throughput, latency and memory of the metadata plane |
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
 //! | `failover/` | `failover` | loss of a Raft leader |
-//! | `failures/` | `failures` | consequences of failures for clients |
 //! | `serve/` | `serve` | real engines with single prompts |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
 //! | `measure/` | | processor time, memory and traces, for all benchmarks |
@@ -26,7 +25,6 @@
 mod demo;
 mod fabric;
 mod failover;
-mod failures;
 mod measure;
 mod metadata;
 mod policy;
@@ -71,8 +69,6 @@ enum Command {
     Quickstart(demo::quickstart::QuickstartArgs),
     /// Transfers between a node and an engine, compared with bare copies and Redis.
     Fabric(fabric::FabricArgs),
-    /// Consequences of a killed node, a killed leader, a restart and damaged disks, compared with Mooncake.
-    Failures(failures::FailuresArgs),
     /// Memory, snapshot and restart of a directory with ten million blocks, each with three replicas.
     Directory(metadata::DirectoryArgs),
     /// Lookups and updates of the router's prefix index.
@@ -191,7 +187,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Replay(args) => demo::run(*args).await,
         Command::Quickstart(args) => demo::quickstart::run(args).await,
         Command::Fabric(args) => fabric::run(args).await,
-        Command::Failures(args) => failures::run(args).await,
         Command::Directory(args) => metadata::run_directory(args).await,
         Command::Failover(args) => failover::run(args).await,
         Command::RouterIndex(args) => index::run(args).await,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from nodes import free_port, until
 
-WORKER = Path(__file__).parents[3] / "bench/peers/mooncake.py"
+WORKER = Path(__file__).with_name("mooncake_worker.py")
 """The program that runs one client or node, and reads commands as lines of JSON."""
 SEGMENT_BYTES = 2 << 30
 
@@ -19,7 +19,7 @@ class Worker:
     def __init__(self, python: Path, log: Path) -> None:
         with log.open("ab") as errors:
             self.process = subprocess.Popen(
-                # With the script's path, its folder would be on the import path and the script would hide Mooncake's
+                # With the script's path, its folder would be on the import path and this file would hide Mooncake's
                 # package.
                 [python, "-c", WORKER.read_text()], stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=errors, text=True
             )
@@ -45,7 +45,7 @@ class Mooncake:
             self._master = subprocess.Popen(command, stdout=log, stderr=log, start_new_session=True)
         self.node, self.client = (Worker(python, self._log) for _ in range(2))
         for worker, segment in ((self.node, SEGMENT_BYTES), (self.client, 0)):
-            setup = {"block_bytes": 1, "segment_bytes": segment, "buffer_bytes": 512 << 20, "master": master, "ssd": ""}
+            setup = {"segment_bytes": segment, "buffer_bytes": 512 << 20, "master": master}
             until(lambda: worker.call("setup", **setup)["code"] == 0)  # noqa: B023
 
     def fill(self, count: int, block_bytes: int) -> None:

@@ -1,49 +1,38 @@
-"""A client of Mooncake Store that hearth-bench controls: each request and each response is a line of JSON.
+"""A process of Mooncake Store that `mooncake.py` controls: each request and each response is a line of JSON.
 
 The process is a storage node if it mounts a segment, otherwise a client without storage. It ends when its
-input ends, so it never outlives the benchmark. `bench/src/failures/mooncake/worker.rs` starts it.
+input ends, so it never outlives the benchmark.
 """
 
+import ctypes
 import hashlib
 import json
+import mmap
 import os
 import sys
 import time
-from concurrent.futures import ThreadPoolExecutor, wait
 
-# Start of every payload, by which the benchmark finds it on disk. See `bench/src/failures/payload.rs`.
-MARKER = b"hearth-bench key"
-# Concurrent calls when all keys are read. A call for a key on a failed node takes seconds.
-THREADS = 48
 # Size of the memory for transfers whose throughput is measured.
 REGISTERED_BYTES = 160 << 20
 
 
 def payload(key, size):
-    head = MARKER + key.to_bytes(8, "little")
-    return head + hashlib.shake_128(head).digest(size - len(head))
-
-
-def name(key):
-    return f"key-{key}"
+    return hashlib.shake_128(key.to_bytes(8, "little")).digest(size)
 
 
 class Worker:
     def __init__(self):
-        from mooncake.store import MooncakeDistributedStore, ReplicateConfig
+        from mooncake.store import MooncakeDistributedStore
 
         self.store = MooncakeDistributedStore()
-        self.replicate = ReplicateConfig
         self.size = 0
         # For measuring throughput: blocks of one size, their names, and registered memory.
         self.payloads, self.stored, self.put_names, self.removals = [], [], [], []
         self.name_count = 0
         self.memory, self.address = None, 0
-        self.pool = ThreadPoolExecutor(THREADS)
 
     def setup(self, request):
         """Connects to the master. Mounts a segment unless its size is 0."""
-        self.size = request["block_bytes"]
         settings = {
             "local_hostname": "127.0.0.1",
             "metadata_server": "P2PHANDSHAKE",
@@ -53,43 +42,11 @@ class Worker:
             "rdma_devices": "",
             "master_server_addr": request["master"],
         }
-        if request["ssd"]:
-            settings |= {"enable_ssd_offload": True, "ssd_offload_path": request["ssd"]}
         code = self.store.setup(**settings)
         return {"code": code}
 
-    def put(self, request):
-        config = self.replicate()
-        config.replica_num = request["replicas"]
-        codes = [self.store.put(name(key), payload(key, self.size), config) for key in request["keys"]]
-        return {"codes": codes}
-
-    def exists(self, request):
-        """Returns 1 for each key that exists, 0 for each that does not, and a negative code after a failure."""
-        return {"codes": self.store.batch_is_exist([name(key) for key in request["keys"]])}
-
-    def get(self, request):
-        return {"results": [self.check_value(key) for key in request["keys"]]}
-
-    def get_all(self, request):
-        """Like `get`, with many concurrent calls. Keys that do not arrive in time count as missing."""
-        calls = [self.pool.submit(self.check_value, key) for key in request["keys"]]
-        done, late = wait(calls, timeout=request["seconds"])
-        for call in late:
-            call.cancel()
-        return {"results": [call.result() if call in done else "missing" for call in calls]}
-
-    def check_value(self, key):
-        value = self.store.get(name(key))
-        if not value:
-            return "missing"
-        return "right" if value == payload(key, self.size) else "wrong"
-
     def fill(self, request):
         """Replaces the stored blocks by new ones, and registers memory for transfers."""
-        import ctypes
-        import mmap
-
         self.size = request["block_bytes"]
         self.remove_all(self.stored)
         self.payloads = [payload(key, self.size) for key in range(request["count"])]
@@ -137,16 +94,6 @@ class Worker:
         """Removes blocks. Recently read ones cannot be removed yet, so the next call tries again."""
         self.removals = [each for each in self.removals + names if self.store.remove(each) != 0]
 
-    def copies(self, request):
-        """Returns how many complete copies of each key the master has recorded, in memory and on disk."""
-        found = self.store.batch_get_replica_desc([name(key) for key in request["keys"]])
-        memory, disk = [], []
-        for key in request["keys"]:
-            whole = [copy for copy in found.get(name(key), []) if copy.status.name == "COMPLETE"]
-            memory.append(sum(copy.is_memory_replica() for copy in whole))
-            disk.append(sum(copy.is_local_disk_replica() for copy in whole))
-        return {"memory": memory, "disk": disk}
-
 
 def main():
     # Responses have their own descriptor, because the library also prints to standard output.
@@ -155,12 +102,10 @@ def main():
     worker = Worker()
     for line in sys.stdin:
         request = json.loads(line)
-        began = time.monotonic()
         try:
             answer = getattr(worker, request["operation"])(request)
-        except Exception as error:  # The benchmark counts failed calls, so the process must continue.
+        except Exception as error:  # The benchmark reports the error.
             answer = {"error": f"{type(error).__name__}: {error}"}
-        answer["seconds"] = time.monotonic() - began
         print(json.dumps(answer), file=answers, flush=True)
     # Skip destructors, which would wait for a master that has ended.
     os._exit(0)
