@@ -10,8 +10,8 @@
 //!
 //! | Where | Subcommands | What |
 //! |---|---|---|
-//! | `demo/` | `demo`, `replay`, `quickstart` | a workload replayed through a cluster, and the first commands of a newcomer |
 //! | `fabric/` | `fabric` | transfers between a node and an engine or a GPU |
+//! | `demo.rs` | `demo`, `replay` | a workload replayed through a cluster |
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
@@ -65,8 +65,6 @@ enum Command {
     Demo(Box<demo::DemoArgs>),
     /// Replays a workload through a running cluster.
     Replay(Box<demo::ReplayClusterArgs>),
-    /// Time and commands from the wheel to a node that has stored and read a block.
-    Quickstart(demo::quickstart::QuickstartArgs),
     /// Transfers between a node and an engine, compared with bare copies and Redis.
     Fabric(fabric::FabricArgs),
     /// Memory, snapshot and restart of a directory with ten million blocks, each with three replicas.
@@ -185,7 +183,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
     match command {
         Command::Demo(args) => demo::run_demo(*args).await,
         Command::Replay(args) => demo::run(*args).await,
-        Command::Quickstart(args) => demo::quickstart::run(args).await,
         Command::Fabric(args) => fabric::run(args).await,
         Command::Directory(args) => metadata::run_directory(args).await,
         Command::Failover(args) => failover::run(args).await,

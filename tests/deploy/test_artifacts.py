@@ -5,6 +5,7 @@
 
 import json
 import os
+import re
 import shlex
 import shutil
 import subprocess
@@ -84,10 +85,6 @@ def test_the_bill_of_materials_is_valid_and_names_what_is_linked(dist):
     assert "proptest" not in names
 
 
-def test_a_newcomer_needs_only_the_wheel(dist, binaries):
-    run(binaries / "hearth-bench", "quickstart", only(dist, "*.whl"), "--python", sys.executable)
-
-
 def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     run(sys.executable, "-m", "venv", tmp_path / "venv")
     programs = tmp_path / "venv/bin"
@@ -98,6 +95,14 @@ def test_the_wheel_has_the_client_and_runs_the_demo(dist, tmp_path):
     run("python", "-c", plugin, env=environment)
     with running_node([programs / "hearthd"], environment) as clients:
         run("python", ROOT / "examples/python/put_and_get.py", clients["HEARTH_ADDR"], env=clients)
+        # The first commands of docs/quickstart.md.
+        block = os.urandom(1 << 20)
+        (tmp_path / "block").write_bytes(block)
+        stored = run("hearth", "put", tmp_path / "block", env=clients)
+        block_hash = re.search(r"\b[0-9a-f]{64}\b", stored)[0]
+        run("hearth", "get", block_hash, "--out", tmp_path / "copy", env=clients)
+        assert (tmp_path / "copy").read_bytes() == block
+        assert "HearthConnector" in run("hearth", "engine-config", "vllm", env=clients)
     run("hearth-gateway", "--version", env=environment)
     run("python", "-m", "hearth_agents", "demo", "--help", env=environment)
     run("hearth-bench", "demo", "--quick", env=environment, cwd=tmp_path)

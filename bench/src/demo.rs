@@ -1,8 +1,6 @@
 //! `replay` sends a workload through a running cluster, and `demo` through three nodes that it starts. Both
 //! verify every byte.
 
-pub(crate) mod quickstart;
-
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
