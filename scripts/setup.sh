@@ -46,7 +46,6 @@ have_libclang || required+=(libclang-dev)
 command -v python3 >/dev/null || required+=(python3)
 if [ -n "${WITH_PEERS:-}" ]; then
   command -v fio >/dev/null || required+=(fio)
-  command -v etcd >/dev/null || required+=(etcd-server)
 fi
 python="${PYTHON:-python3}"
 headers='import os, sysconfig; os.stat(sysconfig.get_path("include") + "/Python.h")'

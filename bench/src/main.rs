@@ -73,7 +73,7 @@ enum Command {
     RouterIndex(index::IndexArgs),
     /// Time without metadata writes after a Raft leader is killed or stopped.
     Failover(failover::FailoverArgs),
-    /// Rate and latency of metadata changes on three nodes, compared with etcd, and latency of lookups.
+    /// Rate and latency of metadata changes on three nodes, and latency of lookups.
     Metadata(metadata::MetadataArgs),
     /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
     Policy(policy::PolicyArgs),

@@ -1,15 +1,11 @@
-//! `metadata`: rate and latency of metadata changes on three nodes, compared with etcd, and latency of
-//! lookups.
+//! `metadata`: rate and latency of metadata changes on three nodes, and latency of lookups.
 //!
 //! Each node is a process that reports its own blocks. A measurement ends when all nodes have all blocks in
-//! their copy of the directory. etcd stores new keys of 36 bytes, and its measurement ends when all members
-//! have applied the last one. Both systems use the same disk and sync before they acknowledge a change. All
-//! processes of a system share the cores of the machine, so only the rates per CPU second can be transferred
-//! to other machines.
+//! their copy of the directory. The nodes sync before they acknowledge a change. They share the cores of the
+//! machine, so only the rates per CPU second can be transferred to other machines.
 
 mod block_source;
 mod directory;
-mod etcd;
 mod node;
 pub(crate) mod processes;
 
@@ -20,15 +16,12 @@ use clap::Args;
 use hearth_workload::{Figure, Goal};
 
 pub(crate) use self::directory::{DirectoryArgs, run as run_directory};
-use self::etcd::{Etcd, EtcdRun};
 use self::node::{CommandResult, MetadataNode, NodeCommand, NodeStartOptions};
 pub(crate) use self::node::{MetadataNodeArgs, run as run_node};
 use crate::measure::percentile;
 use crate::{ReportArgs, temporary_folder};
 
 const NODES: usize = 3;
-/// Goal for the rate of changes, as a multiple of etcd's.
-const RATE_RATIO_GOAL: f64 = 50.0;
 /// Goal for the lookup of a chain, at the 99th percentile.
 const LOOKUP_GOAL_US: f64 = 100.0;
 const CHAIN_BLOCKS: u64 = 1_000;
@@ -45,14 +38,14 @@ const LOAD_SHARE: f64 = 0.7;
 
 #[derive(Debug, Args)]
 pub(crate) struct MetadataArgs {
-    /// Folder for the temporary data of both systems [default: the system's].
+    /// Folder for the temporary data of the nodes [default: the system's].
     #[arg(long)]
     dir: Option<PathBuf>,
     /// Blocks that each node reports in a round; 50000 with --quick. The default is high enough for snapshots
     /// during a round.
     #[arg(long, default_value_t = 1_000_000)]
     blocks: u64,
-    /// Rounds for each system; 1 with --quick.
+    /// Number of rounds; 1 with --quick.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
     /// Number of Raft groups for the directory.
@@ -62,7 +55,7 @@ pub(crate) struct MetadataArgs {
     report: ReportArgs,
 }
 
-/// Results of one system in one round.
+/// Results of one round.
 #[derive(Clone, Copy, Debug)]
 struct ChangeRate {
     per_s: f64,
@@ -73,32 +66,20 @@ struct ChangeRate {
 pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<bool> {
     let dir = temporary_folder(args.dir.as_deref())?;
     let (blocks, rounds) = if args.report.quick { (50_000, 1) } else { (args.blocks, args.rounds) };
-    let etcd = Etcd::start(dir.path()).await;
-    if let Err(why) = &etcd {
-        eprintln!("metadata: {why}");
-    }
     let mut nodes = start_nodes(dir.path(), args.directory_groups).await?;
-    let (mut ours, mut peer) = (Vec::new(), Vec::new());
+    let mut round_rates = Vec::new();
     for round in 1..=u64::from(rounds) {
-        ours.push(report_new_blocks(&mut nodes, blocks, round * blocks * NODES as u64).await?);
-        if let Ok(etcd) = &etcd {
-            let time = Duration::from_secs(if args.report.quick { 2 } else { 5 });
-            peer.push(etcd_rate(etcd.measure_puts(time).await?));
-        }
+        let rate = report_new_blocks(&mut nodes, blocks, round * blocks * NODES as u64).await?;
+        eprintln!("metadata: round {round}: {:.0} per s, {:.0} per CPU s", rate.per_s, rate.per_cpu_s);
+        round_rates.push(rate);
     }
-    print_rates("ours", &ours);
-    print_rates("etcd", &peer);
-    let mut figures = Vec::from(rates(&ours, &peer, &etcd));
+    let mut figures = rate_figures(&round_rates);
     let probes = if args.report.quick { 50 } else { 500 };
     let pause = Duration::from_millis(10);
     let millis = u64::from(probes) * pause.as_millis() as u64;
     let light = probe(&mut nodes, 0, millis, probes).await?;
-    let etcd_light = match &etcd {
-        Ok(etcd) => Some(etcd.latencies_us(probes, pause).await?),
-        Err(_) => None,
-    };
     // Use the slowest round, because it includes snapshots, which are also written under this load.
-    let sustained = ours.iter().map(|round_rate| round_rate.per_s).fold(f64::INFINITY, f64::min);
+    let sustained = round_rates.iter().map(|round_rate| round_rate.per_s).fold(f64::INFINITY, f64::min);
     let per_s = sustained * LOAD_SHARE / NODES as f64;
     let count = (per_s * millis as f64 / 1e3) as u64;
     let loaded = probe(&mut nodes, count, millis, probes).await?;
@@ -126,12 +107,7 @@ pub(crate) async fn run(args: MetadataArgs) -> anyhow::Result<bool> {
         let figure = |what: &str, values: &[f64]| {
             Figure::new(format!("{what}, {percent}"), "us", percentile(values, share))
         };
-        let light = figure("time until a change is committed and found, light load", &light);
-        figures.push(match (&etcd, etcd_light.as_ref().and_then(|peer| percentile(peer, share))) {
-            (Ok(etcd), Some(peer)) => light.with_peer(format!("{}, one put", etcd.version), peer),
-            (Err(why), _) => light.with_absent_peer("etcd", why),
-            (Ok(_), None) => light,
-        });
+        figures.push(figure("time until a change is committed and found, light load", &light));
         figures.push(figure(
             &format!(
                 "the same, beside {:.0} other changes per s, 70% of the slowest round",
@@ -247,34 +223,13 @@ async fn run_on_all(
     futures::future::try_join_all(commands).await
 }
 
-fn etcd_rate(run: EtcdRun) -> ChangeRate {
-    ChangeRate { per_s: run.keys as f64 / run.elapsed_s, per_cpu_s: run.keys as f64 / run.cpu_s }
-}
-
-fn rates(ours: &[ChangeRate], peer: &[ChangeRate], etcd: &Result<Etcd, String>) -> [Figure; 2] {
-    let figure = |name: &str, unit: &str, rate: fn(&ChangeRate) -> f64| {
-        let figure = Figure::new(name, unit, median(ours, rate));
-        match (etcd, median(peer, rate)) {
-            (Ok(etcd), Some(peer)) => figure.with_peer(etcd.version.as_str(), peer),
-            (Err(why), _) => figure.with_absent_peer("etcd", why),
-            (Ok(_), None) => figure,
-        }
-    };
-    let all = "changes committed and applied on three nodes";
-    [
-        figure(all, "per s", |round_rate| round_rate.per_s).with_goal(Goal::RatioAtLeast(RATE_RATIO_GOAL)),
-        figure(&format!("{all}, processor time"), "per CPU s", |round_rate| round_rate.per_cpu_s),
+/// Returns the median rates of all rounds.
+fn rate_figures(round_rates: &[ChangeRate]) -> Vec<Figure> {
+    let per_s: Vec<f64> = round_rates.iter().map(|rate| rate.per_s).collect();
+    let per_cpu_s: Vec<f64> = round_rates.iter().map(|rate| rate.per_cpu_s).collect();
+    let name = "changes committed and applied on three nodes";
+    vec![
+        Figure::new(name, "per s", percentile(&per_s, 0.5)),
+        Figure::new(format!("{name}, processor time"), "per CPU s", percentile(&per_cpu_s, 0.5)),
     ]
-}
-
-fn median(round_rates: &[ChangeRate], rate: impl Fn(&ChangeRate) -> f64) -> Option<f64> {
-    percentile(&round_rates.iter().map(rate).collect::<Vec<_>>(), 0.5)
-}
-
-fn print_rates(who: &str, round_rates: &[ChangeRate]) {
-    let rates: Vec<_> = round_rates
-        .iter()
-        .map(|round_rate| format!("{:.0} ({:.0} per CPU s)", round_rate.per_s, round_rate.per_cpu_s))
-        .collect();
-    eprintln!("metadata: {who}: {} per s", rates.join(", "));
 }
