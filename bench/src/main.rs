@@ -18,7 +18,6 @@
 //! | `metadata/` | `metadata`, `directory`, `processes` | throughput, latency and memory of the metadata plane |
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
 //! | `failover/` | `failover` | loss of a Raft leader |
-//! | `serve/` | `serve` | real engines with single prompts |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
 //! | `measure/` | | processor time, memory and traces, for all benchmarks |
 
@@ -30,7 +29,6 @@ mod metadata;
 mod policy;
 mod pool;
 mod router;
-mod serve;
 mod store;
 
 use std::ffi::OsString;
@@ -93,8 +91,6 @@ enum Command {
         #[arg(allow_hyphen_values = true)]
         options: Vec<OsString>,
     },
-    /// Real vLLM engines with a shared prompt, a slow store and prefetch. For agents, see `python -m hearth_agents`.
-    Serve(Box<serve::ServeArgs>),
     /// Gets from NVMe and durable puts, compared with fio.
     Store(Box<store::StoreArgs>),
     /// The node that `metadata` starts three times.
@@ -199,7 +195,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
             Err(std::process::Command::new(program).env("MIMALLOC_ALLOW_THP", "0").args(options).exec())
                 .context("cannot start hearth-bench-scale")
         }
-        Command::Serve(args) => serve::run(*args).await,
         Command::RouterSimulation(args) => simulation::run(args).await,
         Command::Store(args) => store::run(*args).await,
         Command::TcpPeer(_) => Ok(true),

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::net::Ipv4Addr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -37,43 +37,6 @@ pub async fn http_post(port: u16, path: &str, body: &[u8], timeout: Duration) ->
     call(Ipv4Addr::LOCALHOST, port, &post_request(path, body), timeout).await
 }
 
-/// A response that a server sends in parts, such as tokens.
-#[derive(Debug)]
-pub struct StreamedResponse {
-    /// The status code.
-    pub status: u16,
-    /// Time from the request to the first byte of the body.
-    pub first_byte: Duration,
-    /// The body, with the lengths of its chunks.
-    pub body: String,
-}
-
-/// Posts JSON to a loopback port, and measures when the body of the response begins.
-///
-/// # Errors
-/// As [`http_get`].
-pub async fn http_post_streamed(
-    port: u16,
-    path: &str,
-    body: &[u8],
-    timeout: Duration,
-) -> io::Result<StreamedResponse> {
-    let fetch = async {
-        let started = Instant::now();
-        let mut stream = TcpStream::connect((Ipv4Addr::LOCALHOST, port)).await?;
-        stream.write_all(&post_request(path, body)).await?;
-        let (mut answer, mut first_byte) = (Vec::new(), None);
-        while stream.read_buf(&mut answer).await? > 0 {
-            if first_byte.is_none() && body_start(&answer).is_some_and(|start| start < answer.len()) {
-                first_byte = Some(started.elapsed());
-            }
-        }
-        let (status, body) = parse(&String::from_utf8_lossy(&answer))?;
-        Ok(StreamedResponse { status, first_byte: first_byte.unwrap_or_else(|| started.elapsed()), body })
-    };
-    tokio::time::timeout(timeout, fetch).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
-}
-
 fn post_request(path: &str, body: &[u8]) -> Vec<u8> {
     let len = body.len();
     let head = format!(
@@ -81,10 +44,6 @@ fn post_request(path: &str, body: &[u8]) -> Vec<u8> {
          Content-Length: {len}\r\n\r\n"
     );
     [head.as_bytes(), body].concat()
-}
-
-fn body_start(answer: &[u8]) -> Option<usize> {
-    answer.windows(4).position(|window| window == b"\r\n\r\n").map(|end| end + 4)
 }
 
 /// Returns the status code and the body.

@@ -1,8 +1,10 @@
 """Tests of a worker's loads without an engine."""
 
 import os
+import threading
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 from unittest.mock import Mock
@@ -133,6 +135,50 @@ def test_all_loads_end_together_if_the_store_stalls(loads: Loads, cluster: list[
     finally:
         for node in cluster:
             node.resume()
+
+
+@contextmanager
+def slowed(cluster: list[Node]) -> Iterator[None]:
+    """Lets the nodes run for only one of a hundred milliseconds."""
+    stop = threading.Event()
+    is_slowed = threading.Event()
+
+    def throttle() -> None:
+        while not stop.is_set():
+            for node in cluster:
+                node.pause()
+            is_slowed.set()
+            time.sleep(0.099)
+            for node in cluster:
+                node.resume()
+            time.sleep(0.001)
+
+    thread = threading.Thread(target=throttle)
+    thread.start()
+    try:
+        until(is_slowed.is_set)
+        yield
+    finally:
+        stop.set()
+        thread.join()
+
+
+@pytest.mark.parametrize("loads", [500], indirect=True)
+def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster: list[Node]):
+    """The engine computes the blocks after that prefix, so a slow store costs it no more than the timeout."""
+    with slowed(cluster):
+        loads.submit(*((str(number), "normal") for number in range(16)))
+        results = loads.wait(16)
+    assert sorted(int(request) for request, _ in results) == list(range(16))
+    loaded = max(keys for _, keys in results)
+    assert torch.equal(loads.cache[1 : 1 + loaded], loads.blocks[:loaded])
+
+    def loads_all_blocks() -> bool:
+        loads.submit(("afterwards", "normal"))
+        return loads.wait(len(loads.results) + 1)[-1] == ("afterwards", BLOCKS)
+
+    until(loads_all_blocks)
+    assert torch.equal(loads.cache[1:], loads.blocks)
 
 
 def test_a_load_from_a_stalled_node_does_not_hold_back_the_others(loads: Loads, monkeypatch: pytest.MonkeyPatch):

@@ -34,14 +34,14 @@ def engine(cluster: list[Node]) -> Iterator[Callable[[int], Scheduler]]:
         scheduler.close()
 
 
-def test_one_engine_computes_and_the_others_load(cluster, engine, asked: Request):
-    first, *others = [engine(node) for node in (0, 1, 2)]
+def test_one_of_four_engines_computes_and_the_others_load(cluster, engine, asked: Request):
+    first, *others = [engine(node) for node in (0, 1, 2, 0)]
     assert loadable(first, asked) == 0
     for other in others:
         assert other.loadable_tokens(asked, 0) is None
     began = time.monotonic()
     while time.monotonic() < began + STEP_TOKENS * TOKEN_SECONDS:
-        assert [other.loadable_tokens(asked, 0) for other in others] == [None, None]
+        assert [other.loadable_tokens(asked, 0) for other in others] == [None, None, None]
     step(first, asked, 0, len(PROMPT))
     store(cluster[0], asked)
     for other in others:
