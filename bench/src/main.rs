@@ -10,20 +10,18 @@
 //!
 //! | Where | Subcommands | What |
 //! |---|---|---|
-//! | `fabric/` | `fabric` | transfers between a node and an engine or a GPU |
 //! | `demo.rs` | `demo`, `replay` | a workload replayed through a cluster |
+//! | `fabric/` | `fabric` | transfers between a node and an engine or a GPU |
 //! | `store/` | `store`, `recovery` | the NVMe tier of one node, and its restart after a crash |
 //! | `policy/` | `policy` | hit rates of the eviction policy and of hints, simulated |
 //! | `pool/` | `pool` | several nodes as one cache: hit rates, moves and the spread of reads |
 //! | `metadata/` | `metadata`, `directory`, `processes` | throughput, latency and memory of the metadata plane |
 //! | `chaos/src/scale/` | `scale` | a thousand nodes on a simulated network, in a program of its own |
-//! | `failover/` | `failover` | loss of a Raft leader |
 //! | `router/` | `router-index`, `router-simulation` | the prefix index, and a simulated fleet of engines |
 //! | `measure/` | | processor time, memory and traces, for all benchmarks |
 
 mod demo;
 mod fabric;
-mod failover;
 mod measure;
 mod metadata;
 mod policy;
@@ -69,8 +67,6 @@ enum Command {
     Directory(metadata::DirectoryArgs),
     /// Lookups and updates of the router's prefix index.
     RouterIndex(index::IndexArgs),
-    /// Time without metadata writes after a Raft leader is killed or stopped.
-    Failover(failover::FailoverArgs),
     /// Rate and latency of metadata changes on three nodes, and latency of lookups.
     Metadata(metadata::MetadataArgs),
     /// Hit rate of the eviction policy on traces, compared with LRU and an infinite cache.
@@ -181,7 +177,6 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Replay(args) => demo::run(*args).await,
         Command::Fabric(args) => fabric::run(args).await,
         Command::Directory(args) => metadata::run_directory(args).await,
-        Command::Failover(args) => failover::run(args).await,
         Command::RouterIndex(args) => index::run(args).await,
         Command::Metadata(args) => metadata::run(args).await,
         Command::MetadataNode(args) => metadata::run_node(args).await,

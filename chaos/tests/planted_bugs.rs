@@ -42,7 +42,8 @@ fn the_simulation_of_moves_finds_their_planted_bugs() {
     // The other tests switch their bugs on in other processes.
     assert_all_found(hearth_pool::planted_bugs::PlantedBug::ALL, |bug| {
         bug.switch_on();
-        (0..10_000)
-            .find_map(|seed| Some(format!("seed {seed}, {}", hearth_chaos::moves::simulate(seed).err()?)))
+        (0..10_000).find_map(|seed| {
+            Some(format!("seed {seed}, {}", hearth_chaos::move_simulation::simulate(seed).err()?))
+        })
     });
 }

@@ -34,16 +34,26 @@ pub async fn http_get_from(
 /// # Errors
 /// As [`http_get`].
 pub async fn http_post(port: u16, path: &str, body: &[u8], timeout: Duration) -> io::Result<(u16, String)> {
-    call(Ipv4Addr::LOCALHOST, port, &post_request(path, body), timeout).await
+    http_post_to(Ipv4Addr::LOCALHOST, port, path, body, timeout).await
 }
 
-fn post_request(path: &str, body: &[u8]) -> Vec<u8> {
+/// Posts JSON to a port of `host`. Returns the status code and the body.
+///
+/// # Errors
+/// As [`http_get`].
+pub async fn http_post_to(
+    host: Ipv4Addr,
+    port: u16,
+    path: &str,
+    body: &[u8],
+    timeout: Duration,
+) -> io::Result<(u16, String)> {
     let len = body.len();
     let head = format!(
         "POST {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Type: application/json\r\n\
          Content-Length: {len}\r\n\r\n"
     );
-    [head.as_bytes(), body].concat()
+    call(host, port, &[head.as_bytes(), body].concat(), timeout).await
 }
 
 /// Returns the status code and the body.

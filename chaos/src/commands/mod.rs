@@ -2,9 +2,7 @@
 
 pub(crate) mod cluster;
 pub(crate) mod hostile;
-pub(crate) mod lifecycle;
-pub(crate) mod linear;
-pub(crate) mod moves;
+pub(crate) mod run;
 pub(crate) mod store;
 
 use std::path::Path;

@@ -64,6 +64,16 @@ pub struct History {
 }
 
 impl History {
+    /// Reduces the history to what the clients knew at `end_ns`.
+    pub(crate) fn truncate(&mut self, end_ns: u64) {
+        self.records.retain(|record| record.began_ns <= end_ns);
+        for record in &mut self.records {
+            if matches!(record.outcome, Outcome::Replied { at_ns, .. } if at_ns > end_ns) {
+                record.outcome = Outcome::Unknown;
+            }
+        }
+    }
+
     /// Writes the history, one line for each record.
     ///
     /// # Errors
@@ -96,17 +106,28 @@ impl History {
 }
 
 /// Numbers of operations of one kind.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct OperationCount {
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct OperationCount {
     /// All operations.
-    pub all: u64,
+    pub(crate) all: u64,
     /// Operations with a reply.
-    pub answered: u64,
+    pub(crate) answered: u64,
+}
+
+/// Returns the numbers of operations by name.
+pub(crate) fn count_operations(records: &[Record]) -> BTreeMap<&'static str, OperationCount> {
+    let mut operations: BTreeMap<&'static str, OperationCount> = BTreeMap::new();
+    for record in records {
+        let count = operations.entry(record.operation.name()).or_default();
+        count.all += 1;
+        count.answered += u64::from(matches!(record.outcome, Outcome::Replied { .. }));
+    }
+    operations
 }
 
 /// Collects records from all clients.
 #[derive(Debug)]
-pub(super) struct Recorder {
+pub(crate) struct Recorder {
     began: Instant,
     began_ms: u64,
     records: Mutex<Vec<Record>>,
@@ -122,28 +143,22 @@ impl Default for Recorder {
 
 impl Recorder {
     /// Returns the nanoseconds since the start of the history. All clients are in one process and share this clock.
-    pub(super) fn now_ns(&self) -> u64 {
+    pub(crate) fn now_ns(&self) -> u64 {
         u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Records an operation after its reply or its timeout.
-    pub(super) fn record(&self, record: Record) {
+    pub(crate) fn record(&self, record: Record) {
         self.records.lock().push(record);
     }
 
     /// Returns the numbers of recorded operations by name.
-    pub(super) fn operations(&self) -> BTreeMap<&'static str, OperationCount> {
-        let mut operations: BTreeMap<&'static str, OperationCount> = BTreeMap::new();
-        for record in self.records.lock().iter() {
-            let count = operations.entry(record.operation.name()).or_default();
-            count.all += 1;
-            count.answered += u64::from(matches!(record.outcome, Outcome::Replied { .. }));
-        }
-        operations
+    pub(crate) fn operations(&self) -> BTreeMap<&'static str, OperationCount> {
+        count_operations(&self.records.lock())
     }
 
     /// Returns the history. Call it after all clients have ended.
-    pub(super) fn into_history(self, seed: u64, clocks_jump: bool) -> History {
+    pub(crate) fn into_history(self, seed: u64, clocks_jump: bool) -> History {
         let mut records = self.records.into_inner();
         records.sort_by_key(|record| record.began_ns);
         History { header: HistoryHeader { seed, began_ms: self.began_ms, clocks_jump }, records }

@@ -1,21 +1,13 @@
-//! Linearizability test of the metadata plane with real processes (INV-LINEAR).
+//! Histories of operations of the metadata plane, and the search for an order that explains every reply (INV-LINEAR).
 //!
-//! Clients record the start, the end and the reply of each operation while nodes are killed, paused and partitioned and
-//! their clocks jump. Afterwards a checker searches for an order of all operations that explains every reply.
+//! The clients that record a history on real processes are in `driver/checks/linearizability/`.
 
 mod checker;
-mod client;
-mod command;
-mod faults;
 mod history;
 mod operation;
-mod reporters;
-mod run;
-mod summary;
 
 pub use checker::{CheckResult, Verdict, check};
-pub use hearth_tests::{PartitionSupport, detect_partition_support};
-pub use history::{History, HistoryHeader, OperationCount, Outcome, Record};
+pub use history::{History, HistoryHeader, Outcome, Record};
+pub(crate) use history::{OperationCount, Recorder, count_operations};
+pub(crate) use operation::report_holds_block;
 pub use operation::{Operation, Reply};
-pub use run::{LinearOptions, LinearOutcome, run};
-pub use summary::Summary;

@@ -125,6 +125,6 @@ pub enum Reply {
 }
 
 /// Whether the reporter has the claimed block after the report with this number.
-pub(super) fn report_holds_block(sequence: u64) -> bool {
+pub(crate) fn report_holds_block(sequence: u64) -> bool {
     sequence % 2 == 1
 }

@@ -2,12 +2,10 @@
 
 mod cluster_simulation;
 mod hostile_clients;
-mod lifecycle;
-mod linearizability;
 mod moves;
-mod process_faults;
+mod real_processes;
 
-/// A lock that every test takes, because each test uses the whole machine.
+/// A lock that every test with processes takes, so that the tests of this program do not slow each other down.
 static MACHINE_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// Returns the first seed. `HEARTH_CHAOS_SEED` sets it, to repeat a history.

@@ -106,7 +106,7 @@ pub const NODE_DOWN_AFTER_MS: u64 = 3_000;
 /// Time for which a Raft voter must be down before another node replaces it as a voter.
 pub const VOTER_LOST_AFTER_MS: u64 = 60_000;
 /// Default of the longest Raft election timeout. A new leader is elected after at most twice this time and one round of votes,
-/// unless the first round fails. `hearth-bench failover` measures less than a second.
+/// unless the first round fails. The check `failover` of `hearth-chaos run` measures less than a second.
 pub const RAFT_ELECTION_MS_MAX: u64 = 400;
 /// Longest name or address of a node.
 pub const NODE_TEXT_BYTES_MAX: usize = 256;

@@ -7,24 +7,21 @@ use std::time::Duration;
 use hearth_proto::{GroupId, v1};
 use rand::Rng;
 use rand_chacha::ChaCha8Rng;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
-use v1::cluster_client::ClusterClient;
 use v1::directory_client::DirectoryClient;
 use v1::propose_command_response::Result as Answer;
 
 use super::command::{
     Reporter, SEQUENCE_MAX, build_command, decode_lookup, interpret_outcome, lookup_request,
 };
-use super::history::{Outcome, Record, Recorder};
-use super::operation::{Operation, Reply};
+use crate::driver::channels::NodeChannels;
+use crate::linearizability::{Operation, Outcome, Record, Recorder, Reply};
 
 /// Timeout of an operation. After it, the outcome is unknown.
 const OPERATION_TIMEOUT: Duration = Duration::from_millis(2_000);
-/// Timeout of connecting.
-const CONNECT_TIMEOUT: Duration = Duration::from_millis(300);
 /// Pause before a retry on another node.
 const RETRY_PAUSE: Duration = Duration::from_millis(10);
 /// Longest pause between two operations.
@@ -34,16 +31,8 @@ const CLAIM_TTLS_MS: [u64; 8] = [300, 300, 500, 500, 900, 1_500, 3_000, 600_000]
 /// Lifetimes of pins. The minimum is one second.
 const PIN_TTLS_MS: [u64; 5] = [1_000, 1_200, 1_700, 3_000, 600_000];
 
-/// gRPC channels to all nodes, for clients and fault injection.
-#[derive(Clone, Debug)]
-pub(super) struct NodeChannels {
-    pub(super) cluster_id: bytes::Bytes,
-    pub(super) addresses: Vec<String>,
-    pub(super) channels: Vec<Channel>,
-}
-
 /// A client with its random numbers and its last view of each object.
-pub(super) struct Client {
+pub(super) struct RecordingClient {
     pub(super) id: u32,
     pub(super) nodes: NodeChannels,
     /// The reporter of each object.
@@ -73,45 +62,20 @@ enum Attempt {
     Unknown,
 }
 
-impl NodeChannels {
-    /// Creates the channels. They connect on first use, and reconnect after errors.
-    pub(super) fn connect(cluster_id: bytes::Bytes, addresses: Vec<String>) -> anyhow::Result<Self> {
-        let channel = |address: &String| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}"))?
-                .tcp_nodelay(true)
-                .connect_timeout(CONNECT_TIMEOUT)
-                .http2_keep_alive_interval(OPERATION_TIMEOUT)
-                .keep_alive_timeout(OPERATION_TIMEOUT)
-                .keep_alive_while_idle(true);
-            Ok(endpoint.connect_lazy())
-        };
-        let channels = addresses.iter().map(channel).collect::<anyhow::Result<_>>()?;
-        Ok(Self { cluster_id, addresses, channels })
-    }
-
-    /// Proposes a command through a node.
-    pub(super) async fn propose(
-        &self,
-        node: usize,
-        group: GroupId,
-        command: v1::Command,
-    ) -> Result<Option<Answer>, Status> {
-        // The epoch equals the cluster id, because the operator did not choose that id.
-        let epoch = self.cluster_id.clone();
-        let request = v1::ProposeCommandRequest { epoch, group_id: group.0, command: Some(command) };
-        let mut client = ClusterClient::new(self.channels[node].clone());
-        Ok(client.propose_command(Request::new(request)).await?.into_inner().result)
-    }
-}
-
-impl Client {
-    pub(super) async fn run(mut self, stop: CancellationToken) {
+impl RecordingClient {
+    pub(super) async fn run(
+        mut self,
+        nodes: watch::Receiver<NodeChannels>,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
         while !stop.is_cancelled() {
+            self.nodes = nodes.borrow().clone();
             let key = self.rng.random_range(0..self.reporters.len());
             let operation = self.choose(key);
             self.perform(key, operation).await;
             tokio::time::sleep(Duration::from_millis(self.rng.random_range(0..PAUSE_MS_MAX))).await;
         }
+        Ok(())
     }
 
     /// Chooses an operation. One third of the objects is reported and looked up, one third is mostly claimed, and one

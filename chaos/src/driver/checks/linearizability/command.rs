@@ -7,7 +7,7 @@ use v1::command::Body;
 use v1::freshness;
 use v1::outcome::Kind;
 
-use super::operation::{Operation, Reply, report_holds_block};
+use crate::linearizability::{Operation, Reply, report_holds_block};
 
 /// Number of blocks that encode the number of a reporter's last report, one bit each.
 const SEQUENCE_BITS: u64 = 16;

@@ -8,6 +8,7 @@ use anyhow::{Context, bail};
 use bytes::Bytes;
 use hearth_proto::limits::NODE_DOWN_AFTER_MS;
 use hearth_proto::{GroupId, v1};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tonic::Request;
 use v1::NodeState;
@@ -17,8 +18,9 @@ use v1::directory_client::DirectoryClient;
 use v1::outcome::Kind;
 use v1::propose_command_response::Result as Answer;
 
-use super::client::NodeChannels;
 use super::command::Reporter;
+use crate::driver::channels::NodeChannels;
+use crate::driver::cluster::NODES_MAX;
 
 /// Interval of heartbeats. Several can be lost before a node counts as down.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(NODE_DOWN_AFTER_MS / 12);
@@ -62,30 +64,18 @@ pub(super) async fn register(nodes: &NodeChannels, count: u64) -> anyhow::Result
 }
 
 /// Sends heartbeats of all reporters to all nodes until the set is dropped. Only the leader accepts them.
-pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter>>) -> JoinSet<()> {
+pub(super) fn send_heartbeats(
+    nodes: &watch::Receiver<NodeChannels>,
+    reporters: &Arc<Vec<Reporter>>,
+) -> JoinSet<()> {
     let mut tasks = JoinSet::new();
-    for channel in nodes.channels.clone() {
-        let (cluster_id, reporters) = (nodes.cluster_id.clone(), reporters.clone());
+    for node in 0..NODES_MAX {
+        let nodes = nodes.clone();
+        let reporters = Arc::clone(reporters);
         tasks.spawn(async move {
-            let mut client = ClusterClient::new(channel);
             loop {
-                for reporter in reporters.iter() {
-                    let mut beat = Request::new(v1::SendHeartbeatRequest {
-                        epoch: cluster_id.clone(),
-                        node_id: reporter.node_id,
-                        incarnation: reporter.incarnation,
-                        boot_id: reporter.boot_id.clone(),
-                        ..Default::default()
-                    });
-                    beat.set_timeout(HEARTBEAT_INTERVAL);
-                    // Retry soon if the node did not answer or is not the leader.
-                    if !matches!(
-                        tokio::time::timeout(HEARTBEAT_INTERVAL, client.send_heartbeat(beat)).await,
-                        Ok(Ok(_))
-                    ) {
-                        break;
-                    }
-                }
+                let current = nodes.borrow().clone();
+                send_heartbeats_once(&current, node, &reporters).await;
                 tokio::time::sleep(HEARTBEAT_INTERVAL).await;
             }
         });
@@ -93,14 +83,28 @@ pub(super) fn send_heartbeats(nodes: &NodeChannels, reporters: &Arc<Vec<Reporter
     tasks
 }
 
-/// Whether no reporter was declared down during the history.
-///
-/// Lookups omit the blocks of a node that is down, which the checker does not model. Reporters never register again, so
-/// one check at the end is sufficient.
-///
-/// # Errors
-/// No node returns the list of nodes.
-pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> anyhow::Result<bool> {
+/// Sends a heartbeat of each reporter to a node, if that node exists.
+async fn send_heartbeats_once(nodes: &NodeChannels, node: usize, reporters: &[Reporter]) {
+    let Some(channel) = nodes.channels.get(node) else { return };
+    let mut client = ClusterClient::new(channel.clone());
+    for reporter in reporters {
+        let mut heartbeat = Request::new(v1::SendHeartbeatRequest {
+            epoch: nodes.cluster_id.clone(),
+            node_id: reporter.node_id,
+            incarnation: reporter.incarnation,
+            boot_id: reporter.boot_id.clone(),
+            ..Default::default()
+        });
+        heartbeat.set_timeout(CALL_TIMEOUT);
+        let answer = tokio::time::timeout(CALL_TIMEOUT, client.send_heartbeat(heartbeat)).await;
+        if !matches!(answer, Ok(Ok(_))) {
+            return;
+        }
+    }
+}
+
+/// Whether the nodes confirm that no reporter was declared down until now. Reporters never register again.
+pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> bool {
     let mut has_answer = false;
     for channel in &nodes.channels {
         let mut client = DirectoryClient::new(channel.clone());
@@ -118,10 +122,10 @@ pub(super) async fn are_all_up(nodes: &NodeChannels, reporters: &[Reporter]) -> 
             })
         };
         if !reporters.iter().all(is_up) {
-            return Ok(false);
+            return false;
         }
     }
-    if has_answer { Ok(true) } else { bail!("no node returns the list of nodes") }
+    has_answer
 }
 
 /// Commits a command in the control group.

@@ -1,0 +1,223 @@
+//! The check of blocks: tasks put and get blocks with known bytes, and record every durable acknowledgement. At the end,
+//! each of these blocks must be readable (INV-ACK), unless a fault has destroyed the disk of its node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_client::{Client, PutOptions, PutResult};
+use hearth_proto::{AckLevel, NodeId, Priority};
+use hearth_tests::blocks::{blocks, chain, get_all};
+use hearth_tests::{TIMEOUT, measure_overrun};
+use hearth_workload::Figure;
+use parking_lot::Mutex;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use tokio_util::sync::CancellationToken;
+
+use super::findings::{Findings, get_and_record};
+use crate::driver::channels::WorkloadClient;
+use crate::driver::checker::{ActiveFault, CheckReport, Checker};
+use crate::driver::cluster::{BLOCK_BYTES, FaultCluster};
+use crate::driver::tasks::WorkloadTasks;
+
+const TASKS: usize = 4;
+const CHAIN_BLOCKS: usize = 16;
+/// Timeout of each read of the final check.
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) struct DurabilityChecker {
+    load: Arc<BlockLoad>,
+    tasks: WorkloadTasks,
+    has_halted_node: bool,
+}
+
+/// The state that the tasks share. No node may have to evict its blocks.
+struct BlockLoad {
+    chain_count: u64,
+    block_bytes: usize,
+    priority: Priority,
+    started: Instant,
+    findings: Mutex<Findings>,
+    /// The latest durable acknowledgement of each block, by the seed of its chain.
+    acks: Mutex<BTreeMap<u64, ChainAcks>>,
+}
+
+type ChainAcks = [Option<DurableAck>; CHAIN_BLOCKS];
+
+#[derive(Debug, Clone, Copy)]
+struct DurableAck {
+    node: NodeId,
+    /// Whether the node had the block already.
+    existed: bool,
+    since_start: Duration,
+}
+
+impl DurabilityChecker {
+    pub(super) fn start(cluster: &FaultCluster, seed: u64) -> Self {
+        let mut load = BlockLoad {
+            chain_count: 1_000,
+            block_bytes: 32 << 10,
+            priority: Priority::DEFAULT,
+            started: Instant::now(),
+            findings: Mutex::default(),
+            acks: Mutex::default(),
+        };
+        let mut homes = 0..cluster.node_count();
+        if cluster.shape.has_small_disks {
+            // Another check fills these disks, and counts the evictions of the first node.
+            load.chain_count = 8;
+            load.block_bytes = BLOCK_BYTES;
+            load.priority = Priority::MAX;
+            homes.start = 1;
+        }
+        let load = Arc::new(load);
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let mut tasks = WorkloadTasks::default();
+        for home in homes.cycle().take(TASKS) {
+            let client = cluster.workload_client(home);
+            tasks.spawn(Arc::clone(&load).run(client, ChaCha8Rng::from_rng(&mut rng), tasks.stop_token()));
+        }
+        Self { load, tasks, has_halted_node: false }
+    }
+
+    /// Reads every acknowledged block. Returns their number.
+    async fn verify_acks(&self, cluster: &FaultCluster) -> anyhow::Result<usize> {
+        let client = cluster.processes.client(0).await?;
+        let acks = self.load.acks.lock().clone();
+        // Nodes that have restarted may still be reporting their blocks.
+        let mut timeout = TIMEOUT;
+        for (&seed, chain_acks) in &acks {
+            for (index, ack) in self.find_lost_blocks(&client, seed, chain_acks, timeout).await? {
+                // After one lost block, check the other chains without waiting for them.
+                timeout = Duration::ZERO;
+                let mut locations = Vec::new();
+                for node in 0..cluster.node_count() {
+                    let client = cluster.processes.client(node).await?;
+                    let lookup = client.lookup(&chain(seed, CHAIN_BLOCKS), Some(READ_TIMEOUT)).await;
+                    locations.push(lookup.replicas()[index].clone());
+                }
+                self.load.findings.lock().record_violation(format!(
+                    "INV-ACK: durable block {index} of chain {seed} is lost; node {} acknowledged it {:?} after the \
+                     start (existed: {}); the nodes report these locations: {locations:?}",
+                    ack.node, ack.since_start, ack.existed,
+                ));
+            }
+        }
+        Ok(acks.values().flatten().flatten().count())
+    }
+
+    /// Returns the acknowledged blocks of a chain that cannot be read within `timeout`.
+    async fn find_lost_blocks(
+        &self,
+        client: &Client,
+        seed: u64,
+        chain_acks: &ChainAcks,
+        timeout: Duration,
+    ) -> anyhow::Result<Vec<(usize, DurableAck)>> {
+        let until = Instant::now() + timeout;
+        loop {
+            let got =
+                get_all(client, &chain(seed, CHAIN_BLOCKS), self.load.block_bytes, READ_TIMEOUT).await?;
+            let lost: Vec<_> =
+                got.misses.iter().filter_map(|&(index, _)| Some((index, chain_acks[index]?))).collect();
+            if lost.is_empty() || Instant::now() > until {
+                return Ok(lost);
+            }
+            tokio::time::sleep(Duration::from_millis(100)).await;
+        }
+    }
+}
+
+#[tonic::async_trait(?Send)]
+impl Checker for DurabilityChecker {
+    async fn during_fault(&mut self, _cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
+        if !fault.halted_nodes.is_empty() {
+            self.has_halted_node = true;
+        }
+        if let Some(emptied) = fault.emptied_node {
+            for ack in self.load.acks.lock().values_mut().flatten() {
+                if ack.is_some_and(|ack| ack.node == emptied) {
+                    *ack = None;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn finish(mut self: Box<Self>, cluster: &FaultCluster) -> anyhow::Result<CheckReport> {
+        self.tasks.stop().await?;
+        let verified_blocks = self.verify_acks(cluster).await?;
+        let findings = self.load.findings.lock();
+        let mut report = findings.to_report();
+        report.figures.push(Figure::new("durable blocks verified", "blocks", verified_blocks as f64));
+        if self.has_halted_node && !findings.has_observed_fault() {
+            report.inconclusive = Some("no put or get has observed a fault".into());
+        } else if findings.hits == 0 || verified_blocks == 0 {
+            report.inconclusive = Some("no block was received or acknowledged".into());
+        }
+        Ok(report)
+    }
+}
+
+impl BlockLoad {
+    async fn run(
+        self: Arc<Self>,
+        mut client: WorkloadClient,
+        mut rng: ChaCha8Rng,
+        stop: CancellationToken,
+    ) -> anyhow::Result<()> {
+        // An engine computes between its calls. Without a pause, the immediate misses of a dead cluster would
+        // occupy the threads on which the timeouts of other calls run. Fewer chains need fewer calls.
+        let pause_ms_max = if self.chain_count < 100 { 200 } else { 5 };
+        while !stop.is_cancelled() {
+            tokio::time::sleep(Duration::from_millis(rng.random_range(1..pause_ms_max))).await;
+            let client = client.current()?;
+            let seed = rng.random_range(0..self.chain_count);
+            let timeout = Duration::from_millis(rng.random_range(200..1_000));
+            if rng.random_bool(0.3) {
+                let ack = if rng.random_bool(0.5) { AckLevel::Durable } else { AckLevel::Host };
+                self.put(&client, seed, ack, timeout).await;
+            } else {
+                get_and_record(
+                    &client,
+                    &chain(seed, CHAIN_BLOCKS),
+                    self.block_bytes,
+                    timeout,
+                    &self.findings,
+                )
+                .await;
+            }
+        }
+        Ok(())
+    }
+
+    async fn put(&self, client: &Client, seed: u64, ack: AckLevel, timeout: Duration) {
+        let chain = chain(seed, CHAIN_BLOCKS);
+        let mut payload = blocks(&chain, self.block_bytes);
+        for block in &mut payload {
+            block.retention.priority = self.priority;
+        }
+        let options = PutOptions { ack, timeout: Some(timeout) };
+        let (overrun, results) = measure_overrun(timeout, client.put(&chain, &payload, options)).await;
+        let mut findings = self.findings.lock();
+        let results = match results {
+            Ok(results) => results,
+            Err(error) => {
+                findings.record_violation(format!("INV-HARMLESS: a put failed: {error}"));
+                return;
+            }
+        };
+        findings.check_deadline("put", timeout, overrun);
+        for (index, result) in results.iter().enumerate() {
+            match *result {
+                PutResult::Stored { node, existed, .. } if ack == AckLevel::Durable => {
+                    let durable_ack = DurableAck { node, existed, since_start: self.started.elapsed() };
+                    self.acks.lock().entry(seed).or_default()[index] = Some(durable_ack);
+                }
+                PutResult::Stored { .. } => {}
+                PutResult::NotStored(reason) => findings.record_not_stored(reason.as_str()),
+            }
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! Claims and pins that are granted right after the loss of a leader, and that must survive later faults.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use anyhow::bail;
+use hearth_client::{CallError, Chain, ClaimGrant, ClaimStatus, Client};
+use hearth_proto::{AckLevel, LayoutId, NodeId};
+use hearth_tests::blocks::{chain_in, put_all};
+use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_workload::Figure;
+
+use crate::driver::checker::CheckReport;
+use crate::driver::cluster::{BLOCK_BYTES, FaultCluster};
+
+/// The layout of the blocks that are put and pinned.
+const PINNED_LAYOUT: LayoutId = LayoutId([0xfa; 32]);
+/// The layout of the blocks that are claimed and never put.
+const CLAIMED_LAYOUT: LayoutId = LayoutId([0xfb; 32]);
+/// Number of blocks of each pin.
+const PINNED_BLOCKS: usize = 4;
+/// Longer than a run.
+const PIN_TTL: Duration = Duration::from_secs(24 * 3_600);
+/// The longest lifetime of a claim.
+const CLAIM_TTL: Duration = Duration::from_secs(600);
+/// Maximum number of claims that are held, and so the number of rounds that each must survive.
+const HELD_CLAIMS_MAX: usize = 8;
+const CLAIMANT: &[u8] = b"failover";
+
+/// Granted claims and pins.
+#[derive(Debug, Default)]
+pub(super) struct ClaimsAndPins {
+    claims: VecDeque<(Chain, ClaimGrant)>,
+    claims_granted: u64,
+    claims_lost: u64,
+    /// The cluster's `clock_advance` at the last renewal.
+    renewed_at_advance: Duration,
+    pins: Vec<GrantedPin>,
+}
+
+#[derive(Debug)]
+struct GrantedPin {
+    id: [u8; 16],
+    expires_at_ms: u64,
+    chain: Chain,
+    /// The nodes that store the blocks; empty if a fault has destroyed some of them.
+    nodes: BTreeSet<NodeId>,
+}
+
+impl ClaimsAndPins {
+    /// Claims a missing block, and returns the time since `fault_at`.
+    pub(super) async fn claim_block(
+        &mut self,
+        client: &Client,
+        fault_at: Instant,
+    ) -> anyhow::Result<Duration> {
+        let absent = chain_in(CLAIMED_LAYOUT, self.claims_granted, 1);
+        let claim =
+            retry_until_answered(async || client.claim(&absent, CLAIMANT, CLAIM_TTL, Some(TIMEOUT)).await);
+        match claim.await?.status {
+            ClaimStatus::Granted(grant) => self.claims.push_back((absent, grant)),
+            other => bail!("a claim without competitors was not granted: {other:?}"),
+        }
+        self.claims_granted += 1;
+        Ok(fault_at.elapsed())
+    }
+
+    /// Puts new blocks and pins them.
+    pub(super) async fn put_and_pin(&mut self, client: &Client) -> anyhow::Result<()> {
+        let number = self.pins.len() as u64;
+        let chain = chain_in(PINNED_LAYOUT, number, PINNED_BLOCKS);
+        let nodes = put_all(client, &chain, BLOCK_BYTES, AckLevel::Durable).await?;
+        let mut id = [0xfa; 16];
+        id[..8].copy_from_slice(&number.to_le_bytes());
+        let pinned =
+            retry_until_answered(async || client.pin(id, &chain, PIN_TTL, Some(TIMEOUT)).await).await?;
+        self.pins.push(GrantedPin { id, expires_at_ms: pinned.expires_at_ms, chain, nodes });
+        Ok(())
+    }
+
+    /// Checks each claim by a request of another claimant and by a renewal. Releases the oldest claim if there are too
+    /// many. `clock_advance` is that of the cluster.
+    pub(super) async fn renew_claims(
+        &mut self,
+        client: &Client,
+        clock_advance: Duration,
+    ) -> anyhow::Result<()> {
+        let may_have_expired = clock_advance - self.renewed_at_advance > CLAIM_TTL / 2;
+        self.renewed_at_advance = clock_advance;
+        for (absent, grant) in std::mem::take(&mut self.claims) {
+            let rival = retry_until_answered(async || {
+                client.claim(&absent, b"rival", CLAIM_TTL, Some(TIMEOUT)).await
+            });
+            let is_ours =
+                matches!(rival.await?.status, ClaimStatus::Held { claimant, .. } if claimant == CLAIMANT);
+            let renewed =
+                retry_until_answered(async || client.renew_claim(&grant, CLAIM_TTL, Some(TIMEOUT)).await);
+            match renewed.await? {
+                Some(renewed) if renewed.token == grant.token && is_ours => {
+                    self.claims.push_back((absent, renewed))
+                }
+                _ if may_have_expired => {}
+                _ => self.claims_lost += 1,
+            }
+        }
+        if self.claims.len() > HELD_CLAIMS_MAX
+            && let Some((_, oldest)) = self.claims.pop_front()
+        {
+            retry_until_answered(async || client.release_claim(&oldest, Some(TIMEOUT)).await).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends the promise for the blocks on a node. Their pins must still survive.
+    pub(super) fn forget_blocks_of(&mut self, node: NodeId) {
+        for pin in &mut self.pins {
+            if pin.nodes.contains(&node) {
+                pin.nodes.clear();
+            }
+        }
+    }
+
+    /// Returns the number of pinned blocks that must still exist.
+    pub(super) fn kept_block_count(&self) -> u64 {
+        (self.pins.iter().filter(|pin| !pin.nodes.is_empty()).count() * PINNED_BLOCKS) as u64
+    }
+
+    /// Verifies that no claim was lost, and that every node has all pins as they were granted and finds their blocks.
+    pub(super) async fn verify(&self, cluster: &FaultCluster) -> anyhow::Result<CheckReport> {
+        let mut report = CheckReport::default();
+        if self.claims_lost > 0 {
+            report.violations.push(format!("INV-ACK: {} claims were lost", self.claims_lost));
+        }
+        for node in 0..cluster.node_count() {
+            let client = cluster.processes.client(node).await?;
+            let listed = client.pins(Some(TIMEOUT)).await?.pins;
+            for pin in &self.pins {
+                let is_listed = listed.iter().any(|listed| {
+                    listed.pin_id == pin.id.as_slice()
+                        && listed.expires_at_ms == pin.expires_at_ms
+                        && listed.blocks == PINNED_BLOCKS as u32
+                });
+                if !is_listed {
+                    report.violations.push(format!("INV-PIN: node {node} lacks the pin {:?}", pin.id));
+                }
+                if pin.nodes.is_empty() {
+                    continue;
+                }
+                let finds_all =
+                    async || client.lookup(&pin.chain, Some(TIMEOUT)).await.held_prefix() == PINNED_BLOCKS;
+                let what = format!("INV-ACK: node {node} finds the blocks of the pin {:?}", pin.id);
+                TestCluster::wait_until(&what, TIMEOUT, finds_all).await?;
+            }
+        }
+        report.figures.push(Figure::new("claims granted", "claims", self.claims_granted as f64));
+        report.figures.push(Figure::new("pins granted", "pins", self.pins.len() as f64));
+        Ok(report)
+    }
+}
+
+/// Repeats a call, up to 20 times, until its result is known. All of these calls are idempotent.
+async fn retry_until_answered<T>(call: impl AsyncFn() -> Result<T, CallError>) -> anyhow::Result<T> {
+    let mut attempts = 0;
+    loop {
+        match call().await {
+            Err(CallError::Unknown { .. } | CallError::Unavailable { .. }) if attempts < 20 => {
+                attempts += 1;
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+            answer => return Ok(answer?),
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! The check of failover: no acknowledged report, claim or pin is lost, and writes resume soon after the loss of a leader.
+//!
+//! A writer reports one new block after another to the directory, with consecutive sequence numbers. If an acknowledged
+//! report were lost, the next one would be rejected with a gap. After a fault of a leader, the measured time ends when a
+//! write is acknowledged that started after the fault. Each such fault is a round, in which blocks are also claimed, put
+//! and pinned.
+
+mod claims_and_pins;
+mod writer;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use hearth_proto::GroupId;
+use hearth_tests::{TIMEOUT, TestCluster};
+use hearth_workload::{Figure, Goal};
+
+use self::claims_and_pins::ClaimsAndPins;
+use self::writer::{Writer, commit_control_write};
+use crate::driver::checker::{ActiveFault, CheckReport, Checker, summarize_times};
+use crate::driver::cluster::FaultCluster;
+use crate::driver::fault::Fault;
+
+/// Goal for the time without writes, at the 99th percentile.
+const OUTAGE_GOAL_MS: f64 = 1_000.0;
+/// Time of writes before the first fault, in which no election should occur.
+const STEADY_DURATION: Duration = Duration::from_secs(3);
+
+pub(super) struct FailoverChecker {
+    writer: Writer,
+    claims_and_pins: ClaimsAndPins,
+    steady_figures: Vec<Figure>,
+    /// The leaders before the current fault.
+    control_leader: usize,
+    directory_leader: usize,
+    /// Times from a fault until a write succeeds, by the fault and the kind of write.
+    outages: BTreeMap<(Fault, &'static str), Vec<Duration>>,
+}
+
+impl FailoverChecker {
+    pub(super) async fn start(cluster: &mut FaultCluster) -> anyhow::Result<Self> {
+        let writer = Writer::start(cluster.channels());
+        let control_leader = cluster.processes.wait_leader(GroupId::CONTROL.0).await?;
+        let terms_before = add_terms(cluster, control_leader).await?;
+        tokio::time::sleep(STEADY_DURATION).await;
+        let elections = add_terms(cluster, control_leader).await? - terms_before;
+        let rate = writer.acknowledged() as f64 / STEADY_DURATION.as_secs_f64();
+        Ok(Self {
+            writer,
+            claims_and_pins: ClaimsAndPins::default(),
+            steady_figures: vec![
+                Figure::new("rate of one writer without faults", "writes/s", rate),
+                Figure::new("elections without a fault", "elections", elections as f64)
+                    .with_goal(Goal::AtMost(0.0)),
+            ],
+            control_leader,
+            directory_leader: control_leader,
+            outages: BTreeMap::new(),
+        })
+    }
+
+    /// Measures the time until each kind of write succeeds again, and then puts and pins blocks.
+    async fn run_round(&mut self, cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
+        let halted = fault.halted_nodes[0];
+        self.writer.avoid_node(Some(halted));
+        let mut survivors = cluster.channels().borrow().channels.clone();
+        survivors.remove(halted);
+        let client = cluster.workload_client((halted + 1) % cluster.node_count()).current()?;
+        let (directory, control, claim) = tokio::try_join!(
+            self.writer.wait_acknowledged_after(fault.began_at),
+            commit_control_write(&survivors, fault.began_at),
+            self.claims_and_pins.claim_block(&client, fault.began_at),
+        )?;
+        self.record_outage(fault, "any group", control.max(directory));
+        self.record_outage(fault, "claims", claim);
+        if halted == self.control_leader {
+            self.record_outage(fault, "control", control);
+        }
+        if halted == self.directory_leader {
+            self.record_outage(fault, "directory", directory);
+        }
+        self.claims_and_pins.put_and_pin(&client).await?;
+        self.claims_and_pins.renew_claims(&client, cluster.clock_advance).await
+    }
+
+    fn record_outage(&mut self, fault: &ActiveFault, kind: &'static str, outage: Duration) {
+        self.outages.entry((fault.fault, kind)).or_default().push(outage);
+    }
+}
+
+#[tonic::async_trait(?Send)]
+impl Checker for FailoverChecker {
+    async fn before_fault(&mut self, cluster: &mut FaultCluster, fault: Fault) -> anyhow::Result<()> {
+        if fault.targets_leader() {
+            // A node that still applies old entries would prolong the measured time.
+            wait_until_caught_up(cluster).await?;
+            self.control_leader = cluster.processes.wait_leader(GroupId::CONTROL.0).await?;
+            self.directory_leader = cluster.processes.wait_leader(GroupId::DIRECTORY.0).await?;
+        }
+        Ok(())
+    }
+
+    async fn during_fault(&mut self, cluster: &FaultCluster, fault: &ActiveFault) -> anyhow::Result<()> {
+        if let Some(emptied) = fault.emptied_node {
+            self.claims_and_pins.forget_blocks_of(emptied);
+        }
+        if fault.fault.targets_leader() {
+            self.run_round(cluster, fault).await?;
+        }
+        Ok(())
+    }
+
+    async fn after_recovery(&mut self, cluster: &FaultCluster) -> anyhow::Result<()> {
+        self.writer.avoid_node(None);
+        let client = cluster.processes.client(0).await?;
+        self.claims_and_pins.renew_claims(&client, cluster.clock_advance).await
+    }
+
+    async fn finish(mut self: Box<Self>, cluster: &FaultCluster) -> anyhow::Result<CheckReport> {
+        // This write would be rejected if the last fault had lost an earlier one.
+        self.writer.wait_acknowledged_after(Instant::now()).await?;
+        let acknowledged = self.writer.stop().await?;
+        let mut report = self.claims_and_pins.verify(cluster).await?;
+        let expected_blocks = acknowledged + self.claims_and_pins.kept_block_count();
+        for node in 0..cluster.node_count() {
+            // A node without groups has no copy of the directory.
+            if cluster.processes.status(node).await?.groups.is_empty() {
+                continue;
+            }
+            let has_all = async || {
+                cluster.processes.committed_blocks(node).await.is_ok_and(|count| count >= expected_blocks)
+            };
+            let what =
+                format!("INV-ACK: the directory of node {node} has {expected_blocks} acknowledged blocks");
+            if let Err(error) = TestCluster::wait_until(&what, TIMEOUT, has_all).await {
+                report.violations.push(error.to_string());
+            }
+        }
+        if self.outages.is_empty() {
+            report.inconclusive =
+                Some("no leader was killed or paused; add kill-leader or pause-leader".into());
+        }
+        report.figures.push(Figure::new("writes acknowledged", "writes", acknowledged as f64));
+        report.figures.append(&mut self.steady_figures);
+        for ((fault, kind), outages) in &self.outages {
+            let name = format!("{fault:?}, {kind} without writes");
+            report.figures.extend(summarize_times(&name, outages, Some(OUTAGE_GOAL_MS)));
+        }
+        Ok(report)
+    }
+}
+
+/// Returns the sum of the terms of all Raft groups, which each election increases.
+async fn add_terms(cluster: &FaultCluster, node: usize) -> anyhow::Result<u64> {
+    Ok(cluster.processes.status(node).await?.groups.iter().map(|group| group.term).sum())
+}
+
+/// Waits until every node has applied everything that any node has applied now.
+async fn wait_until_caught_up(cluster: &FaultCluster) -> anyhow::Result<()> {
+    let mut wanted = BTreeMap::<u32, u64>::new();
+    for node in 0..cluster.node_count() {
+        for group in cluster.processes.status(node).await?.groups {
+            let index = wanted.entry(group.group_id).or_default();
+            *index = group.applied_index.max(*index);
+        }
+    }
+    for node in 0..cluster.node_count() {
+        let has_caught_up = async || {
+            let Ok(status) = cluster.processes.status(node).await else { return false };
+            status.groups.iter().all(|group| Some(&group.applied_index) >= wanted.get(&group.group_id))
+        };
+        TestCluster::wait_until(&format!("node {node} catches up"), TIMEOUT, has_caught_up).await?;
+    }
+    Ok(())
+}

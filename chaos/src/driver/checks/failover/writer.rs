@@ -1,0 +1,177 @@
+//! A writer that continues during faults: it sends one report after another and repeats each until it is
+//! acknowledged.
+
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail, ensure};
+use hearth_proto::v1::cluster_client::ClusterClient;
+use hearth_proto::v1::command::Body;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::v1::propose_command_response::Result as Answer;
+use hearth_proto::{BlockDelta, BlockId, BlockKey, GroupId, NamespaceId, Tier, v1};
+use hearth_tests::TIMEOUT;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::Channel;
+
+use crate::driver::channels::NodeChannels;
+use crate::driver::tasks::WorkloadTasks;
+
+/// Id of the reporting node, which does not exist.
+const REPORTER_NODE_ID: u64 = 1 << 40;
+/// Time after which a call is repeated with another node.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
+/// Pause if no leader is known.
+const RETRY_PAUSE: Duration = Duration::from_millis(5);
+
+/// Handle of the task that reports blocks.
+pub(super) struct Writer {
+    acknowledged: watch::Receiver<AcknowledgedReport>,
+    avoided_node: watch::Sender<Option<usize>>,
+    task: WorkloadTasks,
+}
+
+/// The last acknowledged report: its sequence number, and the time at which it was first sent.
+#[derive(Clone, Copy, Debug)]
+struct AcknowledgedReport {
+    sequence: u64,
+    sent_at: Instant,
+}
+
+impl Writer {
+    pub(super) fn start(nodes: watch::Receiver<NodeChannels>) -> Self {
+        let (sender, acknowledged) =
+            watch::channel(AcknowledgedReport { sequence: 0, sent_at: Instant::now() });
+        let avoided_node = watch::Sender::new(None);
+        let work =
+            WriterTask { nodes, node: 0, avoided_node: avoided_node.subscribe(), acknowledged: sender };
+        let mut task = WorkloadTasks::default();
+        task.spawn(work.run(task.stop_token()));
+        Self { acknowledged, avoided_node, task }
+    }
+
+    /// Excludes a faulty node, as a client does after failed calls.
+    pub(super) fn avoid_node(&self, node: Option<usize>) {
+        self.avoided_node.send_replace(node);
+    }
+
+    pub(super) fn acknowledged(&self) -> u64 {
+        self.acknowledged.borrow().sequence
+    }
+
+    /// Waits until a write is acknowledged that was first sent after `fault_at`. Returns the time since then.
+    pub(super) async fn wait_acknowledged_after(&mut self, fault_at: Instant) -> anyhow::Result<Duration> {
+        let next = self.acknowledged.wait_for(|report| report.sent_at >= fault_at);
+        let has_ended =
+            tokio::time::timeout(TIMEOUT, next).await.context("no write is acknowledged any more")?.is_err();
+        if has_ended {
+            // The task only ends by itself with an error, which this returns.
+            self.task.stop().await?;
+        }
+        Ok(fault_at.elapsed())
+    }
+
+    /// Stops the task and returns the number of acknowledged writes.
+    pub(super) async fn stop(&mut self) -> anyhow::Result<u64> {
+        self.task.stop().await?;
+        Ok(self.acknowledged())
+    }
+}
+
+struct WriterTask {
+    nodes: watch::Receiver<NodeChannels>,
+    /// The node that receives the next call.
+    node: usize,
+    avoided_node: watch::Receiver<Option<usize>>,
+    acknowledged: watch::Sender<AcknowledgedReport>,
+}
+
+impl WriterTask {
+    async fn run(mut self, stop: CancellationToken) -> anyhow::Result<()> {
+        let mut sequence = 1;
+        while !stop.is_cancelled() {
+            let sent_at = Instant::now();
+            self.write(sequence).await?;
+            self.acknowledged.send_replace(AcknowledgedReport { sequence, sent_at });
+            sequence += 1;
+        }
+        Ok(())
+    }
+
+    /// Reports one block until the directory has it. Repeated reports have no effect. A gap means that an
+    /// earlier write was lost.
+    async fn write(&mut self, sequence: u64) -> anyhow::Result<()> {
+        loop {
+            let nodes = self.nodes.borrow().clone();
+            let avoided_node = *self.avoided_node.borrow();
+            self.node %= nodes.channels.len();
+            if avoided_node == Some(self.node) {
+                self.node += 1;
+                continue;
+            }
+            let call = nodes.propose(self.node, GroupId::DIRECTORY, report_command(sequence));
+            let leader_address = match tokio::time::timeout(ATTEMPT_TIMEOUT, call).await {
+                Ok(Ok(Some(Answer::Applied(applied)))) => {
+                    match applied.outcome.and_then(|outcome| outcome.kind) {
+                        Some(Kind::ReportApplied(_)) => return Ok(()),
+                        Some(Kind::ReportGap(gap)) => {
+                            bail!("INV-ACK: an acknowledged report before {sequence} is lost: {gap:?}")
+                        }
+                        other => bail!("unexpected outcome of a report: {other:?}"),
+                    }
+                }
+                Ok(Ok(Some(Answer::NotLeader(other) | Answer::Unknown(other)))) => other.leader_address,
+                _ => String::new(),
+            };
+            match nodes.addresses.iter().position(|address| *address == leader_address) {
+                Some(leader) if leader != self.node && avoided_node != Some(leader) => self.node = leader,
+                _ => {
+                    self.node += 1;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                }
+            }
+        }
+    }
+}
+
+/// Returns the report of one new block in the memory of the reporting node.
+fn report_command(sequence: u64) -> v1::Command {
+    let mut key = [0xfa; 32];
+    key[..8].copy_from_slice(&sequence.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes());
+    let id = BlockId { namespace: NamespaceId::DEFAULT, key: BlockKey(key) };
+    let delta = BlockDelta { id, tier: Tier::Host, added: true, payload_len: 4_096 };
+    let report = v1::BlockReport {
+        node_id: REPORTER_NODE_ID,
+        incarnation: 1,
+        sequence,
+        reset: sequence == 1,
+        runs: hearth_cluster::pack_runs([delta].into_iter()),
+        skips_added: false,
+    };
+    v1::Command { version: 1, stamp_ms: 0, body: Some(Body::BlockReport(report)) }
+}
+
+/// Commits a write of the control group through one of `nodes`, which forwards it to the leader. The write
+/// always admits the same node. Returns the time since `fault_at`.
+pub(super) async fn commit_control_write(nodes: &[Channel], fault_at: Instant) -> anyhow::Result<Duration> {
+    let request = v1::JoinClusterRequest {
+        node_uuid: vec![0xfa; 16].into(),
+        name: "failover".into(),
+        // Claims support for every command version, so that every cluster admits the node.
+        command_version: u32::MAX,
+        ..Default::default()
+    };
+    loop {
+        ensure!(fault_at.elapsed() < TIMEOUT, "the control group accepts no write any more");
+        for node in nodes {
+            let mut client = ClusterClient::new(node.clone());
+            if let Ok(Ok(response)) =
+                tokio::time::timeout(TIMEOUT, client.join_cluster(request.clone())).await
+                && let Some(v1::join_cluster_response::Result::NodeId(_)) = response.into_inner().result
+            {
+                return Ok(fault_at.elapsed());
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
+    }
+}

@@ -1,0 +1,197 @@
+//! The cluster of a run: its processes, their drives, their network and their clocks.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use hearth_proto::v1;
+use hearth_tests::{
+    ClusterOptions, FakeClock, Network, NodeNetwork, NodeOptions, TestCluster, hearth_command,
+};
+use tokio::sync::watch;
+
+use super::channels::{NodeChannels, WorkloadClient};
+
+/// Largest number of nodes.
+pub(super) const NODES_MAX: usize = 6;
+/// Time in which every node must be ready after a fault.
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(90);
+/// The drives of a node, as files in its data folder.
+pub(super) const DRIVES: [&str; 2] = ["first.slab", "second.slab"];
+/// The node that is never removed and loses no single drive. With small disks, it has only one drive.
+pub(super) const FIRST_NODE: usize = 0;
+/// Size of blocks. A small drive has one extent, which holds blocks of only one size.
+pub(super) const BLOCK_BYTES: usize = 128 << 10;
+
+/// What the faults and checks of a run need from its cluster.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ClusterShape {
+    /// Number of nodes at the start.
+    pub(super) nodes: usize,
+    /// Whether drives have 128 MiB, so that a workload can fill them. Such a cluster has at least four nodes.
+    pub(super) has_small_disks: bool,
+    /// Whether each node has a network namespace, for partitions.
+    pub(super) has_network: bool,
+    pub(super) has_fake_clocks: bool,
+    /// Whether the directory is one Raft group instead of the default number, for checks that send commands to it.
+    pub(super) has_one_directory_group: bool,
+}
+
+/// A cluster of processes in which faults can be injected.
+pub(super) struct FaultCluster {
+    pub(super) processes: TestCluster,
+    pub(super) shape: ClusterShape,
+    pub(super) network: Option<Network>,
+    /// The offset of each clock that has jumped, by the name of its node.
+    clock_offsets_ms: BTreeMap<String, i64>,
+    /// The sum of all forward jumps of clocks. Replicated time has gained at most this amount.
+    pub(super) clock_advance: Duration,
+    channels: watch::Sender<NodeChannels>,
+}
+
+impl FaultCluster {
+    /// Starts all nodes together, and waits until they know each other and three are voters.
+    pub(super) async fn start(mut shape: ClusterShape) -> anyhow::Result<Self> {
+        ensure!((3..NODES_MAX).contains(&shape.nodes), "a run starts with 3 to {} nodes", NODES_MAX - 1);
+        if shape.has_small_disks {
+            shape.nodes = shape.nodes.max(4);
+        }
+        // One more namespace is for the node of a second cluster.
+        let network = if shape.has_network { Some(Network::new(NODES_MAX + 1)?) } else { None };
+        let no_nodes = ClusterOptions { nodes: 0, timeout: READY_TIMEOUT, ..ClusterOptions::default() };
+        let mut cluster = Self {
+            processes: TestCluster::start_together(no_nodes).await?,
+            shape,
+            network,
+            clock_offsets_ms: BTreeMap::new(),
+            clock_advance: Duration::ZERO,
+            channels: watch::Sender::default(),
+        };
+        for _ in 0..shape.nodes {
+            let mut options = cluster.next_node_options()?;
+            options.extra.push(format!("--expect={}", shape.nodes));
+            cluster.processes.add_node(&options)?;
+        }
+        cluster.processes.launch_all().await?;
+        cluster.processes.wait_voters(3).await?;
+        for index in 0..shape.nodes {
+            let client = cluster.processes.client(index).await?;
+            let knows_all = async || {
+                let known = client.nodes().await.map_or(Vec::new(), |answer| answer.nodes);
+                known.iter().filter(|node| node.state() == v1::NodeState::Up).count() == shape.nodes
+            };
+            TestCluster::wait_until("a node knows all others", READY_TIMEOUT, knows_all).await?;
+        }
+        let cluster_id = cluster.processes.status(0).await?.cluster_id;
+        cluster.channels.send_replace(NodeChannels::connect(cluster_id, cluster.processes.seeds(0))?);
+        Ok(cluster)
+    }
+
+    pub(super) fn node_count(&self) -> usize {
+        self.processes.nodes.len()
+    }
+
+    pub(super) fn node_name(&self, node: usize) -> String {
+        self.processes.nodes[node].name.clone().expect("add_node names every node")
+    }
+
+    /// Returns the value of `--join` or `--addr` for all nodes.
+    pub(super) fn seeds(&self) -> String {
+        self.processes.seeds(0).join(",")
+    }
+
+    /// Returns the channels to the nodes, which change with their addresses.
+    pub(super) fn channels(&self) -> watch::Receiver<NodeChannels> {
+        self.channels.subscribe()
+    }
+
+    /// Returns a client whose local node is `home`.
+    pub(super) fn workload_client(&self, home: usize) -> WorkloadClient {
+        // Shared memory would bypass the partitions.
+        WorkloadClient::new(self.channels(), home, self.network.is_none())
+    }
+
+    /// Adds a node without starting it.
+    pub(super) fn add_node(&mut self) -> anyhow::Result<()> {
+        let options = self.next_node_options()?;
+        self.processes.add_node(&options)
+    }
+
+    fn next_node_options(&self) -> anyhow::Result<NodeOptions> {
+        let mut options = NodeOptions { nvme_capacity: String::new(), ..NodeOptions::default() };
+        let mut drives = &DRIVES[..];
+        let mut drive_size = "512MiB";
+        if self.shape.has_small_disks {
+            options.host_capacity = "128MiB".into();
+            drive_size = "128MiB";
+            if self.node_count() == FIRST_NODE {
+                drives = &DRIVES[..1];
+            }
+        }
+        options.extra =
+            drives.iter().map(|drive| format!("--nvme-slab={{data}}/{drive}:{drive_size}")).collect();
+        if self.shape.has_one_directory_group {
+            options.extra.push("--directory-groups=1".into());
+        }
+        options.network = self.unused_namespace();
+        if self.shape.has_fake_clocks {
+            let clock =
+                FakeClock::find().context("clock jumps need libfaketime; install the package faketime")?;
+            options.clock = Some(clock);
+        }
+        Ok(options)
+    }
+
+    /// Returns a network namespace without a node, or `None` if the nodes run on loopback.
+    pub(super) fn unused_namespace(&self) -> Option<NodeNetwork> {
+        let namespaces = self.network.as_ref()?.nodes();
+        let nodes = &self.processes.nodes;
+        namespaces.iter().find(|namespace| nodes.iter().all(|node| node.host != namespace.address)).cloned()
+    }
+
+    /// Starts all stopped nodes, with `interval` between two of them. Does not wait until they are ready.
+    pub(super) async fn launch_stopped(&mut self, order: &[usize], interval: Duration) -> anyhow::Result<()> {
+        let addresses = self.processes.seeds(0);
+        let known = self.channels.borrow().clone();
+        if known.addresses != addresses {
+            self.channels.send_replace(NodeChannels::connect(known.cluster_id, addresses)?);
+        }
+        let seeds = self.seeds();
+        let mut pause = Duration::ZERO;
+        for &index in order {
+            if let Some(node) = self.processes.nodes.get_mut(index)
+                && node.process_id().is_none()
+            {
+                tokio::time::sleep(pause).await;
+                node.join = Some(seeds.clone());
+                node.launch()?;
+                pause = interval;
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether the clock of any node has ever differed from that of the driver.
+    pub(super) fn has_clock_jumped(&self) -> bool {
+        !self.clock_offsets_ms.is_empty()
+    }
+
+    pub(super) fn clock_offset_ms(&self, node: usize) -> i64 {
+        self.clock_offsets_ms.get(&self.node_name(node)).copied().unwrap_or(0)
+    }
+
+    pub(super) fn set_clock(&mut self, node: usize, offset_ms: i64) -> anyhow::Result<()> {
+        let advance_ms = (offset_ms - self.clock_offset_ms(node)).max(0);
+        self.clock_advance += Duration::from_millis(advance_ms.unsigned_abs());
+        self.clock_offsets_ms.insert(self.node_name(node), offset_ms);
+        self.processes.nodes[node].set_clock(offset_ms)
+    }
+}
+
+/// Runs the program `hearth` with the nodes at `addresses`, and returns what it has printed.
+pub(super) fn run_hearth(addresses: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = hearth_command(addresses).args(arguments).output()?;
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    ensure!(output.status.success(), "hearth {arguments:?}: {text}");
+    Ok(text)
+}

@@ -1,0 +1,382 @@
+//! The injection of one fault. The method of each fault causes it, calls `hold`, and undoes it. The nodes that it has
+//! stopped are restarted afterwards.
+
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use hearth_proto::v1::ListPurgesRequest;
+use hearth_proto::v1::operate_client::OperateClient;
+use hearth_proto::{AckLevel, LayoutId, NodeId};
+use hearth_tests::blocks::{chain_in, get_all};
+use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from};
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+use rustix::process::Resource;
+
+use super::checker::{ActiveFault, Checker};
+use super::cluster::{BLOCK_BYTES, DRIVES, FIRST_NODE, FaultCluster, NODES_MAX, READY_TIMEOUT, run_hearth};
+use super::fault::Fault;
+use super::partitions::inject_partition;
+use super::schedule::FaultStep;
+
+/// Time in which workloads still record answers that a node has sent before it lost its blocks.
+const ANSWERS_DELAY: Duration = Duration::from_secs(1);
+/// How `hearth doctor` describes a node whose process has ended.
+const REFUSED: &str = "refused";
+/// Range of a clock jump. The distribution is logarithmic.
+const CLOCK_JUMP_MS_MIN: f64 = 200.0;
+const CLOCK_JUMP_MS_MAX: f64 = 200_000.0;
+/// Largest offset of a clock after several jumps.
+const CLOCK_OFFSET_MS_MAX: i64 = 1_800_000;
+const HOUR_MS: i64 = 3_600_000;
+
+/// Injects one step of the schedule, and notifies the checkers.
+pub(super) struct Injector<'a> {
+    cluster: &'a mut FaultCluster,
+    checkers: &'a mut [Box<dyn Checker>],
+    step: &'a FaultStep,
+    rng: ChaCha8Rng,
+}
+
+impl<'a> Injector<'a> {
+    pub(super) fn new(
+        cluster: &'a mut FaultCluster,
+        checkers: &'a mut [Box<dyn Checker>],
+        step: &'a FaultStep,
+    ) -> Self {
+        Self { cluster, checkers, step, rng: ChaCha8Rng::seed_from_u64(step.seed) }
+    }
+
+    /// Causes the fault and ends it. All nodes run afterwards, but may not be ready.
+    pub(super) async fn inject(&mut self) -> anyhow::Result<()> {
+        tokio::time::sleep(self.step.pause_before).await;
+        for (index, node) in self.cluster.processes.nodes.iter_mut().enumerate() {
+            ensure!(
+                node.is_running(),
+                "node {index} stopped without an injected fault:\n{}",
+                node.log_tail()
+            );
+        }
+        for checker in self.checkers.iter_mut() {
+            checker.before_fault(self.cluster, self.step.fault).await?;
+        }
+        let nodes = self.order_nodes().await?;
+        if self.step.has_jump_before {
+            self.jump_clock(nodes[0])?;
+        }
+        self.apply(&nodes).await?;
+        self.launch_stopped().await
+    }
+
+    /// Waits until all nodes are ready (INV-RECOVER), and returns how long that took. Then notifies the checkers.
+    pub(super) async fn recover(&mut self) -> anyhow::Result<Duration> {
+        let began = Instant::now();
+        for node in &mut self.cluster.processes.nodes {
+            node.wait_ready(READY_TIMEOUT).await?;
+        }
+        let took = began.elapsed();
+        for checker in self.checkers.iter_mut() {
+            checker.after_recovery(self.cluster).await?;
+        }
+        Ok(took)
+    }
+
+    /// Returns all nodes, in the order in which the fault hits them.
+    async fn order_nodes(&mut self) -> anyhow::Result<Vec<usize>> {
+        let mut nodes = self.step.node_order.clone();
+        nodes.retain(|node| *node < self.cluster.node_count());
+        if let Some(group) = self.step.leader_group {
+            let leader = self.cluster.processes.wait_leader(group).await?;
+            nodes.retain(|node| *node != leader);
+            nodes.insert(0, leader);
+        }
+        Ok(nodes)
+    }
+
+    async fn apply(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let target = nodes[0];
+        let majority = &nodes[..nodes.len() / 2 + 1];
+        let dispensable = if target == FIRST_NODE { nodes[1] } else { target };
+        match self.step.fault {
+            Fault::Kill | Fault::KillLeader => self.crash(&[target]).await,
+            Fault::KillMajority => self.crash(majority).await,
+            Fault::KillAllButOne => self.kill_all_but_one(nodes).await,
+            Fault::KillAll => self.kill_all(nodes).await,
+            Fault::Terminate => self.terminate(target).await,
+            Fault::Pause | Fault::PauseLeader | Fault::LongPause => self.pause(&[target]).await,
+            Fault::PauseMajority => self.pause(majority).await,
+            Fault::Partition => self.partition(nodes).await,
+            Fault::ClockJump => {
+                self.jump_clock(target)?;
+                self.hold(self.begin(&[])).await
+            }
+            Fault::WrongClock => self.set_wrong_clock(target).await,
+            Fault::DiskLost => self.lose_disk(target).await,
+            Fault::DriveLost => self.lose_drive(dispensable).await,
+            Fault::FolderRestored => self.restore_folder(target).await,
+            Fault::AddressChanged => self.change_address(target).await,
+            Fault::AllAddressesChanged => self.change_all_addresses(nodes).await,
+            Fault::DescriptorsExhausted => {
+                self.exhaust(target, Resource::Nofile, 16, "file descriptors").await
+            }
+            Fault::FilesNotWritable => self.exhaust(target, Resource::Fsize, 1, "disk").await,
+            Fault::NodeAdded => {
+                if self.cluster.node_count() == NODES_MAX {
+                    self.remove_node(dispensable).await?;
+                }
+                self.add_node().await
+            }
+            Fault::NodeRemoved => {
+                // The cluster never has fewer nodes than at its start.
+                if self.cluster.node_count() == self.cluster.shape.nodes {
+                    self.add_node().await?;
+                    self.recover().await?;
+                }
+                self.remove_node(dispensable).await
+            }
+            Fault::SecondCluster => self.meet_second_cluster().await,
+            Fault::Purged => self.purge(target).await,
+        }
+    }
+
+    async fn crash(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let fault = self.kill(nodes).await?;
+        self.hold(fault).await
+    }
+
+    async fn kill_all_but_one(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let fault = self.kill(&nodes[1..]).await?;
+        let fault = fault.with_symptom(self.cluster.node_name(nodes[0]), "no leader");
+        self.hold(fault.with_symptom(self.cluster.node_name(nodes[1]), REFUSED)).await
+    }
+
+    async fn kill_all(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let fault = self.kill(nodes).await?;
+        // Without any node, the doctor knows no names.
+        self.hold(fault.with_symptom(self.node(nodes[0]).control_address(), REFUSED)).await
+    }
+
+    async fn terminate(&mut self, node: usize) -> anyhow::Result<()> {
+        self.announce_stop(&[node]).await?;
+        self.cluster.processes.nodes[node].stop(READY_TIMEOUT).await?;
+        self.hold(self.begin(&[node])).await
+    }
+
+    async fn pause(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let mut fault = self.begin(nodes);
+        for &node in nodes {
+            self.node(node).pause()?;
+        }
+        if self.step.fault == Fault::LongPause {
+            fault = fault.with_symptom(self.cluster.node_name(nodes[0]), "no answer");
+        }
+        self.hold(fault).await?;
+        for &node in nodes {
+            self.node(node).resume()?;
+        }
+        Ok(())
+    }
+
+    async fn partition(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        let description = inject_partition(self.cluster, nodes, &mut self.rng)?;
+        eprintln!("  {description}");
+        self.hold(self.begin(&[])).await?;
+        self.cluster.network.as_ref().context("the cluster has no network")?.heal()
+    }
+
+    async fn set_wrong_clock(&mut self, node: usize) -> anyhow::Result<()> {
+        // The clocks of the majority decide after a restart of all nodes, so only one is wrong at a time.
+        for other in 0..self.cluster.node_count() {
+            self.cluster.set_clock(other, 0)?;
+        }
+        let offset_ms = if self.rng.random_bool(0.5) { HOUR_MS } else { -HOUR_MS };
+        self.cluster.set_clock(node, offset_ms)?;
+        self.hold(self.begin(&[]).with_symptom(self.cluster.node_name(node), "clocks differ")).await
+    }
+
+    async fn lose_disk(&mut self, node: usize) -> anyhow::Result<()> {
+        let node_id = self.node_id(node).await?;
+        let mut fault = self.kill(&[node]).await?;
+        std::fs::remove_dir_all(self.node(node).data_dir())?;
+        fault.emptied_node = Some(node_id);
+        self.hold(fault.with_symptom(self.cluster.node_name(node), REFUSED)).await
+    }
+
+    async fn lose_drive(&mut self, node: usize) -> anyhow::Result<()> {
+        let drive = DRIVES[self.rng.random_range(0..DRIVES.len())];
+        let path = self.node(node).data_dir().join(drive);
+        let mut fault = self.begin(&[]).with_symptom(self.cluster.node_name(node), drive);
+        fault.emptied_node = Some(self.node_id(node).await?);
+        std::fs::remove_file(&path)?;
+        // Until then, the node still acknowledges blocks on the removed file.
+        let is_detected = async || self.count_drive_faults(node).await.is_ok_and(|count| count > 0);
+        TestCluster::wait_until("the node detects the loss of its drive", READY_TIMEOUT, is_detected).await?;
+        self.hold(fault).await?;
+        std::fs::File::create(&path)?;
+        let is_replaced = async || self.count_drive_faults(node).await.is_ok_and(|count| count == 0);
+        TestCluster::wait_until("the new drive is in service", READY_TIMEOUT, is_replaced).await
+    }
+
+    async fn count_drive_faults(&self, node: usize) -> anyhow::Result<usize> {
+        Ok(self.cluster.processes.status(node).await?.drive_faults.len())
+    }
+
+    async fn restore_folder(&mut self, node: usize) -> anyhow::Result<()> {
+        let folder = self.node(node).data_dir();
+        let copy = folder.with_extension("copy");
+        self.kill(&[node]).await?;
+        let copied = Command::new("cp").arg("-a").arg(&folder).arg(&copy).status()?;
+        ensure!(copied.success(), "{} cannot be copied", folder.display());
+        // The restart and the workloads make the copy outdated.
+        self.launch_stopped().await?;
+        self.recover().await?;
+        self.lose_disk(node).await?;
+        Ok(std::fs::rename(&copy, &folder)?)
+    }
+
+    async fn change_address(&mut self, node: usize) -> anyhow::Result<()> {
+        let fault = self.kill(&[node]).await?;
+        self.hold(fault.with_symptom(self.cluster.node_name(node), REFUSED)).await?;
+        self.cluster.processes.nodes[node].change_ports();
+        Ok(())
+    }
+
+    async fn change_all_addresses(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        self.kill_all(nodes).await?;
+        for node in &mut self.cluster.processes.nodes {
+            node.change_ports();
+        }
+        Ok(())
+    }
+
+    /// Lowers a limit of the node's process.
+    async fn exhaust(
+        &mut self,
+        node: usize,
+        resource: Resource,
+        limit: u64,
+        cause: &'static str,
+    ) -> anyhow::Result<()> {
+        self.node(node).set_limit(resource, Some(limit))?;
+        self.hold(self.begin(&[]).with_symptom(self.cluster.node_name(node), cause)).await?;
+        self.node(node).set_limit(resource, None)
+    }
+
+    async fn add_node(&mut self) -> anyhow::Result<()> {
+        self.cluster.add_node()?;
+        self.launch_stopped().await?;
+        self.hold(self.begin(&[])).await
+    }
+
+    async fn remove_node(&mut self, node: usize) -> anyhow::Result<()> {
+        let node_id = self.node_id(node).await?;
+        let others = self.cluster.processes.seeds(node)[1..].join(",");
+        self.announce_stop(&[node]).await?;
+        run_hearth(&others, &["node", "remove", &node_id.0.to_string(), "--force"])?;
+        self.cluster.processes.nodes[node].wait_exit(READY_TIMEOUT).await?;
+        self.cluster.processes.nodes.remove(node);
+        let mut fault = self.begin(&[]);
+        fault.emptied_node = Some(node_id);
+        self.hold(fault).await
+    }
+
+    async fn meet_second_cluster(&mut self) -> anyhow::Result<()> {
+        let folder = tempfile::tempdir_in(self.cluster.processes.folder())?;
+        let options = NodeOptions { network: self.cluster.unused_namespace(), ..NodeOptions::minimal(&[]) };
+        let mut stray = NodeProcess::start(folder.path().to_owned(), None, options)?;
+        stray.wait_ready(READY_TIMEOUT).await?;
+        stray.kill()?;
+        stray.join = Some(self.cluster.seeds());
+        stray.launch()?;
+        self.hold(self.begin(&[]).with_symptom(stray.control_address(), "another cluster")).await?;
+        let is_suspended = async || {
+            matches!(http_get_from(stray.host, stray.http_port, "/readyz", TIMEOUT).await, Ok((503, _)))
+        };
+        TestCluster::wait_until("INV-MEMBER: the newer cluster stops serving", TIMEOUT, is_suspended).await
+    }
+
+    async fn purge(&mut self, node: usize) -> anyhow::Result<()> {
+        let layout = LayoutId(self.rng.random());
+        let blocks = chain_in(layout, 0, 4);
+        for index in 0..self.cluster.node_count() {
+            self.cluster.processes.put_on(index, &blocks, BLOCK_BYTES, AckLevel::Durable).await?;
+        }
+        let fault = self.kill(&[node]).await?;
+        run_hearth(&self.cluster.seeds(), &["purge", "--layout", &layout.to_string()])?;
+        self.hold(fault).await?;
+        self.launch_stopped().await?;
+        self.recover().await?;
+
+        let channel = self.cluster.channels().borrow().channels[node].clone();
+        let is_finished = async || {
+            let listed = OperateClient::new(channel.clone()).list_purges(ListPurgesRequest {}).await;
+            // Some checks register nodes without a process and an address, which never finish a purge.
+            listed.is_ok_and(|listed| {
+                listed.get_ref().pending_nodes.iter().all(|node| node.control_address.is_empty())
+            })
+        };
+        TestCluster::wait_until("all nodes have finished the purge", READY_TIMEOUT, is_finished).await?;
+        let got = get_all(&self.cluster.processes.client(node).await?, &blocks, BLOCK_BYTES, TIMEOUT).await?;
+        ensure!(got.hits.is_empty(), "purged blocks are readable: {got:?}");
+        Ok(())
+    }
+
+    /// Lets the checkers observe the fault, and waits for the rest of its duration.
+    async fn hold(&mut self, fault: ActiveFault) -> anyhow::Result<()> {
+        if fault.emptied_node.is_some() {
+            tokio::time::sleep(ANSWERS_DELAY).await;
+        }
+        for checker in self.checkers.iter_mut() {
+            checker.during_fault(self.cluster, &fault).await?;
+        }
+        tokio::time::sleep_until((fault.began_at + self.step.duration).into()).await;
+        if self.step.has_jump_during {
+            let node = self.rng.random_range(0..self.cluster.node_count());
+            self.jump_clock(node)?;
+            // The jump needs some time to take effect before the fault ends.
+            tokio::time::sleep(Duration::from_millis(self.rng.random_range(100..700))).await;
+        }
+        Ok(())
+    }
+
+    async fn kill(&mut self, nodes: &[usize]) -> anyhow::Result<ActiveFault> {
+        self.announce_stop(nodes).await?;
+        let fault = self.begin(nodes);
+        for &node in nodes {
+            self.cluster.processes.nodes[node].kill()?;
+        }
+        Ok(fault)
+    }
+
+    async fn announce_stop(&mut self, nodes: &[usize]) -> anyhow::Result<()> {
+        for checker in self.checkers.iter_mut() {
+            checker.before_stop(self.cluster, nodes).await?;
+        }
+        Ok(())
+    }
+
+    async fn launch_stopped(&mut self) -> anyhow::Result<()> {
+        self.cluster.launch_stopped(&self.step.node_order, self.step.restart_interval).await
+    }
+
+    fn jump_clock(&mut self, node: usize) -> anyhow::Result<()> {
+        let exponent = self.rng.random_range(0.0..1.0);
+        let size_ms = (CLOCK_JUMP_MS_MIN * (CLOCK_JUMP_MS_MAX / CLOCK_JUMP_MS_MIN).powf(exponent)) as i64;
+        let jump_ms = if self.rng.random_bool(0.6) { size_ms } else { -size_ms };
+        let offset_ms = self.cluster.clock_offset_ms(node) + jump_ms;
+        self.cluster.set_clock(node, offset_ms.clamp(-CLOCK_OFFSET_MS_MAX, CLOCK_OFFSET_MS_MAX))
+    }
+
+    fn begin(&self, halted_nodes: &[usize]) -> ActiveFault {
+        ActiveFault::begin(self.step.fault, halted_nodes)
+    }
+
+    fn node(&self, node: usize) -> &NodeProcess {
+        &self.cluster.processes.nodes[node]
+    }
+
+    async fn node_id(&self, node: usize) -> anyhow::Result<NodeId> {
+        Ok(NodeId(self.cluster.processes.node_id(node).await?))
+    }
+}

@@ -1,0 +1,144 @@
+//! The schedule of a run: the order of its faults, their nodes and their times. It is a pure function of the seed.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use rand::seq::SliceRandom;
+use rand::{Rng, SeedableRng};
+use rand_chacha::ChaCha8Rng;
+
+use super::cluster::NODES_MAX;
+use super::fault::Fault;
+
+/// One fault of the schedule.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct FaultStep {
+    pub(super) fault: Fault,
+    /// All possible positions of nodes. The fault hits the first ones that exist.
+    pub(super) node_order: Vec<usize>,
+    /// The Raft group whose leader is hit first, whatever its place in `node_order`.
+    pub(super) leader_group: Option<u32>,
+    pub(super) pause_before: Duration,
+    /// Shortest duration of the fault. It lasts longer if a check needs more time to observe it.
+    pub(super) duration: Duration,
+    /// Time between the restarts of two nodes.
+    pub(super) restart_interval: Duration,
+    /// Whether a clock jumps right before the fault.
+    pub(super) has_jump_before: bool,
+    /// Whether a clock jumps while the fault lasts.
+    pub(super) has_jump_during: bool,
+    /// False if the next fault begins while the nodes still recover from this one.
+    pub(super) awaits_recovery: bool,
+    /// Seed of the details, such as the kind of a partition.
+    pub(super) seed: u64,
+}
+
+impl FaultStep {
+    fn draw(rng: &mut ChaCha8Rng, fault: Fault, do_clocks_jump: bool) -> Self {
+        let mut node_order: Vec<usize> = (0..NODES_MAX).collect();
+        node_order.shuffle(rng);
+        // Leaders are more likely than other nodes, because their faults affect all clients.
+        let hits_leader = fault.targets_leader() || rng.random_bool(0.7);
+        let leader_group = if hits_leader { Some(rng.random_range(0..2)) } else { None };
+        let duration = match fault {
+            // These end before or after the cluster declares the node down.
+            Fault::Kill | Fault::Pause => draw_ms(rng, 200..4_500),
+            Fault::KillMajority | Fault::PauseMajority | Fault::Terminate | Fault::Partition => {
+                draw_ms(rng, 200..2_500)
+            }
+            Fault::LongPause => Duration::from_secs(6),
+            Fault::DescriptorsExhausted | Fault::FilesNotWritable => Duration::from_secs(3),
+            _ => draw_ms(rng, 200..1_000),
+        };
+        let restarts_in_turn = fault == Fault::KillAll && rng.random_bool(0.7);
+        Self {
+            fault,
+            node_order,
+            leader_group,
+            pause_before: draw_ms(rng, 100..1_500),
+            duration,
+            restart_interval: if restarts_in_turn { draw_ms(rng, 100..1_000) } else { Duration::ZERO },
+            has_jump_before: do_clocks_jump && rng.random_bool(0.7),
+            has_jump_during: do_clocks_jump && rng.random_bool(0.3),
+            awaits_recovery: true,
+            seed: rng.random(),
+        }
+    }
+
+    /// Returns the time of the step without restarts and recovery.
+    pub(super) fn planned_duration(&self) -> Duration {
+        self.pause_before + self.duration
+    }
+}
+
+/// Draws a schedule in which each round has every one of `faults`.
+pub(super) fn draw_schedule(seed: u64, faults: &[Fault], rounds: usize) -> Vec<FaultStep> {
+    let mut rng = ChaCha8Rng::seed_from_u64(seed);
+    let do_clocks_jump = faults.contains(&Fault::ClockJump);
+    let mut schedule: Vec<FaultStep> = Vec::new();
+    for _ in 0..rounds {
+        let mut round = faults.to_vec();
+        round.shuffle(&mut rng);
+        for fault in round {
+            let mut step = FaultStep::draw(&mut rng, fault, do_clocks_jump);
+            if let Some(previous) = schedule.last_mut()
+                && previous.fault.can_overlap_recovery()
+                && fault.can_overlap_recovery()
+                && rng.random_bool(0.7)
+            {
+                previous.awaits_recovery = false;
+                // A cluster that still recovers may have no leader.
+                step.leader_group = None;
+            }
+            schedule.push(step);
+        }
+    }
+    schedule
+}
+
+fn draw_ms(rng: &mut ChaCha8Rng, range: Range<u64>) -> Duration {
+    Duration::from_millis(rng.random_range(range))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::ValueEnum;
+
+    use super::*;
+
+    #[test]
+    fn a_seed_determines_a_schedule_with_every_fault_in_each_round() {
+        let faults = Fault::value_variants();
+        for seed in 0..50 {
+            let schedule = draw_schedule(seed, faults, 2);
+            assert_eq!(schedule, draw_schedule(seed, faults, 2), "seed {seed}");
+            assert_eq!(schedule.len(), 2 * faults.len(), "seed {seed}");
+            for round in schedule.chunks(faults.len()) {
+                let mut drawn: Vec<Fault> = round.iter().map(|step| step.fault).collect();
+                drawn.sort_unstable();
+                assert_eq!(drawn, faults, "seed {seed}");
+            }
+        }
+    }
+
+    #[test]
+    fn faults_hit_distinct_nodes_and_steps_are_bounded() {
+        for seed in 0..50 {
+            for mut step in draw_schedule(seed, Fault::value_variants(), 1) {
+                assert!(step.planned_duration() < Duration::from_secs(8), "seed {seed}: {step:?}");
+                step.node_order.sort_unstable();
+                assert_eq!(step.node_order, Vec::from_iter(0..NODES_MAX), "seed {seed}");
+            }
+        }
+    }
+
+    #[test]
+    fn some_faults_begin_during_a_recovery_but_the_last_recovery_is_awaited() {
+        let schedule = draw_schedule(1, &[Fault::Kill, Fault::Pause, Fault::KillLeader], 50);
+        assert!(schedule.iter().any(|step| !step.awaits_recovery));
+        assert!(schedule.last().is_some_and(|step| step.awaits_recovery));
+        for pair in schedule.windows(2) {
+            assert!(pair[0].awaits_recovery || pair[1].fault != Fault::KillLeader, "{pair:?}");
+        }
+    }
+}
