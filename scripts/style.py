@@ -57,7 +57,6 @@ BANNED = [
     ("nobody|somebody|anybody|everybody|whoever", "the component's name: no node, another client, the caller"),
     ("outbox", "staging buffer"),
     ("patience", "timeout, deadline"),
-    ("ready slot", "preallocated slot"),
     ("room for|no room|is room|has room|have room", "free space, capacity"),
     ("said", "reported, returned"),
     ("see the module", "a sentence about the item itself"),

@@ -35,14 +35,6 @@ hearth_planted_bugs::planted_bugs! {
     SlotLeakedOnRefusal,
     /// An extent that was cut off and is allocated again gets a second number.
     ExtentNumberedTwice,
-    /// Records are written to preallocated slots before the index has recorded these slots.
-    WriteBeforePreallocation,
-    /// The index still lists a slot as preallocated after the block in it was removed.
-    PreallocationNotCancelled,
-    /// Recovery accepts a record that is older than the preallocation of its slot.
-    OldRecordTaken,
-    /// Recovery accepts a record that a payload contains.
-    ForgedRecordTaken,
     /// The second half of a record stays free.
     SectorAllocatedTwice,
     /// A drained window is reused while a block in it is leased.

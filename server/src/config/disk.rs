@@ -40,8 +40,6 @@ impl DiskConfig {
         let single_file = NvmeConfig::one_file(dir, capacity_bytes);
         let slabs = if self.slabs.is_empty() { single_file.slabs } else { self.slabs.clone() };
         NvmeConfig {
-            // Each drive has its own writes in flight, and recovery reads all drives at once.
-            preallocated_bytes: single_file.preallocated_bytes * slabs.len() as u64,
             slabs,
             driver: self.driver,
             compression: self.compression,

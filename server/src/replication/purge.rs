@@ -182,7 +182,7 @@ impl Purger {
             (result, state) = self.blocking(move |this| (step(this, &mut state), state)).await;
             let Err(error) = result else { return state };
             self.set_progress(format!("waiting: {error}"));
-            // Transfers end soon. A drive may be missing for days, and each pass costs the preallocated slots.
+            // Transfers end soon. A drive may be missing for days.
             tokio::time::sleep(if matches!(error, EraseError::InUse(_)) {
                 POLL_INTERVAL
             } else {

@@ -17,10 +17,10 @@ mod superblock;
 use std::cell::RefCell;
 
 use codec::{Codec, Lz4Encoder};
-use entry::{BlockEntry, ExtentEntry, PreallocatedSlot};
+use entry::{BlockEntry, ExtentEntry};
 use footer::{FOOTER_BYTES, Footer};
 use hearth_proto::limits::SUPERBLOCK_BYTES;
-use superblock::{StoreId, Superblock};
+use superblock::Superblock;
 
 const MAGIC_AND_VERSION_BYTES: usize = 10;
 const CRC_BYTES: usize = 4;
@@ -56,13 +56,6 @@ pub fn entry(key: &[u8], value: &[u8]) {
     if let Some(entry) = ExtentEntry::decode(key, value) {
         assert_eq!(entry.key(), key, "an extent has one key");
         assert_eq!(entry.value(), value, "an extent's entry has one encoding");
-    }
-    if let Some(slots) = PreallocatedSlot::decode(value) {
-        assert_eq!(
-            PreallocatedSlot::value(slots.into_iter()),
-            value,
-            "the preallocated slots have one encoding"
-        );
     }
 }
 

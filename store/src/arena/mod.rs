@@ -24,7 +24,6 @@ use parking_lot::Mutex;
 
 pub(crate) use block::HostBlock;
 pub use block::Lease;
-use hearth_proto::Generation;
 use hearth_proto::limits::SECTOR_BYTES;
 use mapping::{HUGE_PAGE_BYTES, Mapping};
 pub use numa::NumaNode;
@@ -77,7 +76,7 @@ impl Arena {
         let extents = bytes / extent_bytes;
         let nodes = if extents >= nodes.len() * RANGE_EXTENTS_MIN { nodes } else { &[] };
         let stripes = u16::try_from(nodes.len().max(1)).expect("Linux supports 1,024 NUMA nodes");
-        let mut space = SpaceMap::new(extent_sectors, stripes, Generation(0));
+        let mut space = SpaceMap::new(extent_sectors, stripes);
         let mut ranges = Vec::new();
         for stripe in 0..stripes {
             let [first, end] = [stripe, stripe + 1].map(|n| usize::from(n) * extents / usize::from(stripes));
@@ -216,7 +215,7 @@ impl Arena {
     }
 
     fn release(&self, sector: u64) {
-        self.space.lock().release(sector, None);
+        self.space.lock().release(sector);
         self.notify_waiters();
     }
 }

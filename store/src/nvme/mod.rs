@@ -5,6 +5,5 @@ pub(crate) mod disk_index;
 pub(crate) mod drive;
 pub(crate) mod format;
 pub(crate) mod growth;
-pub(crate) mod preallocated;
 mod record;
 pub(crate) mod volume;

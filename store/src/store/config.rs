@@ -14,9 +14,6 @@ use crate::nvme::format::codec::Compression;
 const EXTENT_BYTES_MAX: usize = 1 << 30;
 /// Maximum number of slabs of one store.
 const SLABS_MAX: usize = 64;
-/// Default bytes of preallocated slots for one slab, shared by the record sizes in use. A store reads all of them
-/// when it opens.
-const PREALLOCATED_BYTES_DEFAULT: u64 = 128 << 20;
 /// Typical size of a block, to estimate how many blocks a store will hold.
 const TYPICAL_BLOCK_BYTES: u64 = 256 << 10;
 
@@ -51,9 +48,6 @@ pub struct NvmeConfig {
     pub driver: DiskDriver,
     /// Whether blocks are compressed.
     pub compression: Compression,
-    /// Maximum bytes of slots that are preallocated for puts, shared by the record sizes in use. A durable
-    /// put into such a slot waits only for its own write, not for the index. Zero preallocates none.
-    pub preallocated_bytes: u64,
     /// Returns extents that I/O errors took out of service, empty. Use it for one start after fixing the
     /// cause, such as a cable or a controller.
     pub reuse_failed_extents: bool,
@@ -84,7 +78,6 @@ impl NvmeConfig {
             slabs,
             driver: DiskDriver::default(),
             compression: Compression::default(),
-            preallocated_bytes: PREALLOCATED_BYTES_DEFAULT,
             reuse_failed_extents: false,
         }
     }

@@ -75,7 +75,7 @@ impl Store {
                 let removed = core.remove_from_tiers(id, EvictionReason::Removed, |_| true);
                 if let (Some((version, NvmeReplica::Pending)), Some(nvme)) = (removed, &core.nvme) {
                     // A closed store is reported below.
-                    let _ = nvme.mailbox.send(WriterMessage::Delete { version, sector: None, done: None });
+                    let _ = nvme.mailbox.send(WriterMessage::Delete { version, done: None });
                 }
             }
         }
@@ -120,12 +120,12 @@ impl Scrub {
             true
         });
         if let Some(nvme) = &core.nvme {
-            nvme.mailbox.send(WriterMessage::ReleasePreallocated).map_err(|_| EraseError::Closed)?;
+            nvme.mailbox.send(WriterMessage::EraseEncoder).map_err(|_| EraseError::Closed)?;
             let before = self.drives.clone();
             scrub(&nvme.space, &mut self.drives, DRIVE_STEP_SECTORS, &mut advance, |sectors| {
                 let (slab, offset) = nvme.volume.locate(sectors.start);
                 let erased = with_file(&drives[slab], |file| file.erase(offset, bytes_of([&sectors])));
-                nvme.space.lock().release(sectors.start, None);
+                nvme.space.lock().release(sectors.start);
                 erased.map_err(|error| failure = Some(error)).is_ok()
             });
             let finish = |drive: &Drive| {

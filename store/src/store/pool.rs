@@ -4,7 +4,6 @@
 
 use std::ops::ControlFlow;
 
-use hearth_proto::limits::SECTOR_BYTES;
 use hearth_proto::{BlockId, Generation, NamespaceId, v1};
 
 use super::{Store, put};
@@ -57,22 +56,17 @@ impl Store {
     /// The space of the last tier. Takes a few locks and no time that grows with the store.
     pub fn last_tier(&self) -> LastTier {
         let (core, counters) = (self.core(), &self.core().counters);
-        let (mut capacity_bytes, mut waiting_bytes, mut preallocating_bytes) = (core.arena.len_bytes(), 0, 0);
+        let mut capacity_bytes = core.arena.len_bytes();
+        let mut waiting_bytes = 0;
         if let Some(nvme) = &core.nvme {
             capacity_bytes = nvme.volume.capacity_bytes();
             // Writes that have begun have their slots.
             let in_flight_bytes = nvme.write_queue.lock().in_flight_bytes();
             waiting_bytes = nvme.pending_writes.lock().record_bytes().saturating_sub(in_flight_bytes);
-            let preallocated_bytes = nvme.preallocated.lock().sectors() * SECTOR_BYTES as u64;
-            preallocating_bytes =
-                nvme.preallocation_limits.bytes_of(capacity_bytes).saturating_sub(preallocated_bytes);
         }
         let was_full = core.clock.now_us() < counters.full_at_us.value() + FULL_US;
-        let usable_bytes = if was_full {
-            counters.full_bytes.value().min(capacity_bytes)
-        } else {
-            capacity_bytes - preallocating_bytes
-        };
+        let usable_bytes =
+            if was_full { counters.full_bytes.value().min(capacity_bytes) } else { capacity_bytes };
         let used_bytes = core.last_tier_used_bytes();
         LastTier {
             capacity_bytes,

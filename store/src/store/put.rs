@@ -11,8 +11,8 @@ use crate::arena::{HostBlock, SlotMut};
 use crate::error::PutError;
 use crate::eviction::{BlockRetention, QueuePosition, Segment, is_worth_writing};
 use crate::index::{BlockVersion, DurabilityResult, LocalTier, NewBlock, NvmeReplica, Shard};
+use crate::nvme::format::Footer;
 use crate::nvme::format::codec::Codec;
-use crate::nvme::format::{Footer, RecordTag};
 use crate::tiers::nvme::write::{WriteJob, submit_write};
 use crate::tiers::{Core, NvmeTier};
 
@@ -95,7 +95,7 @@ impl PutRequest {
         core.admit(&self.id, depth, tier, self.now_us)
     }
 
-    fn submit_write(&self, core: &Arc<Core>, nvme: &NvmeTier, block: Arc<HostBlock>) {
+    fn submit_write(&self, core: &Core, nvme: &NvmeTier, block: Arc<HostBlock>) {
         let job = WriteJob::new(nvme, self.id, block);
         submit_write(core, nvme, job, self.retention.priority, self.ack == AckLevel::Durable);
     }
@@ -166,10 +166,6 @@ fn seal(core: &Core, request: &PutRequest, mut slot: SlotMut) -> Result<Arc<Host
         stored_len: request.payload_len,
         generation,
         payload_crc: request.crc32,
-        depth: request.retention.depth,
-        priority: request.retention.priority,
-        expires_at_ms: request.retention.expires_at_us.map(|at_us| core.clock.unix_ms_at(at_us)),
-        tag: core.nvme.as_ref().map_or(RecordTag::NONE, |nvme| nvme.record_tag),
     });
     Ok(Arc::new(HostBlock::new(slot.into_slot(), generation, request.crc32)))
 }

@@ -15,25 +15,13 @@ pub(crate) struct Mailbox<T> {
 
 struct MailboxState<T> {
     messages: VecDeque<T>,
-    /// True if a message requires that the reader wakes up.
-    urgent: bool,
-    /// True while every message wakes the reader.
-    wakes_always: bool,
     closed: bool,
 }
-
-/// Maximum number of deferred messages before the reader is woken.
-const DEFERRED_MAX: usize = 64;
 
 impl<T> Mailbox<T> {
     pub(crate) fn new() -> Self {
         Self {
-            state: Mutex::new(MailboxState {
-                messages: VecDeque::new(),
-                urgent: false,
-                wakes_always: false,
-                closed: false,
-            }),
+            state: Mutex::new(MailboxState { messages: VecDeque::new(), closed: false }),
             arrived: Condvar::new(),
         }
     }
@@ -45,47 +33,24 @@ impl<T> Mailbox<T> {
             return Err(message);
         }
         state.messages.push_back(message);
-        if !std::mem::replace(&mut state.urgent, true) {
+        if state.messages.len() == 1 {
             self.arrived.notify_one();
         }
         Ok(())
     }
 
-    /// Queues a message that can wait until another one wakes the reader, or until many are queued. It is
-    /// dropped if the mailbox is closed.
-    pub(crate) fn send_deferred(&self, message: T) {
-        let mut state = self.state.lock();
-        if state.closed {
-            return;
-        }
-        state.messages.push_back(message);
-        let is_urgent = state.wakes_always || state.messages.len() >= DEFERRED_MAX;
-        if is_urgent && !std::mem::replace(&mut state.urgent, true) {
-            self.arrived.notify_one();
-        }
-    }
-
-    /// Sets whether every message wakes the reader, or only those that cannot wait.
-    pub(crate) fn set_wakes_always(&self, wakes_always: bool) {
-        let mut state = self.state.lock();
-        state.wakes_always = wakes_always;
-        state.urgent |= wakes_always && !state.messages.is_empty();
-    }
-
-    /// Waits for a message that cannot wait, and moves all messages to `into`.
+    /// Waits for a message, and moves all messages to `into`.
     pub(crate) fn receive_all(&self, into: &mut VecDeque<T>) {
         let mut state = self.state.lock();
-        while !state.urgent {
+        while state.messages.is_empty() {
             self.arrived.wait(&mut state);
         }
-        state.urgent = false;
         into.append(&mut state.messages);
     }
 
     /// Moves all messages to `into`. Never waits.
     pub(crate) fn take_all(&self, into: &mut VecDeque<T>) {
         let mut state = self.state.lock();
-        state.urgent = false;
         into.append(&mut state.messages);
     }
 

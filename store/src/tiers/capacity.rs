@@ -65,7 +65,7 @@ impl Core {
         let evicted =
             owners.filter(|owner| blocks.evict(&mut evictor, *owner, EvictionGoal::Capacity)).count();
         drop(evictor);
-        // Preallocated slots there are released. Fails only if the store is closed.
+        // The durability thread discards the extent. Fails only if the store is closed.
         let _ = nvme.mailbox.send(WriterMessage::ExtentWithdrawn);
         evicted as u64
     }

@@ -48,7 +48,7 @@ struct ModelTier<'a> {
 impl TierModel {
     /// An empty tier for `capacity` blocks.
     pub fn new(capacity: u32) -> Self {
-        let mut space = SpaceMap::new(capacity * SECTORS, 1, Generation(0));
+        let mut space = SpaceMap::new(capacity * SECTORS, 1);
         let extent = space.add_extent(0, false);
         space.put_in_service(extent);
         Self {
@@ -249,7 +249,7 @@ impl EvictableBlocks for ModelTier<'_> {
         evictor.remove(block, &entry.queued(LocalTier::Nvme, entry.queue_position()));
         self.policy.record_removal(hash(block.to_bits()));
         let NvmeReplica::Stored(sector) = entry.nvme() else { unreachable!("every block here has a record") };
-        self.space.lock().release(sector, None);
+        self.space.lock().release(sector);
         true
     }
 }

@@ -18,7 +18,7 @@ impl Core {
         let (done, wait) = oneshot::channel();
         let message = match forgotten {
             Some((version, replica)) if replica != NvmeReplica::Absent => {
-                WriterMessage::Delete { version, sector: None, done: Some(done) }
+                WriterMessage::Delete { version, done: Some(done) }
             }
             // The index on disk may still name a replica that was evicted, or that another call removed.
             _ => WriterMessage::AwaitDeletion { done },

@@ -459,8 +459,7 @@ impl Core {
     pub(crate) fn release_nvme_slot(&self, nvme: &NvmeTier, version: &BlockVersion, sector: u64) {
         // Queued before the slot is free, so the deletion is committed no later than the next record of the
         // slot.
-        let _ =
-            nvme.mailbox.send(WriterMessage::Delete { version: *version, sector: Some(sector), done: None });
-        nvme.space.lock().release(sector, Some(version.generation));
+        let _ = nvme.mailbox.send(WriterMessage::Delete { version: *version, done: None });
+        nvme.space.lock().release(sector);
     }
 }

@@ -2,8 +2,6 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_proto::limits::SECTOR_BYTES;
-
 use super::Core;
 
 /// A snapshot of a store's counters. Counters of events start at zero when the store opens.
@@ -17,7 +15,7 @@ pub struct StoreStats {
     pub host_blocks: u64,
     /// Maximum size of all slabs together.
     pub nvme_capacity_bytes: u64,
-    /// Allocated slots of the slabs in bytes, footers and padding included, without preallocated slots.
+    /// Allocated slots of the slabs in bytes, footers and padding included.
     pub nvme_used_bytes: u64,
     /// Blocks readable from NVMe.
     pub nvme_blocks: u64,
@@ -126,10 +124,8 @@ impl Core {
         let counters = &self.counters;
         let (nvme_capacity_bytes, nvme_used_bytes, failed_extents) =
             self.nvme.as_ref().map_or((0, 0, 0), |nvme| {
-                let preallocated = nvme.preallocated.lock();
                 let space = nvme.space.lock();
-                let used_bytes = space.used_bytes() - preallocated.sectors() * SECTOR_BYTES as u64;
-                (nvme.volume.capacity_bytes(), used_bytes, space.failed_count() as u64)
+                (nvme.volume.capacity_bytes(), space.used_bytes(), space.failed_count() as u64)
             });
         let pending_writes = self.nvme.as_ref().map_or(0, |nvme| nvme.pending_writes.lock().len() as u64);
         // The space map is unlocked again before the shards are locked, as the lock order requires.

@@ -89,7 +89,7 @@ impl EvictableBlocks for HostCandidates<'_> {
         if host.is_leased() {
             // Only with a planted bug: the slot is released now, and must not be released again with the
             // lease.
-            core.arena.space().lock().release(host.slot().sector(), None);
+            core.arena.space().lock().release(host.slot().sector());
             std::mem::forget(Arc::clone(&host));
         }
         true

@@ -7,8 +7,6 @@ use std::sync::Arc;
 use super::Writer;
 use super::batch::Batch;
 use crate::error::PutError;
-use crate::nvme::format::PreallocatedSlot;
-use crate::planted_bugs::PlantedBug;
 use crate::tiers::NvmeTier;
 use crate::tiers::nvme::write::WriterMessage;
 
@@ -36,7 +34,7 @@ impl Writer {
             return;
         }
         self.take_deletes(nvme);
-        let changes = self.changes();
+        let changes = self.next_batch.changes(&self.core);
         self.committing = Some(std::mem::take(&mut self.next_batch));
         let mailbox = Arc::clone(&nvme.mailbox);
         let done = move |result| {
@@ -60,15 +58,6 @@ impl Writer {
         if let Some(reserved_until) = batch.generations {
             nvme.generations.extend(reserved_until);
         }
-        self.indexed_preallocations.extend(batch.preallocated.iter().map(|slot| (slot.sector, slot.from)));
-        if !PlantedBug::WriteBeforePreallocation.is_on() {
-            self.add_preallocated(nvme, &batch.preallocated);
-        }
-        let failed = |slot: &PreallocatedSlot| nvme.space.lock().is_out_of_service(slot.sector);
-        if batch.preallocated.iter().any(failed) {
-            let failed = nvme.preallocated.lock().take_slots(failed);
-            self.release_preallocated(nvme, failed);
-        }
         for record in batch.records {
             self.publish_record(nvme, record);
         }
@@ -88,10 +77,6 @@ impl Writer {
         if batch.generations.is_some() {
             nvme.generations.extend_failed();
         }
-        for slot in std::mem::take(&mut batch.preallocated) {
-            batch.cancel_preallocation(slot.sector);
-            nvme.space.lock().release(slot.sector, None);
-        }
         for record in std::mem::take(&mut batch.records) {
             // The index may contain the entries although it refused the commit. They are deleted because their slots
             // will be reused.
@@ -110,8 +95,7 @@ impl Writer {
             && self.committing.is_none()
             && nvme.pending_writes.lock().len() == 0
         {
-            let given_up = std::mem::take(&mut self.next_batch);
-            given_up.preallocated.iter().for_each(|slot| nvme.space.lock().release(slot.sector, None));
+            self.next_batch = Batch::default();
         }
     }
 }

@@ -1,39 +1,29 @@
-//! The durability thread. It preallocates slots for blocks, and commits to the index on disk where blocks
-//! are.
+//! The durability thread. It allocates slots for blocks, and commits to the index on disk where blocks are.
 //!
-//! A block is written from its slot in the arena to the device, which reports when the record is durable. If
-//! the record is in a preallocated slot ([`crate::nvme::preallocated`]), the block is then published at once:
-//! the index in memory names it, its delta is queued, and its put returns. The index on disk names it with a
-//! later commit. Without a preallocated slot, that commit comes first (INV-ACK, INV-PUBLISH). Commits run on
-//! another thread, one at a time.
+//! A block is written from its slot in the arena to the device, which reports when the record is durable. The next commit
+//! of the index on disk names the record. Only then is the block published: the index in memory names it, its delta is
+//! queued, and its put returns (INV-ACK, INV-PUBLISH). Commits run on another thread, one at a time.
 
+mod allocate;
 mod batch;
 mod commit;
 mod commit_thread;
 mod compress;
-mod preallocate;
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 
 use batch::Batch;
 pub(crate) use commit_thread::{CommitQueue, CommitThread};
 use compress::compress;
-use hearth_proto::Generation;
-use rustc_hash::FxHashMap;
 use tokio::sync::oneshot;
 
 use crate::arena::HostBlock;
 use crate::error::PutError;
-use crate::index::BlockVersion;
-use crate::nvme::disk_index::DiskIndexChanges;
-use crate::nvme::format::PreallocatedSlot;
 use crate::nvme::format::codec::Lz4Encoder;
 use crate::planted_bugs::PlantedBug;
-use crate::tiers::nvme::write::{
-    PublishedRecord, RecordWrite, WriteJob, WriterMessage, start_waiting_writes,
-};
+use crate::tiers::nvme::write::{RecordWrite, WriteJob, WriterMessage, start_waiting_writes};
 use crate::tiers::{Core, NvmeTier};
 
 /// Maximum number of slots to which the writer tries to write one block. After that, the block stays only in the arena.
@@ -49,11 +39,6 @@ pub(crate) struct Writer {
     next_batch: Batch,
     /// The changes of the commit in flight.
     committing: Option<Batch>,
-    /// The preallocated slots that the index on disk lists, each with the first generation that is valid
-    /// there. They are empty, or hold a record that the index does not name yet.
-    indexed_preallocations: FxHashMap<u64, Generation>,
-    /// Record sizes for which slots have to be preallocated.
-    sizes_to_preallocate: BTreeSet<u32>,
     discarding: bool,
     /// True after a device refused a discard: no further ones are requested.
     discard_refused: bool,
@@ -77,8 +62,6 @@ impl Writer {
             backlog: VecDeque::new(),
             next_batch: Batch::default(),
             committing: None,
-            indexed_preallocations: FxHashMap::default(),
-            sizes_to_preallocate: BTreeSet::new(),
             discarding: false,
             discard_refused: false,
             is_shrinking: false,
@@ -126,18 +109,12 @@ impl Writer {
         while let Some(message) = self.inbox.pop_front() {
             self.handle(nvme, message);
         }
-        if self.stopping {
-            let idle = nvme.preallocated.lock().take_slots(|_| true);
-            self.release_preallocated(nvme, idle);
-        }
         self.start_writes(nvme);
         start_waiting_writes(&core, nvme);
-        self.preallocate(nvme);
         self.start_discard(nvme);
         self.start_commit(nvme);
         self.drop_refused_changes(nvme);
         self.answer_flushes(nvme);
-        nvme.mailbox.set_wakes_always(self.stopping || !self.flushes.is_empty() || !self.backlog.is_empty());
     }
 
     /// Closes the mailbox, and handles the messages that arrived too late.
@@ -152,7 +129,7 @@ impl Writer {
             }
         }
         if !self.next_batch.is_empty() {
-            let result = self.commits.commit_now(self.changes());
+            let result = self.commits.commit_now(self.next_batch.changes(&core));
             self.committing = Some(std::mem::take(&mut self.next_batch));
             self.finish_commit(nvme, result);
         }
@@ -162,13 +139,8 @@ impl Writer {
         self.may_commit |= !matches!(message, WriterMessage::Committed(_));
         match message {
             WriterMessage::Write(job) => self.backlog.push_back(job),
-            WriterMessage::Written(record, Ok(())) if !record.is_preallocated => {
-                self.next_batch.records.push(record);
-            }
-            WriterMessage::Written(record, Ok(())) => self.publish_record(nvme, record),
+            WriterMessage::Written(record, Ok(())) => self.next_batch.records.push(record),
             WriterMessage::Written(record, Err(error)) => self.write_failed(nvme, record, &error),
-            WriterMessage::WriteCancelled(record) => self.discard_record(nvme, record),
-            WriterMessage::Published(published) => self.index_published(published),
             WriterMessage::Committed(result) => self.finish_commit(nvme, result),
             WriterMessage::RetentionChanged(version) => self.next_batch.add_retention_change(version),
             WriterMessage::Discarded(extent, result) => {
@@ -180,9 +152,11 @@ impl Writer {
             WriterMessage::Delete { done, .. } if PlantedBug::RemoveNotLogged.is_on() => {
                 let _ = done.map(|done| done.send(()));
             }
-            WriterMessage::Delete { version, sector, done } => {
-                self.delete_replica(nvme, version, sector);
-                done.into_iter().for_each(|done| self.next_batch.add_waiter(done));
+            WriterMessage::Delete { version, done } => {
+                self.next_batch.delete(version);
+                if let Some(done) = done {
+                    self.next_batch.add_waiter(done);
+                }
             }
             WriterMessage::AwaitDeletion { done } => {
                 self.next_batch.add_waiter(done);
@@ -195,22 +169,13 @@ impl Writer {
                 let _ = done.send(());
             }
             WriterMessage::DriveReturned { slab, is_new } => self.restore_drive(nvme, slab, is_new),
-            WriterMessage::ExtentWithdrawn => {
-                self.is_shrinking = true;
-                self.release_slots_out_of_service(nvme);
-            }
+            WriterMessage::ExtentWithdrawn => self.is_shrinking = true,
             WriterMessage::ExtentFailed(extent) => {
-                self.release_slots_out_of_service(nvme);
                 if !PlantedBug::FailedExtentForgotten.is_on() {
                     self.next_batch.set_extent(nvme.extent_entry(extent, true));
                 }
             }
-            WriterMessage::ReleasePreallocated => {
-                self.encoder.erase();
-                let slots = nvme.preallocated.lock().take_slots(|_| true);
-                self.release_preallocated(nvme, slots);
-            }
-            WriterMessage::PreallocationLow(sectors) => drop(self.sizes_to_preallocate.insert(sectors)),
+            WriterMessage::EraseEncoder => self.encoder.erase(),
             WriterMessage::GenerationsLow => {
                 self.next_batch.generations = Some(nvme.generations.next_until());
             }
@@ -227,7 +192,6 @@ impl Writer {
             nvme.space.lock().mark_absent(extent);
             self.core.empty_extent(nvme, extent);
         }
-        self.release_slots_out_of_service(nvme);
     }
 
     fn restore_drive(&mut self, nvme: &NvmeTier, slab: usize, is_new: bool) {
@@ -244,12 +208,6 @@ impl Writer {
         nvme.volume.set_online(slab, true);
     }
 
-    fn release_slots_out_of_service(&mut self, nvme: &NvmeTier) {
-        let is_out = |slot: &PreallocatedSlot| nvme.space.lock().is_out_of_service(slot.sector);
-        let slots = nvme.preallocated.lock().take_slots(is_out);
-        self.release_preallocated(nvme, slots);
-    }
-
     /// Assigns slots to blocks of the backlog and hands their records to the device.
     fn start_writes(&mut self, nvme: &NvmeTier) {
         while let Some(mut job) = self.backlog.pop_front() {
@@ -257,65 +215,25 @@ impl Writer {
                 job.end(nvme);
                 continue;
             }
-            let version = job.version();
             let encode = |block: &Arc<HostBlock>| {
                 let compressed = compress(&mut self.encoder, &self.core, nvme, block);
                 compressed.unwrap_or_else(|| Arc::clone(block))
             };
             let record = job.record(encode);
             let sectors = record.slot().record_sectors();
-            let preallocated = nvme.take_preallocated(sectors, version.generation);
-            if preallocated.is_none() && nvme.preallocated.lock().record_miss(sectors) {
-                self.sizes_to_preallocate.insert(sectors);
-            }
-            let sector =
-                preallocated.map(|slot| slot.sector).or_else(|| self.allocate_for_record(nvme, sectors));
-            let Some(sector) = sector else {
+            let Some(sector) = self.allocate(nvme, sectors) else {
                 // Blocks that are being written can be evicted soon, and extents that are being discarded
-                // become free. Preallocated slots can be released after their commit.
+                // become free.
                 let others = nvme.write_queue.lock().in_flight() > self.backlog.len() + 1;
-                let commits = self.committing.is_some() || !self.next_batch.preallocated.is_empty();
-                if others || commits || self.discarding {
+                if others || self.committing.is_some() || self.discarding {
                     self.backlog.push_front(job);
                     return;
                 }
                 job.give_up(&self.core, nvme, PutError::NotDurable);
                 continue;
             };
-            RecordWrite { job, sector, is_preallocated: preallocated.is_some() }
-                .submit(&self.core, nvme, record);
+            RecordWrite { job, sector }.submit(&self.core, nvme, record);
         }
-    }
-
-    /// Deletes a replica from the index on disk. Its slot may already be preallocated for another block.
-    fn delete_replica(&mut self, nvme: &NvmeTier, version: BlockVersion, sector: Option<u64>) {
-        self.next_batch.delete(version);
-        // If it was durable at `sector`, a write in flight belongs to a later replica and is not affected.
-        let pending = match sector {
-            Some(_) => Vec::new(),
-            None => nvme.pending_writes.lock().preallocated_sectors_of(&version),
-        };
-        for sector in sector.into_iter().chain(pending) {
-            if self.indexed_preallocations.get(&sector).is_some_and(|from| *from <= version.generation) {
-                self.cancel_preallocation(sector);
-            }
-        }
-    }
-
-    /// Adds a published block to the next commit, unless it was evicted and its slot is preallocated again.
-    fn index_published(&mut self, published: PublishedRecord) {
-        let from = self.indexed_preallocations.get(&published.sector);
-        if from.is_some_and(|from| *from <= published.version.generation)
-            || PlantedBug::CommitBeforeSync.is_on()
-        {
-            self.indexed_preallocations.remove(&published.sector);
-            self.next_batch.add_published(published);
-        }
-    }
-
-    /// The changes for the next commit.
-    fn changes(&self) -> DiskIndexChanges {
-        self.next_batch.changes(&self.core, |sector| self.indexed_preallocations.contains_key(&sector))
     }
 
     /// Discards the old contents of one free extent, unless a discard is in flight. While blocks wait to be written,
@@ -343,9 +261,6 @@ impl Writer {
         let version = record.job.version();
         if self.core.publish_nvme(nvme, &version, record.sector) {
             self.core.enqueue_host(&version.id, record.job.block());
-            if record.is_preallocated {
-                self.index_published(PublishedRecord { version, sector: record.sector });
-            }
             return record.job.end(nvme);
         }
         self.next_batch.delete(version);
@@ -354,11 +269,7 @@ impl Writer {
 
     /// Releases the slot of an unusable record, and tries another slot if the block is still expected.
     fn discard_record(&mut self, nvme: &NvmeTier, mut record: RecordWrite) {
-        if record.is_preallocated {
-            self.cancel_preallocation(record.sector);
-        }
         self.release_slot(nvme, &record);
-        nvme.pending_writes.lock().set_preallocated_sector(record.job.number, None);
         if !record.job.is_wanted(&self.core) {
             record.job.end(nvme);
         } else if record.job.count_attempt() < ATTEMPTS_MAX && !self.stopping {
@@ -369,8 +280,8 @@ impl Writer {
     }
 
     fn release_slot(&self, nvme: &NvmeTier, record: &RecordWrite) {
-        if !PlantedBug::SlotLeakedOnRefusal.is_on() || record.is_preallocated {
-            nvme.space.lock().release(record.sector, Some(record.job.version().generation));
+        if !PlantedBug::SlotLeakedOnRefusal.is_on() {
+            nvme.space.lock().release(record.sector);
         }
     }
 

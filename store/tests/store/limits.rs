@@ -141,7 +141,6 @@ async fn pinned_blocks_without_a_replica_on_disk_are_written() {
 async fn a_smaller_capacity_evicts_the_least_valuable_blocks_and_returns_the_space() {
     let dir = tempdir().unwrap();
     let (store, _) = open(Some(dir.path()), 1, 8);
-    // A full tier would evict blocks to preallocate slots.
     let blocks = BLOCKS_PER_EXTENT * 8 - 40;
     for n in 0..blocks {
         let priority = if (100..150).contains(&n) { 90 } else { 35 };

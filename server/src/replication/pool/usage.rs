@@ -84,12 +84,11 @@ impl Pool {
     /// This node's figures.
     pub(crate) fn status(&self) -> v1::PoolStatus {
         let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
-        let (popular_copy_bytes, stats) = (self.popular_copy_bytes(), self.store.stats());
+        let popular_copy_bytes = self.popular_copy_bytes();
         let (recent, slow_nodes) = (self.usage.recent.lock(), self.usage.slow_nodes.lock());
         v1::PoolStatus {
             capacity_bytes: tier.capacity_bytes,
-            // Unlike the allocated bytes of the tier, these leave out preallocated slots, as the table of nodes does.
-            used_bytes: if self.store.has_nvme() { stats.nvme_used_bytes } else { tier.used_bytes },
+            used_bytes: tier.used_bytes,
             recent_hits: recent.hits.value(now),
             recent_misses: recent.misses.value(now),
             recent_evictions: recent.evictions.value(now),

@@ -28,7 +28,6 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use free_runs::FreeRuns;
-use hearth_proto::Generation;
 use hearth_proto::limits::{RECORD_FOOTER_BYTES, SECTOR_BYTES};
 pub(crate) use record_table::Record;
 use record_table::RecordTable;
@@ -53,7 +52,6 @@ pub(crate) fn record_sectors(payload_len: usize) -> u32 {
 /// The space of one tier. Sectors are numbered through all extents: positions have 64 bits, lengths of records 32.
 pub(crate) struct SpaceMap {
     extent_sectors: u64,
-    clean_from: Generation,
     extents: Vec<Extent>,
     /// Number of extents in service.
     in_service: u32,
@@ -74,8 +72,6 @@ struct Extent {
     /// True if the extent begins where the previous one ends on its device.
     continues: bool,
     state: ExtentState,
-    /// Records in free sectors are older than this generation.
-    clean_from: Generation,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -90,13 +86,11 @@ enum ExtentState {
 }
 
 impl SpaceMap {
-    /// A map without extents, for a tier on `stripes` devices. Records that its extents may hold without an index entry are
-    /// older than `clean_from`.
-    pub(crate) fn new(extent_sectors: u32, stripes: u16, clean_from: Generation) -> Self {
+    /// A map without extents, for a tier on `stripes` devices.
+    pub(crate) fn new(extent_sectors: u32, stripes: u16) -> Self {
         assert!(extent_sectors > 0, "an extent has sectors");
         Self {
             extent_sectors: extent_sectors.into(),
-            clean_from,
             extents: Vec::new(),
             in_service: 0,
             failed: 0,
@@ -118,8 +112,7 @@ impl SpaceMap {
             !continues || self.extents.last().is_some_and(is_on_stripe),
             "only a device continues itself"
         );
-        let (state, clean_from) = (ExtentState::Absent, self.clean_from);
-        self.extents.push(Extent { stripe, continues, state, clean_from });
+        self.extents.push(Extent { stripe, continues, state: ExtentState::Absent });
         self.extents.len() as u32 - 1
     }
 
@@ -263,17 +256,12 @@ impl SpaceMap {
         Some(run.start)
     }
 
-    /// Releases the record that begins at a sector. The caller no longer reads or writes it. `put` is the generation
-    /// of the last write, of which a part may be on the device.
-    pub(crate) fn release(&mut self, start: u64, put: Option<Generation>) {
+    /// Releases the record that begins at a sector. The caller no longer reads or writes it.
+    pub(crate) fn release(&mut self, start: u64) {
         let record = self.remove_record(start);
         let range = record.start..record.end();
         self.add_free(range.clone());
         for extent in self.extents_of(range) {
-            if let Some(Generation(put)) = put {
-                let clean_from = &mut self.extents[extent as usize].clean_from;
-                *clean_from = Generation(put + 1).max(*clean_from);
-            }
             let is_withdrawn = self.extents[extent as usize].state == ExtentState::Withdrawn;
             if is_withdrawn || self.is_free(&self.sectors_of(extent)) {
                 self.undiscarded.insert(extent);
@@ -285,13 +273,6 @@ impl SpaceMap {
     pub(crate) fn is_scattered(&self, sectors: u32) -> bool {
         let capacity_sectors = u64::from(self.in_service) * self.extent_sectors;
         self.free.sectors() >= (capacity_sectors / FREE_DIVISOR).max(sectors.into())
-    }
-
-    /// Generations from here on are greater than those of all old records that the sectors of the record at `start` may
-    /// contain.
-    pub(crate) fn clean_from(&self, start: u64) -> Generation {
-        let extents = self.extents_of_record(start);
-        extents.map(|extent| self.extents[extent as usize].clean_from).max().unwrap_or_default()
     }
 
     /// The record that begins at a sector.

@@ -9,7 +9,7 @@ const EXTENT: u32 = 64;
 
 /// A map on `stripes` devices with `count` extents each, which continue one another.
 fn map(stripes: u16, count: u32) -> SpaceMap {
-    let mut map = SpaceMap::new(EXTENT, stripes, Generation(0));
+    let mut map = SpaceMap::new(EXTENT, stripes);
     for stripe in 0..stripes {
         for n in 0..count {
             let extent = map.add_extent(stripe, n > 0);
@@ -64,7 +64,7 @@ fn fill(map: &mut SpaceMap, sectors: u32) -> Vec<u64> {
 fn records_of_one_length_lie_next_to_each_other() {
     let mut map = map(1, 4);
     assert_eq!(fill(&mut map, 5), (0..51).map(|n| n * 5).collect::<Vec<_>>(), "they cross extents");
-    map.release(35, Some(Generation(1)));
+    map.release(35);
     assert_eq!(map.allocate(5), Some(35));
 }
 
@@ -72,13 +72,13 @@ fn records_of_one_length_lie_next_to_each_other() {
 fn the_tightest_run_is_taken() {
     let mut map = map(1, 1);
     fill(&mut map, 4);
-    [4, 8, 20, 40, 44, 48].into_iter().for_each(|start| map.release(start, Some(Generation(1))));
+    [4, 8, 20, 40, 44, 48].into_iter().for_each(|start| map.release(start));
     assert_eq!([4, 7, 9, 2].map(|sectors| map.allocate(sectors)), [Some(20), Some(4), Some(40), Some(49)]);
 }
 
 #[test]
 fn records_do_not_cross_boundaries() {
-    let mut map = SpaceMap::new(EXTENT, 1, Generation(0));
+    let mut map = SpaceMap::new(EXTENT, 1);
     for continues in [false, true, false] {
         let extent = map.add_extent(0, continues);
         map.put_in_service(extent);
@@ -104,7 +104,7 @@ fn stripes_take_turns() {
 
 #[test]
 fn consecutive_segments_are_on_different_stripes() {
-    let mut map = SpaceMap::new(32_768, 8, Generation(0));
+    let mut map = SpaceMap::new(32_768, 8);
     for stripe in 0..8 {
         let extent = map.add_extent(stripe, false);
         map.put_in_service(extent);
@@ -117,7 +117,7 @@ fn consecutive_segments_are_on_different_stripes() {
 fn windows_consist_of_the_least_valuable_records() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
-    [8, 40].into_iter().for_each(|start| map.release(start, Some(Generation(1))));
+    [8, 40].into_iter().for_each(|start| map.release(start));
     let value = |owner: Option<u32>| owner.map(|owner| (owner < 32, owner));
     assert_eq!(map.cheapest_window(20, value), Some(Window { start: 32, owners: vec![32, 48] }));
     assert_eq!(
@@ -133,18 +133,18 @@ fn a_window_has_no_record_that_is_not_needed() {
         let start = map.allocate(sectors).unwrap();
         map.set_owner(start, Some(start as u32));
     }
-    map.release(2, None);
+    map.release(2);
     assert_eq!(map.cheapest_window(20, |owner| owner), Some(Window { start: 2, owners: vec![4] }));
 }
 
 #[test]
 fn windows_include_records_that_begin_far_before() {
-    let mut map = SpaceMap::new(32_768, 1, Generation(0));
+    let mut map = SpaceMap::new(32_768, 1);
     map.add_extent(0, false);
     map.put_in_service(0);
     let starts = [20_000, 12_768].map(|sectors| map.allocate(sectors).unwrap());
     map.set_owner(starts[0], Some(7));
-    map.release(starts[1], None);
+    map.release(starts[1]);
     assert_eq!(map.cheapest_window(20_001, |owner| owner), Some(Window { start: 0, owners: vec![7] }));
 }
 
@@ -152,7 +152,7 @@ fn windows_include_records_that_begin_far_before() {
 fn a_window_with_a_leased_record_is_refused() {
     let mut map = map(1, 1);
     let records = fill(&mut map, 8);
-    map.release(24, Some(Generation(1)));
+    map.release(24);
     assert_eq!(map.cheapest_window(24, unless(&[16, 32])), None);
     map.set_owner(32, None);
     assert_eq!(map.cheapest_window(24, unless(&[16])), None, "a record that is being written has no owner");
@@ -171,10 +171,10 @@ fn a_reservation_waits_for_the_last_lease() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
     assert!(map.reserve(16, 20) && !map.reserve(0, 8));
-    [16, 24].into_iter().for_each(|start| map.release(start, Some(Generation(1))));
+    [16, 24].into_iter().for_each(|start| map.release(start));
     assert_eq!((map.allocate_reserved(20), map.allocate(1)), (None, None), "32 is still leased");
     check(&map);
-    map.release(32, Some(Generation(1)));
+    map.release(32);
     assert_eq!(map.allocate(4), Some(36), "only the window is reserved");
     assert_eq!(map.allocate_reserved(8), None, "it is for a longer record");
     assert_eq!((map.allocate_reserved(20), map.allocate_reserved(20)), (Some(16), None));
@@ -186,7 +186,7 @@ fn an_ended_reservation_frees_its_sectors() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
     assert!(map.reserve(4, 24));
-    [0, 16].into_iter().for_each(|start| map.release(start, Some(Generation(1))));
+    [0, 16].into_iter().for_each(|start| map.release(start));
     map.end_reservation();
     check(&map);
     assert_eq!(free_runs(&map), [0..8, 16..24]);
@@ -201,20 +201,11 @@ fn a_failed_extent_ends_the_reservation() {
 }
 
 #[test]
-fn old_records_stay_recognizable() {
-    let mut map = map(1, 3);
-    let first = map.allocate(100).unwrap();
-    map.release(first, Some(Generation(7)));
-    let starts = [60, 10, 80, 42].map(|sectors| map.allocate(sectors).unwrap());
-    assert_eq!((starts, starts.map(|start| map.clean_from(start).0)), ([0, 60, 70, 150], [8, 8, 8, 0]));
-}
-
-#[test]
 fn emptied_extents_are_discarded_once() {
     let mut map = map(1, 2);
     assert_eq!(map.begin_discard(), None, "they were never used");
     let record = map.allocate(70).unwrap();
-    map.release(record, Some(Generation(1)));
+    map.release(record);
     assert_eq!((map.begin_discard(), map.begin_discard(), map.begin_discard()), (Some(0), Some(1), None));
     assert_eq!(map.allocate(1), None);
     [1, 0].into_iter().for_each(|extent| map.end_discard(extent));
@@ -223,7 +214,7 @@ fn emptied_extents_are_discarded_once() {
 
 #[test]
 fn the_index_may_contradict_itself() {
-    let mut map = SpaceMap::new(EXTENT, 1, Generation(0));
+    let mut map = SpaceMap::new(EXTENT, 1);
     for continues in [false, true, false] {
         map.add_extent(0, continues);
     }
@@ -245,7 +236,7 @@ fn the_index_may_contradict_itself() {
 #[test]
 fn a_tier_of_a_pebibyte_has_records_at_its_end() {
     const END: u64 = (1 << 50) / SECTOR_BYTES as u64;
-    let mut map = SpaceMap::new(1 << 28, 1, Generation(0));
+    let mut map = SpaceMap::new(1 << 28, 1);
     for n in 0..END >> 28 {
         map.add_extent(0, n > 0);
     }
@@ -299,7 +290,7 @@ impl Model {
 
     fn release(&mut self, start: u64) {
         assert!(self.records.remove(&start).is_some(), "a window names known records");
-        self.map.release(start, Some(Generation(1)));
+        self.map.release(start);
     }
 
     fn apply(&mut self, step: &Step) {
@@ -378,7 +369,7 @@ proptest! {
         // The index lists the records in any order.
         let mut listed: Vec<_> = model.records.into_iter().collect();
         listed.sort_by_key(|(start, _)| (start ^ seed).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let mut restored = SpaceMap::new(EXTENT, 1, Generation(0));
+        let mut restored = SpaceMap::new(EXTENT, 1);
         for n in 0..6 {
             restored.add_extent(0, n > 0);
         }

@@ -17,7 +17,7 @@ use std::io;
 use std::sync::Arc;
 
 pub(crate) use file::SlabFile;
-pub(crate) use request::{CompletionCallback, ReadCompletion, ReadFuture, Request};
+pub(crate) use request::{CompletionCallback, ReadCompletion, Request};
 
 /// The driver that transfers records between arena and device.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

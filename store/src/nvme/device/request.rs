@@ -1,9 +1,9 @@
 //! Requests to a device, and their completions.
 
 use std::io;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Wake, Waker};
+use std::task::{Context, Poll};
 use std::time::Instant;
 
 pub(crate) use hearth_proto::Urgency;
@@ -77,38 +77,11 @@ impl ReadCompletion {
     }
 }
 
+#[cfg(test)]
 impl ReadFuture {
-    /// The result, if the read has ended. For callers without a thread to block.
-    #[cfg(feature = "sim")]
-    pub(crate) fn try_take(&mut self) -> Option<io::Result<SlotMut>> {
-        match self.0.try_recv() {
-            Ok(result) => Some(result),
-            Err(oneshot::error::TryRecvError::Empty) => None,
-            Err(oneshot::error::TryRecvError::Closed) => Some(Err(stopped())),
-        }
-    }
-
     /// Blocks the calling thread until the read has ended.
     pub(crate) fn wait(self) -> io::Result<SlotMut> {
-        let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
-        let mut context = Context::from_waker(&waker);
-        // The caller may be a tokio thread, whose cooperative budget must not delay this.
-        let mut end = pin!(tokio::task::unconstrained(self));
-        loop {
-            match end.as_mut().poll(&mut context) {
-                Poll::Ready(result) => return result,
-                Poll::Pending => std::thread::park(),
-            }
-        }
-    }
-}
-
-/// Wakes a parked thread.
-struct Unpark(std::thread::Thread);
-
-impl Wake for Unpark {
-    fn wake(self: Arc<Self>) {
-        self.0.unpark();
+        self.0.blocking_recv().map_err(|_| stopped())?
     }
 }
 

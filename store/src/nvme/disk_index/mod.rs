@@ -8,7 +8,7 @@ use std::io;
 use hearth_proto::BlockId;
 pub(crate) use rocks_db::{CreateOptions, RocksDiskIndex};
 
-use super::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
+use super::format::{BlockEntry, ExtentEntry, StoreId};
 use crate::error::OpenError;
 
 /// The index of one store's slabs. After the store has opened, only one thread uses it.
@@ -31,8 +31,6 @@ pub(crate) struct DiskIndexMetadata {
     /// Generations from here on were never used.
     pub(crate) generation: u64,
     pub(crate) extents: Vec<ExtentEntry>,
-    /// Slots that may hold records which the index does not name.
-    pub(crate) preallocated: Vec<PreallocatedSlot>,
 }
 
 /// Changes that are committed together, in this order.
@@ -47,10 +45,6 @@ pub(crate) enum DiskIndexChange {
     PutBlock(BlockEntry),
     DeleteBlock(BlockId),
     PutExtent(ExtentEntry),
-    /// The slot may hold a record that the index does not name.
-    PutPreallocated(PreallocatedSlot),
-    /// A record in the slot that begins at this sector is valid only if the index names it.
-    DeletePreallocated(u64),
     /// Generations below this may have been used.
     ReserveGenerations(u64),
 }
@@ -66,14 +60,6 @@ impl DiskIndexChanges {
 
     pub(crate) fn put_extent(&mut self, entry: ExtentEntry) {
         self.list.push(DiskIndexChange::PutExtent(entry));
-    }
-
-    pub(crate) fn put_preallocated(&mut self, slot: PreallocatedSlot) {
-        self.list.push(DiskIndexChange::PutPreallocated(slot));
-    }
-
-    pub(crate) fn delete_preallocated(&mut self, sector: u64) {
-        self.list.push(DiskIndexChange::DeletePreallocated(sector));
     }
 
     pub(crate) fn reserve_generations(&mut self, reserved_until: u64) {

@@ -1,6 +1,5 @@
 //! The index in RocksDB: the blocks in the slabs, the extents, and the next generations.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
@@ -11,10 +10,9 @@ use rocksdb::{
 
 use super::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
 use crate::error::OpenError;
-use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, StoreId};
+use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
-/// The format of folder, index and records that this build reads and writes. Format 1 had sectors of 32 bits, and is
-/// converted when it is opened.
+/// The format of folder, index and records that this build reads and writes.
 const FORMAT: u32 = 2;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
@@ -22,7 +20,6 @@ const INDEX_FOLDER: &str = "index.db";
 const EARLIER_BUILD_FOLDER: &str = "index";
 const BLOCKS: &str = "blocks";
 const EXTENTS: &str = "extents";
-const PREALLOCATED_KEY: &[u8] = b"preallocated";
 const FORMAT_KEY: &[u8] = b"format";
 const STORE_KEY: &[u8] = b"store";
 const EXTENT_BYTES_KEY: &[u8] = b"extent_bytes";
@@ -41,9 +38,6 @@ pub(crate) struct RocksDiskIndex {
     /// RocksDB accepts no writes after a failed one until it is opened again.
     must_reopen: bool,
     dir: PathBuf,
-    /// The preallocated slots by their sectors. They change often and are few, so they are stored in one
-    /// value.
-    preallocated: BTreeMap<u64, PreallocatedSlot>,
 }
 
 /// The initial contents of a new index.
@@ -62,15 +56,9 @@ impl RocksDiskIndex {
         if path.exists() {
             return Err(OpenError::EarlierBuild { path, dir: dir.to_path_buf() });
         }
-        let mut disk_index = Self {
-            db: Some(Self::open_database(dir)?),
-            must_reopen: false,
-            dir: dir.to_path_buf(),
-            preallocated: BTreeMap::new(),
-        };
+        let disk_index =
+            Self { db: Some(Self::open_database(dir)?), must_reopen: false, dir: dir.to_path_buf() };
         disk_index.check_format(&create_options)?;
-        disk_index.preallocated =
-            disk_index.read_preallocated()?.into_iter().map(|slot| (slot.sector, slot)).collect();
         Ok(disk_index)
     }
 
@@ -140,7 +128,7 @@ impl RocksDiskIndex {
         if found > FORMAT {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
         }
-        if found == 0 {
+        if found < FORMAT {
             return Err(self.damaged("its format number is invalid"));
         }
         let found = self.read_u64(EXTENT_BYTES_KEY)?.ok_or_else(|| self.damaged("it has no extent size"))?;
@@ -148,15 +136,7 @@ impl RocksDiskIndex {
         if found != configured {
             return Err(OpenError::ExtentBytesChanged { dir: self.dir.clone(), found, configured });
         }
-        if format == 1 { self.upgrade().map_err(|error| open_error(&self.dir, &error)) } else { Ok(()) }
-    }
-
-    fn upgrade(&self) -> Result<(), rocksdb::Error> {
-        let preallocated = self.db().get(PREALLOCATED_KEY)?.unwrap_or_default();
-        let mut batch = WriteBatch::default();
-        batch.put(PREALLOCATED_KEY, PreallocatedSlot::upgrade(&preallocated));
-        batch.put(FORMAT_KEY, u64::from(FORMAT).to_le_bytes());
-        self.db().write_opt(batch, &synced())
+        Ok(())
     }
 
     fn extents(&self) -> Result<Vec<ExtentEntry>, OpenError> {
@@ -168,40 +148,6 @@ impl RocksDiskIndex {
             extents.push(entry);
         }
         Ok(extents)
-    }
-
-    fn read_preallocated(&self) -> Result<Vec<PreallocatedSlot>, OpenError> {
-        let Some(value) = self.db().get(PREALLOCATED_KEY).map_err(|error| open_error(&self.dir, &error))?
-        else {
-            return Ok(Vec::new());
-        };
-        PreallocatedSlot::decode(&value).ok_or_else(|| self.damaged("the preallocated slots cannot be read"))
-    }
-
-    /// Changes the preallocated slots in memory, and returns their previous state.
-    fn update_preallocated(&mut self, changes: &DiskIndexChanges) -> Vec<(u64, Option<PreallocatedSlot>)> {
-        let mut before = Vec::new();
-        for change in &changes.list {
-            match change {
-                DiskIndexChange::PutPreallocated(slot) => {
-                    before.push((slot.sector, self.preallocated.insert(slot.sector, *slot)));
-                }
-                DiskIndexChange::DeletePreallocated(sector) => {
-                    before.push((*sector, self.preallocated.remove(sector)));
-                }
-                _ => {}
-            }
-        }
-        before
-    }
-
-    fn restore_preallocated(&mut self, before: Vec<(u64, Option<PreallocatedSlot>)>) {
-        for (sector, slot) in before.into_iter().rev() {
-            match slot {
-                Some(slot) => drop(self.preallocated.insert(sector, slot)),
-                None => drop(self.preallocated.remove(&sector)),
-            }
-        }
     }
 
     fn read_u64(&self, key: &[u8]) -> Result<Option<u64>, OpenError> {
@@ -230,7 +176,6 @@ impl DiskIndex for RocksDiskIndex {
             store: StoreId(uuid.ok_or_else(|| self.damaged("it has no store id"))?),
             generation: generation.ok_or_else(|| self.damaged("it has no generation"))?,
             extents: self.extents()?,
-            preallocated: self.read_preallocated()?,
         })
     }
 
@@ -253,7 +198,6 @@ impl DiskIndex for RocksDiskIndex {
         if self.must_reopen {
             self.reopen()?;
         }
-        let preallocated_before = self.update_preallocated(changes);
         let [blocks, extents] = [BLOCKS, EXTENTS].map(|name| self.family(name));
         let mut batch = WriteBatch::default();
         for change in &changes.list {
@@ -263,17 +207,12 @@ impl DiskIndex for RocksDiskIndex {
                 }
                 DiskIndexChange::DeleteBlock(id) => batch.delete_cf(blocks, BlockEntry::key_of(id)),
                 DiskIndexChange::PutExtent(entry) => batch.put_cf(extents, entry.key(), entry.value()),
-                DiskIndexChange::PutPreallocated(_) | DiskIndexChange::DeletePreallocated(_) => {}
                 DiskIndexChange::ReserveGenerations(reserved_until) => {
                     batch.put(GENERATION_KEY, reserved_until.to_le_bytes());
                 }
             }
         }
-        if !preallocated_before.is_empty() {
-            batch.put(PREALLOCATED_KEY, PreallocatedSlot::value(self.preallocated.values().copied()));
-        }
         self.db().write_opt(batch, &synced()).map_err(|error| {
-            self.restore_preallocated(preallocated_before);
             // After an I/O error the kernel may have dropped data that it still returns to readers (INV-EIO).
             self.must_reopen = !error.as_ref().contains("Input/output error");
             io::Error::other(error)
@@ -352,40 +291,6 @@ mod tests {
         let unreadable = open(dir.path()).unwrap().blocks(&mut |entry| found.push(entry)).unwrap();
         found.sort_by_key(|entry| entry.sector);
         assert_eq!((found, unreadable), (vec![entry(1), entry(3)], 0));
-    }
-
-    #[test]
-    fn refused_changes_restore_preallocated_slots() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut disk_index = open(dir.path()).unwrap();
-        let slot = |sector, from| PreallocatedSlot { sector, from: Generation(from), sectors: 1 };
-        let mut changes = DiskIndexChanges::default();
-        [slot(1, 1), slot(2, 2)].into_iter().for_each(|slot| changes.put_preallocated(slot));
-        disk_index.commit(&changes).unwrap();
-        let known = disk_index.preallocated.clone();
-        let mut refused = DiskIndexChanges::default();
-        refused.delete_preallocated(1);
-        [slot(1, 8), slot(3, 3)].into_iter().for_each(|slot| refused.put_preallocated(slot));
-        refused.delete_preallocated(3);
-        refused.delete_preallocated(2);
-        let before = disk_index.update_preallocated(&refused);
-        assert_ne!(disk_index.preallocated, known);
-        disk_index.restore_preallocated(before);
-        assert_eq!(disk_index.preallocated, known);
-    }
-
-    #[test]
-    fn format_1_is_converted_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let disk_index = open(dir.path()).unwrap();
-        disk_index.db().put(FORMAT_KEY, 1_u64.to_le_bytes()).unwrap();
-        let slots = [9, 10].map(|sector| [sector, 0, 0, 0, 7, 0, 0, 0, 0, 0, 0, 0, 1, 0]);
-        disk_index.db().put(PREALLOCATED_KEY, slots.concat()).unwrap();
-        drop(disk_index);
-        let expected = [9, 10].map(|sector| PreallocatedSlot { sector, from: Generation(7), sectors: 1 });
-        for _ in 0..2 {
-            assert_eq!(open(dir.path()).unwrap().metadata().unwrap().preallocated, expected);
-        }
     }
 
     #[test]

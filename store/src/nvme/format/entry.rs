@@ -18,7 +18,7 @@ const EXTENT_VALUE_BYTES: usize = 7;
 ///         sector  payload_len  generation  payload_crc  depth  expires_at_ms priority  sectors  sector_high
 /// ```
 ///
-/// `sector_high` is the fifth byte of the sector. It is left out if it is zero, so entries of format 1 are valid.
+/// `sector_high` is the fifth byte of the sector. It is left out if it is zero.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockEntry {
     pub(crate) id: BlockId,
@@ -131,55 +131,6 @@ impl ExtentEntry {
     }
 }
 
-/// A slot that may hold a record which the index does not name. All of them are concatenated in one value:
-/// for each, four bytes of the first sector, the generation, the length, and the fifth byte of the sector.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct PreallocatedSlot {
-    pub(crate) sector: u64,
-    /// The first valid generation. Older records in the slot were deleted.
-    pub(crate) from: Generation,
-    /// Length in sectors.
-    pub(crate) sectors: u32,
-}
-
-impl PreallocatedSlot {
-    const BYTES: usize = 15;
-
-    /// Encodes all preallocated slots as one value.
-    pub(crate) fn value(slots: impl Iterator<Item = Self>) -> Vec<u8> {
-        let bytes = |slot: Self| {
-            let mut bytes = [0; Self::BYTES];
-            bytes[..4].copy_from_slice(&slot.sector.to_le_bytes()[..4]);
-            bytes[4..12].copy_from_slice(&slot.from.0.to_le_bytes());
-            bytes[12..14].copy_from_slice(&length_bytes(slot.sectors));
-            bytes[14] = slot.sector.to_le_bytes()[4];
-            bytes
-        };
-        slots.flat_map(bytes).collect()
-    }
-
-    /// Converts a value of format 1, whose sectors have four bytes.
-    pub(crate) fn upgrade(value: &[u8]) -> Vec<u8> {
-        value.chunks(Self::BYTES - 1).flat_map(|slot| slot.iter().copied().chain([0])).collect()
-    }
-
-    /// Decodes the preallocated slots; `None` if the bytes are no such value.
-    pub(crate) fn decode(value: &[u8]) -> Option<Vec<Self>> {
-        let (slots, rest) = value.as_chunks::<{ Self::BYTES }>();
-        let slot = |bytes: &[u8; Self::BYTES]| {
-            let (sector, rest) = bytes.split_first_chunk()?;
-            let (from, rest) = rest.split_first_chunk()?;
-            let (sectors, sector_high) = rest.split_first_chunk()?;
-            Some(Self {
-                sector: u64::from(sector_high[0]) << 32 | u64::from(u32::from_le_bytes(*sector)),
-                from: Generation(u64::from_le_bytes(*from)),
-                sectors: u16::from_le_bytes(*sectors).into(),
-            })
-        };
-        if rest.is_empty() { slots.iter().map(slot).collect() } else { None }
-    }
-}
-
 /// The length of a record as it is stored.
 fn length_bytes(sectors: u32) -> [u8; 2] {
     u16::try_from(sectors).expect("records are bounded by RECORD_SECTORS_MAX").to_le_bytes()
@@ -214,23 +165,6 @@ mod tests {
         assert_eq!(BlockEntry::decode(&key, &golden), Some(entry));
         golden.push(5);
         assert_eq!(BlockEntry { sector: 0x05_0a0b_0c0d, ..entry }.value(), golden);
-    }
-
-    #[test]
-    fn preallocated_slots_round_trip() {
-        let first = PreallocatedSlot {
-            sector: 0x05_0102_0304,
-            from: Generation(0x1112_1314_1516_1718),
-            sectors: 0x0809,
-        };
-        let second = PreallocatedSlot { sector: 9, from: Generation(0), sectors: 1 };
-        let value = PreallocatedSlot::value([first, second].into_iter());
-        assert_eq!(value[..15], [4, 3, 2, 1, 0x18, 0x17, 0x16, 0x15, 0x14, 0x13, 0x12, 0x11, 9, 8, 5]);
-        assert_eq!(PreallocatedSlot::decode(&value), Some(vec![first, second]));
-        assert_eq!(
-            (PreallocatedSlot::decode(&[]), PreallocatedSlot::decode(&value[1..])),
-            (Some(Vec::new()), None)
-        );
     }
 
     #[test]

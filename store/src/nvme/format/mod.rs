@@ -5,6 +5,6 @@ mod entry;
 mod footer;
 mod superblock;
 
-pub(crate) use entry::{BlockEntry, ExtentEntry, ExtentLocation, PreallocatedSlot};
-pub(crate) use footer::{FOOTER_BYTES, Footer, RecordTag};
+pub(crate) use entry::{BlockEntry, ExtentEntry, ExtentLocation};
+pub(crate) use footer::{FOOTER_BYTES, Footer};
 pub(crate) use superblock::{CreatedWith, StoreId, Superblock, SuperblockError};

@@ -15,9 +15,7 @@ use crate::error::OpenError;
 use crate::nvme::device::CompletionCallback;
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChange, DiskIndexChanges, DiskIndexMetadata};
 use crate::nvme::format::codec::{self, Codec};
-use crate::nvme::format::{
-    BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, PreallocatedSlot, RecordTag, StoreId,
-};
+use crate::nvme::format::{BlockEntry, ExtentEntry, FOOTER_BYTES, Footer, StoreId};
 use crate::sim::rng::Rng;
 use crate::writer::CommitQueue;
 
@@ -26,8 +24,6 @@ pub(crate) struct DiskIndexState {
     extent_bytes: usize,
     pub(crate) blocks: BTreeMap<BlockId, BlockEntry>,
     pub(crate) extents: BTreeMap<u32, ExtentEntry>,
-    /// The preallocated slots, by their sectors.
-    pub(crate) preallocated: BTreeMap<u64, PreallocatedSlot>,
     generation: u64,
     /// The commit in flight.
     pending: Option<(DiskIndexChanges, CompletionCallback)>,
@@ -39,9 +35,6 @@ pub(crate) struct DiskIndexState {
     pub(crate) refusals: u64,
     /// Changes that were applied and not traced yet.
     pub(crate) committed: Vec<DiskIndexChange>,
-    /// True if a read returned bytes from a wrong place while the store opened: later differences are then
-    /// excused.
-    pub(crate) misread: bool,
     /// An entry for a record that was not durable yet.
     pub(crate) premature: Option<BlockEntry>,
     /// A planned power failure during a commit, for exhaustive crashes.
@@ -63,7 +56,6 @@ impl DiskIndexState {
             extent_bytes,
             blocks: BTreeMap::new(),
             extents: BTreeMap::new(),
-            preallocated: BTreeMap::new(),
             generation: FIRST_GENERATION,
             pending: None,
             rng,
@@ -72,7 +64,6 @@ impl DiskIndexState {
             commits: 0,
             refusals: 0,
             committed: Vec::new(),
-            misread: false,
             premature: None,
             power_failure: None,
         }))
@@ -82,7 +73,6 @@ impl DiskIndexState {
     pub(crate) fn begin_run(&mut self, faults: Faults) {
         self.faults = faults;
         self.crashed = false;
-        self.misread = false;
         self.commits = 0;
         self.refusals = 0;
     }
@@ -108,8 +98,6 @@ impl DiskIndexState {
                 DiskIndexChange::PutBlock(entry) => drop(self.blocks.insert(entry.id, *entry)),
                 DiskIndexChange::DeleteBlock(id) => drop(self.blocks.remove(id)),
                 DiskIndexChange::PutExtent(entry) => drop(self.extents.insert(entry.extent, *entry)),
-                DiskIndexChange::PutPreallocated(slot) => drop(self.preallocated.insert(slot.sector, *slot)),
-                DiskIndexChange::DeletePreallocated(sector) => drop(self.preallocated.remove(sector)),
                 DiskIndexChange::ReserveGenerations(reserved_until) => self.generation = *reserved_until,
             }
         }
@@ -203,7 +191,7 @@ impl SimulatedDiskIndex {
                 continue;
             }
             let location = state.location_in(entry, new_extent);
-            if !location.is_some_and(|location| is_durable(&self.disks, entry, location)) && !state.misread {
+            if !location.is_some_and(|location| is_durable(&self.disks, entry, location)) {
                 state.premature.get_or_insert(*entry);
             }
         }
@@ -214,7 +202,7 @@ impl SimulatedDiskIndex {
 pub(crate) type Disks = Vec<Arc<Mutex<SimulatedDisk>>>;
 
 /// The first generation of a simulated store.
-pub(crate) const FIRST_GENERATION: u64 = 1;
+const FIRST_GENERATION: u64 = 1;
 const STORE: StoreId = StoreId([7; 16]);
 /// Offset of the first extent on every disk.
 pub(crate) const DATA_OFFSET: usize = SECTOR_BYTES;
@@ -234,7 +222,7 @@ impl RecordLocation {
     }
 
     /// True if a misdirected write may have changed the record, or a write of the record went elsewhere.
-    pub(crate) fn is_tainted(&self, disks: &Disks) -> bool {
+    fn is_tainted(&self, disks: &Disks) -> bool {
         disks[self.slab].lock().is_tainted(self.offset, self.len)
     }
 }
@@ -245,42 +233,12 @@ impl DiskIndexState {
         self.location_in(entry, None)
     }
 
-    /// The places of the preallocated slots.
-    pub(crate) fn preallocated_locations(&self) -> impl Iterator<Item = RecordLocation> {
-        self.preallocated.values().filter_map(|slot| self.location_at(slot.sector, slot.sectors, None))
-    }
-
-    /// The entries that recovery would find in preallocated slots, for records that every crash preserves.
-    pub(crate) fn unindexed<'a>(
-        &'a self,
-        disks: &'a Disks,
-    ) -> impl Iterator<Item = (BlockEntry, RecordLocation)> + 'a {
-        self.preallocated.values().filter_map(|slot| {
-            let location = self.location_at(slot.sector, slot.sectors, None)?;
-            let disk = disks[location.slab].lock();
-            let footer = Footer::decode(disk.durable(location.offset, location.len)?.last_chunk()?).ok()?;
-            drop(disk);
-            let entry = footer.entry(slot.sector, slot.sectors);
-            let is_ours = footer.tag == RecordTag::of(STORE);
-            (is_ours && footer.generation >= slot.from && is_durable(disks, &entry, location))
-                .then_some((entry, location))
-        })
-    }
-
     pub(crate) fn extent_of(&self, entry: &BlockEntry) -> u32 {
         (entry.sector as usize * SECTOR_BYTES / self.extent_bytes) as u32
     }
 
     fn location_in(&self, entry: &BlockEntry, new_extent: Option<&ExtentEntry>) -> Option<RecordLocation> {
-        self.location_at(entry.sector, entry.sectors, new_extent)
-    }
-
-    fn location_at(
-        &self,
-        sector: u64,
-        sectors: u32,
-        new_extent: Option<&ExtentEntry>,
-    ) -> Option<RecordLocation> {
+        let BlockEntry { sector, sectors, .. } = *entry;
         let number = (sector as usize * SECTOR_BYTES / self.extent_bytes) as u32;
         let extent = new_extent.or_else(|| self.extents.get(&number))?;
         let within = sector as usize * SECTOR_BYTES % self.extent_bytes;
@@ -324,7 +282,6 @@ impl DiskIndex for SimulatedDiskIndex {
             store: STORE,
             generation: state.generation,
             extents: state.extents.values().copied().collect(),
-            preallocated: state.preallocated.values().copied().collect(),
         })
     }
 

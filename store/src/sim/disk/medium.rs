@@ -13,8 +13,6 @@ pub(crate) struct Medium {
     pub(crate) disk_index: Arc<Mutex<DiskIndexState>>,
     /// The devices of this run, if a store is open.
     pub(crate) devices: Vec<Arc<SimulatedDevice>>,
-    /// Errors that devices injected during failed attempts to open the store for this run.
-    pub(crate) errors_before: u64,
 }
 
 /// A replica that every crash preserves.
@@ -34,23 +32,8 @@ impl Medium {
     /// error describes why there is none.
     pub(crate) fn durable(&self, id: BlockId) -> Result<Option<DurableReplica>, &'static str> {
         let disk_index = self.disk_index.lock();
-        if disk_index.preallocated_locations().any(|location| location.is_excused(&self.disks)) {
-            return Ok(None);
-        }
-        let entry = disk_index.blocks.get(&id);
-        // A record in a preallocated slot counts unless the index names a later put. If both are of the same
-        // put, it is preferred.
-        let unindexed = disk_index
-            .unindexed(&self.disks)
-            .filter(|(found, _)| found.id == id)
-            .max_by_key(|(found, _)| found.generation);
-        let later =
-            unindexed.filter(|(found, _)| entry.is_none_or(|entry| entry.generation <= found.generation));
-        if let Some((found, location)) = later {
-            return Ok(Some(DurableReplica { generation: found.generation, location }));
-        }
-        let Some(entry) = entry else {
-            return Err("the index on disk does not name it, and it is in no preallocated slot");
+        let Some(entry) = disk_index.blocks.get(&id) else {
+            return Err("the index on disk does not name it");
         };
         let Some(location) = disk_index.location_of(entry) else {
             return Err("the index does not know its extent");
@@ -64,12 +47,6 @@ impl Medium {
         }
     }
 
-    /// True if a misdirected write may have left a complete record of another block in a preallocated slot.
-    /// The record does not contain its place, so recovery accepts it.
-    pub(crate) fn is_preallocated_tainted(&self) -> bool {
-        self.disk_index.lock().preallocated_locations().any(|location| location.is_tainted(&self.disks))
-    }
-
     /// True if a fault may have caused a failed read of the record in this run.
     pub(crate) fn may_misread(&self, durable: &DurableReplica) -> bool {
         self.devices.iter().any(|device| device.injected_faults().1 > 0) || self.may_have_lost(durable)
@@ -80,15 +57,11 @@ impl Medium {
         durable.location.is_excused(&self.disks)
     }
 
-    /// Length of a block's record; zero if the index on disk does not name it and it is in no preallocated
-    /// slot.
+    /// Length of a block's record; zero if the index on disk does not name it.
     pub(crate) fn record_len(&self, id: &BlockId) -> usize {
         let disk_index = self.disk_index.lock();
         let named = disk_index.blocks.get(id).and_then(|entry| disk_index.location_of(entry));
-        let unindexed = || {
-            disk_index.unindexed(&self.disks).find(|(entry, _)| entry.id == *id).map(|(_, location)| location)
-        };
-        named.or_else(unindexed).map_or(0, |location| location.len)
+        named.map_or(0, |location| location.len)
     }
 
     pub(crate) fn volatile_count(&self) -> usize {
@@ -101,6 +74,6 @@ impl Medium {
 
     /// Errors that the devices injected in this run.
     pub(crate) fn errors(&self) -> u64 {
-        self.errors_before + self.devices.iter().map(|device| device.injected_faults().0).sum::<u64>()
+        self.devices.iter().map(|device| device.injected_faults().0).sum()
     }
 }

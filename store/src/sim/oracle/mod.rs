@@ -356,8 +356,7 @@ impl Oracle {
         for (number, block) in self.blocks.iter_mut().enumerate() {
             let name = BlockName(number as u32);
             let intact = block.intact.filter(|_| block.nvme).map(|intact| intact.durable);
-            // An unreadable preallocated slot makes its whole extent fail.
-            let expected = intact.filter(|durable| medium.errors() == 0 && !medium.may_misread(durable));
+            let expected = intact.filter(|durable| !medium.may_misread(durable));
             block.pinned_until_us = 0;
             block.removes = 0;
             block.host = false;

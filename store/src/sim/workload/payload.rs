@@ -1,12 +1,6 @@
 //! Names and payloads of simulated blocks. A payload depends on name and version, and contains both.
 
-use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority};
-
-use crate::nvme::format::codec::Codec;
-use crate::nvme::format::{FOOTER_BYTES, Footer, RecordTag};
-use crate::sim::disk::disk_index::FIRST_GENERATION;
-use crate::tiers::GenerationAllocator;
+use hearth_proto::{BlockId, BlockKey, NamespaceId};
 
 /// Number of blocks in a run. Each two of them differ only in their namespace.
 pub(crate) const NAMES: u32 = 14;
@@ -38,36 +32,6 @@ pub(crate) fn fill(payload: &mut [u8], name: BlockName, version: PayloadVersion)
     for (index, chunk) in payload.chunks_mut(8).enumerate() {
         chunk.copy_from_slice(&word(index, name, version, len).to_le_bytes()[..chunk.len()]);
     }
-    if is_forged(version) {
-        forge_footers(payload, name, version);
-    }
-}
-
-/// True if a payload contains footers, as if a caller wanted to replace the block of another namespace.
-fn is_forged(version: PayloadVersion) -> bool {
-    version.0 % 2 == 1
-}
-
-/// Ends every whole sector with a footer, so that the payload up to there looks like a record. It names a block of the
-/// other namespace, and the last generation of one of the first runs.
-fn forge_footers(payload: &mut [u8], name: BlockName, version: PayloadVersion) {
-    let run = u64::from(version.0 / 2 % 3);
-    for end in (SECTOR_BYTES..=payload.len()).step_by(SECTOR_BYTES) {
-        let (record, footer) = payload[..end].split_at_mut(end - FOOTER_BYTES);
-        let forged = Footer {
-            id: BlockName(name.0 ^ 1).id(),
-            codec: Codec::Raw,
-            payload_len: record.len() as u32,
-            stored_len: record.len() as u32,
-            generation: Generation(FIRST_GENERATION + (run + 1) * GenerationAllocator::RESERVE_STEP - 1),
-            payload_crc: crc32fast::hash(record),
-            depth: 0,
-            priority: Priority::DEFAULT,
-            expires_at_ms: None,
-            tag: RecordTag::NONE,
-        };
-        footer.copy_from_slice(&forged.encode());
-    }
 }
 
 /// Reads name and version from a payload.
@@ -80,11 +44,6 @@ pub(crate) fn identify(payload: &[u8]) -> Option<(BlockName, PayloadVersion)> {
 /// Returns whether `payload` equals the payload that the workload generates for this name and version.
 pub(crate) fn is_payload_of(payload: &[u8], name: BlockName, version: PayloadVersion) -> bool {
     let len = payload.len();
-    if is_forged(version) {
-        let mut expected = vec![0; len];
-        fill(&mut expected, name, version);
-        return payload == expected;
-    }
     let mut words = payload.chunks_exact(8);
     let whole = words
         .by_ref()

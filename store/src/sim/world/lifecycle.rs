@@ -16,28 +16,25 @@ use crate::sim::disk::CrashEffect;
 use crate::sim::disk::device::SimulatedDevice;
 use crate::sim::disk::disk_index::{DATA_OFFSET, FailedExtents};
 use crate::sim::disk::faults::Faults;
-use crate::sim::disk::medium::Medium;
 use crate::sim::oracle::foreign_tier;
 use crate::sim::oracle::history::{BrokenInvariant, violated};
 use crate::sim::rng::Rng;
 use crate::sim::workload::CallKind;
 use crate::sim::workload::payload::BlockName;
-use crate::store::recovery::unindexed::WaitForRead;
 use crate::store::recovery::{StoreParts, assemble};
 use crate::store::{NvmeConfig, Store, StoreConfig};
 use crate::sync::Clock;
 use crate::tiers::nvme::write::WriterMessage;
 use crate::writer::Writer;
 
-/// Attempts to open a store while the index refuses changes or the power fails.
+/// Attempts to open a store while the index refuses changes.
 const OPENINGS_MAX: usize = 4;
 /// Timeout of the calls that verify or close the store, long enough that none of them expires.
 const TIMEOUT_US: u64 = 60_000_000;
 
 impl World {
-    /// Opens the store, even if the power fails meanwhile.
+    /// Opens the store, even if the index refuses changes at first.
     pub(crate) fn open(&mut self) -> Result<(), BrokenInvariant> {
-        self.medium.errors_before = 0;
         for attempt in 0..OPENINGS_MAX {
             let faults = if attempt + 1 == OPENINGS_MAX { Faults::default() } else { self.faults };
             self.medium.disk_index.lock().begin_run(faults);
@@ -46,7 +43,7 @@ impl World {
             let config = self.config();
             let arena = Arena::new(config.arena_bytes, config.extent_bytes)
                 .map_err(|error| BrokenInvariant { invariant: "OPEN", detail: error.to_string() })?;
-            let parts = self.parts(faults);
+            let parts = self.parts();
             match assemble(&config, Arc::clone(&arena), parts) {
                 Ok((core, _, report)) => {
                     let writer = Writer::new(Arc::clone(&core), Box::new(self.medium.index()));
@@ -60,7 +57,6 @@ impl World {
                     return Ok(());
                 }
                 Err(error) => {
-                    self.medium.errors_before = self.medium.errors();
                     self.note("refused to open", &[error.to_string().len() as u64]);
                 }
             }
@@ -74,9 +70,7 @@ impl World {
         let disk_index = self.medium.disk_index.lock();
         let left = (store.stats().failed_extents, disk_index.failed().extents.len());
         let expected = if self.reuses_failed_extents { 0 } else { failed.extents.len() };
-        // An unreadable preallocated slot makes its extent fail while the store opens.
-        let failed_now = self.medium.errors() > 0 && left.0 == left.1 as u64;
-        if left != (expected as u64, expected) && !failed_now {
+        if left != (expected as u64, expected) {
             return violated("INV-EIO", format!("{left:?} extents have failed, expected {expected}"));
         }
         let came_back = |block: &&BlockId| {
@@ -90,7 +84,7 @@ impl World {
     }
 
     /// Creates the devices and the index for one run.
-    fn parts(&mut self, faults: Faults) -> StoreParts {
+    fn parts(&mut self) -> StoreParts {
         let device = |disk| SimulatedDevice::new(Arc::clone(disk), Arc::clone(&self.time));
         self.medium.devices = self.medium.disks.iter().map(device).collect();
         let opened = |(number, device): (u16, &Arc<SimulatedDevice>)| VolumeSlab {
@@ -102,15 +96,7 @@ impl World {
         let slabs = (0..).zip(&self.medium.devices).map(opened).collect();
         let disk_index = Box::new(self.medium.index());
         let clock = Clock::simulated(Arc::clone(&self.time));
-        let wait = wait_for_reads(&self.medium, self.rng.fork(), faults);
-        StoreParts {
-            slabs,
-            disk_index,
-            clock,
-            wait,
-            preallocation: self.shape.preallocation,
-            seed: self.rng.next(),
-        }
+        StoreParts { slabs, disk_index, clock, seed: self.rng.next() }
     }
 
     /// Fails the power with random effects.
@@ -155,9 +141,6 @@ impl World {
         self.medium.devices.iter().for_each(|device| device.crash());
         self.medium.devices.clear();
         self.medium.index().crash();
-        if self.medium.is_preallocated_tainted() {
-            self.oracle.history.forget_removals();
-        }
         let volatile = self.medium.volatile_count() as u64;
         for disk in &self.medium.disks {
             disk.lock().crash(&mut len_bytes, &mut order, &mut effect);
@@ -329,23 +312,6 @@ impl World {
             is_arena_prefaulted: true,
         }
     }
-}
-
-/// Runs the devices until a read has ended.
-fn wait_for_reads(medium: &Medium, mut rng: Rng, faults: Faults) -> WaitForRead {
-    let (devices, disk_index) = (medium.devices.clone(), Arc::clone(&medium.disk_index));
-    Box::new(move |mut end| {
-        loop {
-            devices.iter().for_each(|device| device.pump());
-            if let Some(answer) = end.try_take() {
-                disk_index.lock().misread |= devices.iter().any(|device| device.injected_faults().1 > 0);
-                return answer;
-            }
-            let busy: Vec<_> = devices.iter().filter(|device| device.in_flight() > 0).collect();
-            let device = busy[rng.index(busy.len())];
-            device.complete(rng.index(device.in_flight()), &mut rng, &faults);
-        }
-    })
 }
 
 fn effect(rng: &mut Rng, atoms: usize) -> CrashEffect {

@@ -26,7 +26,6 @@ use super::workload::{Call, CallKind, CallResult, choose_name, perform, timeout_
 use crate::arena::{Arena, Lease};
 use crate::nvme::disk_index::DiskIndexChange;
 use crate::nvme::format::codec::Compression;
-use crate::nvme::preallocated::PreallocationLimits;
 use crate::store::Store;
 use crate::sync::SimulatedTime;
 use crate::writer::Writer;
@@ -55,8 +54,6 @@ pub(crate) struct StoreShape {
     /// True if few names are put and removed repeatedly, so that slots are reused all the time.
     pub(crate) churns: bool,
     pub(crate) compression: Compression,
-    /// Limits for preallocated slots.
-    pub(crate) preallocation: PreallocationLimits,
 }
 
 impl StoreShape {
@@ -142,18 +139,13 @@ impl World {
                 0..=4 => Compression::Off,
                 _ => Compression::Lz4,
             },
-            preallocation: PreallocationLimits {
-                bytes_max: rng.pick(&[0, 0, 24 << 10, 1 << 20]),
-                tier_divisor: rng.pick(&[2, 4, 8]),
-                slots_min: 1,
-            },
         };
         let faults = Faults::choose(&mut rng);
         let verbose = options.verbose;
         let disk_index = DiskIndexState::new(shape.extent_bytes, rng.fork());
         let disk = || Arc::new(Mutex::new(SimulatedDisk::new(shape.disk_bytes(shape.disk_extents))));
         let disks = (0..shape.disks).map(|_| disk()).collect();
-        let medium = Medium { disks, disk_index, devices: Vec::new(), errors_before: 0 };
+        let medium = Medium { disks, disk_index, devices: Vec::new() };
         Self {
             rng,
             trace: Trace::new(verbose),
@@ -277,10 +269,6 @@ impl World {
                         [entry.extent, entry.location.local, u32::from(entry.failed)].map(u64::from);
                     ("index: extent", numbers)
                 }
-                DiskIndexChange::PutPreallocated(slot) => {
-                    ("index: preallocate", [slot.sector, slot.from.0, 0])
-                }
-                DiskIndexChange::DeletePreallocated(sector) => ("index: cancel", [sector, 0, 0]),
                 DiskIndexChange::ReserveGenerations(until) => ("index: reserve generations", [until, 0, 0]),
             };
             self.trace.event(now_us, name, &numbers);

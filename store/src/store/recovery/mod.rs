@@ -1,15 +1,13 @@
 //! Recovery of a store with an NVMe tier.
 //!
 //! The index on disk is loaded into memory and checked for contradictions. The first reader of a block
-//! verifies its record. Recovery itself reads only the few records in preallocated slots, so its duration
-//! depends on the number of blocks, not on their size.
+//! verifies its record. Recovery itself reads no records, so its duration depends on the number of blocks, not on their size.
 
 mod monitor;
 pub(crate) mod open;
 mod slabs;
-pub(crate) mod unindexed;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -17,9 +15,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_proto::limits::SECTOR_BYTES;
-use hearth_proto::{BlockId, Generation};
 use parking_lot::Mutex;
-use unindexed::{ScanResult, WaitForRead};
 
 use super::StoreConfig;
 use crate::arena::Arena;
@@ -29,8 +25,7 @@ use crate::eviction::{BlockRetention, EntryHandle, LirsPolicy, QueuePosition, Ra
 use crate::index::{HashSeed, Index, NewBlock, NvmeReplica, SECTORS_MAX};
 use crate::nvme::disk_index::{DiskIndex, DiskIndexChanges};
 use crate::nvme::format::codec::Compression;
-use crate::nvme::format::{BlockEntry, ExtentEntry, PreallocatedSlot, RecordTag};
-use crate::nvme::preallocated::PreallocationLimits;
+use crate::nvme::format::{BlockEntry, ExtentEntry};
 use crate::nvme::volume::{Volume, VolumeSlab};
 use crate::planted_bugs::PlantedBug;
 use crate::sync::Clock;
@@ -46,8 +41,6 @@ pub struct RecoveryReport {
     pub blocks: u64,
     /// Their payload bytes.
     pub bytes: u64,
-    /// Blocks that the index did not name, found by their records in preallocated slots.
-    pub unindexed: u64,
     /// Index entries that were dropped: they contradicted another entry, or their slab or a part of it is
     /// missing.
     pub dropped: u64,
@@ -68,9 +61,6 @@ pub(crate) struct StoreParts {
     pub(crate) slabs: Vec<VolumeSlab>,
     pub(crate) disk_index: Box<dyn DiskIndex>,
     pub(crate) clock: Clock,
-    /// Waits for a read of a device.
-    pub(crate) wait: WaitForRead,
-    pub(crate) preallocation: PreallocationLimits,
     /// Seed of all random decisions.
     pub(crate) seed: u64,
 }
@@ -85,9 +75,9 @@ pub(crate) fn assemble(
     arena: Arc<Arena>,
     parts: StoreParts,
 ) -> Result<AssembledStore, OpenError> {
-    let StoreParts { slabs, mut disk_index, clock, mut wait, preallocation, seed } = parts;
+    let StoreParts { slabs, mut disk_index, clock, seed } = parts;
     let mut core = new_core(config, arena, clock, seed);
-    let (nvme, report) = recover(&core, config, slabs, &mut *disk_index, &mut wait, preallocation)?;
+    let (nvme, report) = recover(&core, config, slabs, &mut *disk_index)?;
     core.nvme = Some(nvme);
     Ok((Arc::new(core), disk_index, report))
 }
@@ -122,8 +112,6 @@ fn recover(
     config: &StoreConfig,
     slabs: Vec<VolumeSlab>,
     disk_index: &mut dyn DiskIndex,
-    wait: &mut WaitForRead,
-    preallocation: PreallocationLimits,
 ) -> Result<(NvmeTier, RecoveryReport), OpenError> {
     let extent_sectors = (config.extent_bytes / SECTOR_BYTES) as u32;
     let mut metadata = disk_index.metadata()?;
@@ -138,39 +126,12 @@ fn recover(
         return Err(OpenError::Config { detail });
     }
     let mut loader = IndexLoader::new(core, &volume, extent_sectors, &metadata.extents, metadata.generation);
-    let unreadable =
-        disk_index.blocks(&mut |entry| loader.add(&entry, PlantedBug::StaleIndexTrusted.is_on()))?;
+    let unreadable = disk_index.blocks(&mut |entry| loader.add(&entry))?;
     loader.resolve_overlaps();
-    let tag = RecordTag::of(metadata.store);
-    // The slots are selected before failed extents return to service, because records in those extents must not be
-    // recovered.
-    let slots_to_scan: VecDeque<_> =
-        metadata.preallocated.iter().copied().filter(|slot| loader.is_readable(slot)).collect();
     if config.nvme.as_ref().is_some_and(|nvme| nvme.reuse_failed_extents) {
         loader.reuse_failed_extents(&metadata.extents);
     }
-    let mut scan = |slots| {
-        let found = unindexed::scan_slots(&volume, &core.arena, &core.clock, tag, slots, wait);
-        found.map_err(OpenError::io("read the preallocated slots"))
-    };
-    let found = scan(slots_to_scan)?;
-    found.unreadable.iter().for_each(|slot| loader.mark_failed(slot, &volume));
-    let mut unindexed = Vec::new();
-    for entry in latest_puts(&found.entries) {
-        // A failed write may have left a second record of the same put.
-        let duplicate = match loader.find_duplicate(&entry) {
-            Some(duplicate) => scan(VecDeque::from([duplicate]))?,
-            None => ScanResult::default(),
-        };
-        duplicate.unreadable.iter().for_each(|slot| loader.mark_failed(slot, &volume));
-        if !duplicate.entries.iter().any(|other| (other.id, other.generation) == (entry.id, entry.generation))
-        {
-            unindexed.extend(loader.make_way_for(&entry).then_some(entry));
-        }
-    }
-    loader.add_unindexed(&unindexed);
     loader.put_extents_in_service(&volume, &metadata.extents);
-    metadata.preallocated.iter().for_each(|slot| loader.changes.delete_preallocated(slot.sector));
     let IndexLoader { space, mut changes, mut report, .. } = loader;
     report.failed_extents = space.failed_count() as u64;
     log_failed_extents(&report, &metadata.extents);
@@ -188,8 +149,7 @@ fn recover(
     disk_index.commit(&changes).map_err(OpenError::io("write the index"))?;
     let generations = GenerationAllocator::new(metadata.generation, until);
     let compression = config.nvme.as_ref().map_or(Compression::Off, |nvme| nvme.compression);
-    let nvme =
-        NvmeTier::new(volume, space, generations, core.arena.len_bytes(), tag, (compression, preallocation));
+    let nvme = NvmeTier::new(volume, space, generations, core.arena.len_bytes(), compression);
     enqueue_recovered(core, &nvme);
     Ok((nvme, report))
 }
@@ -215,7 +175,7 @@ impl<'a> IndexLoader<'a> {
     ) -> Self {
         let stripes = volume.stripes();
         let slabs = u16::try_from(volume.slab_count()).expect("the slabs of a store are few");
-        let mut space = SpaceMap::new(extent_sectors, slabs, Generation(generation));
+        let mut space = SpaceMap::new(extent_sectors, slabs);
         for (extent, stripe) in (0..).zip(&stripes) {
             space.add_extent(stripe.unwrap_or(0), volume.continues(extent));
         }
@@ -227,85 +187,14 @@ impl<'a> IndexLoader<'a> {
         Self { core, space, stripes, generation, changes, report }
     }
 
-    /// Whether a record or slot has a length, and all of its sectors exist now.
+    /// Whether a record has a length, and all of its sectors exist now.
     fn exists(&self, sector: u64, sectors: u32) -> bool {
         let is_present = |extent| self.stripes.get(extent as usize).is_some_and(Option::is_some);
         self.space.contains(sector, sectors) && self.space.extents_at(sector, sectors).all(is_present)
     }
 
-    /// Whether a preallocated slot exists, and none of its extents has failed.
-    fn is_readable(&self, slot: &PreallocatedSlot) -> bool {
-        self.exists(slot.sector, slot.sectors)
-            && !self.space.extents_at(slot.sector, slot.sectors).any(|extent| self.space.is_failed(extent))
-    }
-
-    /// The slot that the index already names for the same put, if it is another one.
-    fn find_duplicate(&self, entry: &BlockEntry) -> Option<PreallocatedSlot> {
-        let shard = self.core.index.shard(&entry.id);
-        let indexed = shard.get(&entry.id).filter(|indexed| indexed.generation() == entry.generation)?;
-        let NvmeReplica::Stored(sector) = indexed.nvme() else { return None };
-        let sectors = self.space.record_at(sector)?.sectors;
-        (sector != entry.sector).then_some(PreallocatedSlot { sector, from: Generation(0), sectors })
-    }
-
-    /// Takes the extents of an unreadable slot out of service (INV-EIO).
-    fn mark_failed(&mut self, slot: &PreallocatedSlot, volume: &Volume) {
-        self.core.counters.io_errors.add(1);
-        for extent in self.space.extents_at(slot.sector, slot.sectors) {
-            if self.space.is_failed(extent) {
-                continue;
-            }
-            let records: Vec<_> = self.space.records_in(extent).collect();
-            for record in records {
-                self.drop_owner(record.owner);
-                self.space.release(record.start, None);
-            }
-            self.space.mark_failed(extent);
-            if let Some(location) = volume.location_of(extent) {
-                self.changes.put_extent(ExtentEntry { extent, failed: true, location });
-            }
-        }
-    }
-
-    /// Removes an earlier put of a block whose record was found in a preallocated slot. Returns false if the index has a
-    /// later put of it, or the slot has failed since.
-    fn make_way_for(&mut self, entry: &BlockEntry) -> bool {
-        let mut extents = self.space.extents_at(entry.sector, entry.sectors);
-        if extents.any(|extent| self.space.is_failed(extent)) {
-            return false;
-        }
-        let known = self.core.index.shard(&entry.id).find(&entry.id);
-        if let Some(known) = known {
-            let (generation, replica) = {
-                let shard = self.core.index.shard_of(known);
-                (shard.entry(known).generation(), shard.entry(known).nvme())
-            };
-            if generation > entry.generation {
-                return false;
-            }
-            self.remove_block(known);
-            if let NvmeReplica::Stored(sector) = replica {
-                self.space.release(sector, None);
-            }
-        }
-        true
-    }
-
-    /// Adds the blocks whose records were found in preallocated slots.
-    fn add_unindexed(&mut self, entries: &[BlockEntry]) {
-        for entry in entries {
-            let before = self.report.blocks;
-            self.add(entry, true);
-            if self.report.blocks > before {
-                self.changes.put_block(*entry);
-                self.report.unindexed += 1;
-            }
-        }
-        self.resolve_overlaps();
-    }
-
     /// Adds a block to the index in memory, unless its entry is invalid.
-    fn add(&mut self, entry: &BlockEntry, verified: bool) {
+    fn add(&mut self, entry: &BlockEntry) {
         let payload_len = NonZeroU32::new(entry.payload_len)
             .filter(|len| len.get() as usize <= self.core.payload_bytes_max)
             .filter(|_| entry.generation.0 < self.generation);
@@ -332,7 +221,7 @@ impl<'a> IndexLoader<'a> {
             },
             used_at,
             queue_position: QueuePosition { segment: Segment::Protected, queued_at: used_at },
-            verified,
+            verified: PlantedBug::StaleIndexTrusted.is_on(),
         });
         self.core.counters.nvme_blocks.add(1);
         self.core.counters.nvme_payload_bytes.add(u64::from(entry.payload_len));
@@ -439,18 +328,6 @@ fn log_failed_extents(report: &RecoveryReport, extents: &[ExtentEntry]) {
 /// blocks are ordered by their puts, each of which counts as 1 ms.
 fn recovered_use(puts_ago: u64) -> Tick {
     Tick::from_us(Clock::OPENED_US.saturating_sub(puts_ago.saturating_mul(1_000)))
-}
-
-/// The latest put of each block.
-fn latest_puts(entries: &[BlockEntry]) -> impl Iterator<Item = BlockEntry> {
-    let mut latest: BTreeMap<BlockId, BlockEntry> = BTreeMap::new();
-    for entry in entries {
-        let known = latest.entry(entry.id).or_insert(*entry);
-        if entry.generation > known.generation {
-            *known = *entry;
-        }
-    }
-    latest.into_values()
 }
 
 /// Makes every recovered block a candidate for eviction.

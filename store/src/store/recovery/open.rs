@@ -9,11 +9,10 @@ use super::slabs::{OpenedSlabs, ProbedSlabs, start_driver};
 use super::{RecoveryReport, StoreParts, assemble, new_core};
 use crate::arena::Arena;
 use crate::error::OpenError;
-use crate::nvme::device::{Device, ReadFuture, SlabFile};
+use crate::nvme::device::{Device, SlabFile};
 use crate::nvme::disk_index::{CreateOptions, DiskIndex, RocksDiskIndex};
 use crate::nvme::drive::Drive;
 use crate::nvme::format::{StoreId, Superblock};
-use crate::nvme::preallocated::PreallocationLimits;
 use crate::nvme::volume::VolumeSlab;
 use crate::store::{NvmeConfig, SlabConfig, StoreConfig};
 use crate::sync::{Clock, Mailbox};
@@ -113,9 +112,7 @@ fn open_once(config: &StoreConfig, wrap_parts: Option<WrapParts<'_>>) -> Result<
     let started = start(config, nvme, slabs)?;
     let drives: Vec<_> = started.iter().map(|(_, drive)| Arc::clone(drive)).collect();
     let slabs = volume_slabs(config, nvme, &started);
-    let wait = Box::new(ReadFuture::wait);
-    let preallocation = PreallocationLimits::of_bytes(nvme.preallocated_bytes);
-    let parts = StoreParts { slabs, disk_index: Box::new(disk_index), clock, wait, preallocation, seed };
+    let parts = StoreParts { slabs, disk_index: Box::new(disk_index), clock, seed };
     let parts = match wrap_parts {
         Some(wrap_parts) => wrap_parts(parts),
         None => parts,

@@ -2,7 +2,6 @@
 
 mod failed_extents;
 mod faulty_device;
-mod preallocated;
 mod queued_device;
 mod record_sizes;
 mod recovered;
@@ -59,7 +58,6 @@ fn config(dir: &TempDir, arena_extents: u64, nvme_extents: u64) -> StoreConfig {
         // These tests count the sectors of records and of the tier.
         nvme: Some(NvmeConfig {
             compression: Compression::Off,
-            preallocated_bytes: 0,
             ..NvmeConfig::one_file(dir.path(), nvme_extents * EXTENT_BYTES)
         }),
         extent_bytes: EXTENT_BYTES as usize,

@@ -13,9 +13,8 @@ use self::write::{PendingWrites, WriteQueue, WriterMessage};
 use crate::arena::space::SpaceMap;
 use crate::tiers::evictor::Evictor;
 
+use crate::nvme::format::ExtentEntry;
 use crate::nvme::format::codec::Compression;
-use crate::nvme::format::{ExtentEntry, PreallocatedSlot, RecordTag};
-use crate::nvme::preallocated::{PreallocatedSlots, PreallocationLimits};
 use crate::nvme::volume::Volume;
 use crate::sync::Mailbox;
 
@@ -28,9 +27,6 @@ pub(crate) struct NvmeTier {
     /// Blocks that may be evicted from NVMe: all that are durable there.
     pub(crate) evictor: Mutex<Evictor>,
     pub(crate) mailbox: Arc<Mailbox<WriterMessage>>,
-    /// Slots to which blocks are written without an earlier commit of the index.
-    pub(crate) preallocated: Mutex<PreallocatedSlots>,
-    pub(crate) preallocation_limits: PreallocationLimits,
     /// Blocks that are being written to NVMe or wait for it.
     pub(crate) pending_writes: Mutex<PendingWrites>,
     pub(crate) write_queue: Mutex<WriteQueue>,
@@ -38,8 +34,6 @@ pub(crate) struct NvmeTier {
     /// One permit for each read.
     pub(crate) read_permits: Semaphore,
     pub(crate) compression: Compression,
-    /// Identifies the records of this store.
-    pub(crate) record_tag: RecordTag,
 }
 
 impl NvmeTier {
@@ -48,8 +42,7 @@ impl NvmeTier {
         space: SpaceMap,
         generations: GenerationAllocator,
         arena_bytes: u64,
-        record_tag: RecordTag,
-        (compression, preallocation_limits): (Compression, PreallocationLimits),
+        compression: Compression,
     ) -> Self {
         let write_queue = Mutex::new(WriteQueue::new(volume.slab_count(), arena_bytes));
         Self {
@@ -57,14 +50,11 @@ impl NvmeTier {
             space: Mutex::new(space),
             evictor: Mutex::default(),
             mailbox: Arc::new(Mailbox::new()),
-            preallocated: Mutex::default(),
-            preallocation_limits,
             pending_writes: Mutex::default(),
             write_queue,
             generations,
             read_permits: Semaphore::new(DISK_QUEUE_MAX),
             compression,
-            record_tag,
         }
     }
 
@@ -107,16 +97,6 @@ impl NvmeTier {
     pub(crate) fn extent_entry(&self, extent: u32, failed: bool) -> Option<ExtentEntry> {
         let location = self.volume.location_of(extent)?;
         Some(ExtentEntry { extent, failed, location })
-    }
-
-    /// Takes a preallocated slot for the record of a put, if a valid one is left.
-    pub(crate) fn take_preallocated(&self, sectors: u32, put: Generation) -> Option<PreallocatedSlot> {
-        let (slot, is_low) = self.preallocated.lock().take(sectors, put);
-        if is_low {
-            // Fails only if the store is closed, and then it needs no slots.
-            let _ = self.mailbox.send(WriterMessage::PreallocationLow(sectors));
-        }
-        slot
     }
 
     /// Waits until each earlier put is durable or its write was given up.

@@ -8,14 +8,14 @@ use std::path::Path;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Priority, Urgency};
+use hearth_proto::{BlockId, BlockKey, Generation, NamespaceId, Urgency};
 use tempfile::{TempDir, tempdir};
 
 use super::request::{CompletionCallback, ReadFuture};
 use super::*;
 use crate::arena::{Arena, HostBlock, SlotMut};
+use crate::nvme::format::Footer;
 use crate::nvme::format::codec::Codec;
-use crate::nvme::format::{Footer, RecordTag};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const FILE_BYTES: u64 = 4 << 20;
@@ -109,10 +109,6 @@ fn block(arena: &Arc<Arena>, len: usize, fill: u8) -> Arc<HostBlock> {
         stored_len: payload_len,
         generation: Generation(1),
         payload_crc: 0,
-        depth: 0,
-        priority: Priority::DEFAULT,
-        expires_at_ms: None,
-        tag: RecordTag::NONE,
     });
     Arc::new(HostBlock::new(slot.into_slot(), Generation(1), 0))
 }

@@ -19,15 +19,14 @@ pub(crate) struct WriteJob {
     record: Option<Arc<HostBlock>>,
     attempts: u32,
     /// Sequence number of this write among all writes.
-    pub(crate) number: u64,
+    number: u64,
     /// Whether the job has left the queue of waiting writes.
     pub(super) has_begun: bool,
 }
 
 impl WriteJob {
     pub(crate) fn new(nvme: &NvmeTier, id: BlockId, block: Arc<HostBlock>) -> Self {
-        let version = BlockVersion { id, generation: block.generation() };
-        let number = nvme.pending_writes.lock().begin(version, block.slot().record_len() as u64);
+        let number = nvme.pending_writes.lock().begin(block.slot().record_len() as u64);
         Self { id, block, record: None, attempts: 0, number, has_begun: false }
     }
 

@@ -10,9 +10,7 @@ use std::io;
 pub(crate) use job::{WriteJob, block_entry};
 pub(crate) use pending::PendingWrites;
 pub(crate) use queue::WriteQueue;
-pub(crate) use record::{
-    PublishedRecord, RecordWrite, abandon_waiting_writes, start_waiting_writes, submit_write,
-};
+pub(crate) use record::{RecordWrite, abandon_waiting_writes, start_waiting_writes, submit_write};
 use tokio::sync::oneshot;
 
 use crate::index::BlockVersion;
@@ -23,15 +21,10 @@ pub(crate) enum WriterMessage {
     Write(WriteJob),
     /// A write ended, and the index in memory does not name its record yet.
     Written(RecordWrite, io::Result<()>),
-    /// A block was removed or evicted before its record was written.
-    WriteCancelled(RecordWrite),
-    /// A record is durable and named in memory. The index on disk has to name it too.
-    Published(PublishedRecord),
     /// The commit in flight has ended.
     Committed(io::Result<()>),
-    /// Deletes a replica from the index on disk that was removed from the index in memory. `sector` is its
-    /// place if it was durable.
-    Delete { version: BlockVersion, sector: Option<u64>, done: Option<oneshot::Sender<()>> },
+    /// Deletes a replica from the index on disk that was removed from the index in memory.
+    Delete { version: BlockVersion, done: Option<oneshot::Sender<()>> },
     /// Answers when all earlier deletions are committed.
     AwaitDeletion { done: oneshot::Sender<()> },
     /// Records the changed retention of a block in the index on disk.
@@ -46,10 +39,8 @@ pub(crate) enum WriterMessage {
     DriveReturned { slab: usize, is_new: bool },
     /// An extent was withdrawn because the tier becomes smaller.
     ExtentWithdrawn,
-    /// Frees the preallocated slots, so that their old contents can be erased.
-    ReleasePreallocated,
-    /// Few preallocated slots of this record size are left.
-    PreallocationLow(u32),
+    /// Erases the buffers of the encoder, which contain parts of blocks.
+    EraseEncoder,
     /// Reserves more generations.
     GenerationsLow,
     /// Answers when all earlier writes have ended.
