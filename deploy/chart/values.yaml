@@ -97,7 +97,77 @@ gateway:
   # Name of a secret whose entry `keys` has the API keys of clients, one per line. Required, unless `settings` has
   # tenants or `insecure: true`.
   apiKeysSecret: ""
-  # For the Prometheus operator. The job is called hearth-NAMESPACE, as the alerts and dashboards expect.
+  # Name of a secret whose entry `key` Prometheus sends to the gateway. If clients need keys, the metrics with the names
+  # of models and engines need this key.
+  metricsKeySecret: ""
+  # Name of a secret of the type kubernetes.io/tls, with which the gateway serves HTTPS. Renewals need no restart.
+  tlsSecret: ""
+  # Registers the engines with Hearth's router. With TLS, the gateway then mounts hearth-operator instead of hearth-reader.
+  registerEngines: true
+  # The gateway's settings file, whose keys are the flags of `hearth-gateway --help` with underscores. `engine` is required.
+  # The gateway checks these keys, Helm does not. Set tlsSecret instead of listen_tls_dir. With IPv6, set listen to
+  # "[::]:7500". Example:
+  #   engine: [vllm=dns+http://vllm:8000]
+  #   alias: ["claude-*=qwen"]
+  #   tenants: {research: {keys: /etc/tenants/research, weight: 3}}
+  settings: {}
+  service: {type: ClusterIP, port: 7500, annotations: {}}
+  # Requests in progress take up to 1 GiB, in addition to sessions, stored responses and tokenizers.
+  resources:
+    requests: {cpu: "1", memory: 2Gi}
+  # For the files that `settings` names, such as the keys of tenants, engine_key, engine_ca and model_folder.
+  extraVolumes: []
+  extraVolumeMounts: []
+  extraEnv: []
+  nodeSelector: {}
+  affinity: {}
+  tolerations: []
+  priorityClassName: ""
+
+# Memory of each voter for the directory of blocks (`directory_memory`); `hearth size` calculates it. Beyond it, new blocks are not listed.
+directoryMemory: 2Gi
+# Memory of every node for the router's index of the blocks that engines hold.
+routerMemory: 256Mi
+
+# Replicas of a block are spread over zones.
+zone:
+  # The label of a host that names its zone, such as a rack.
+  # - Empty: topology.kubernetes.io/zone, which Kubernetes 1.35 and later copy to pods. This needs no permissions. With
+  #   earlier versions, nodes have no zone.
+  # - Any label, with any version: an init container reads it from the API server. The chart creates a ClusterRole that
+  #   may get nodes, and only that container receives the token.
+  label: ""
+  # The image of that container, with sh and curl.
+  image: quay.io/curl/curl:8.11.1
+
+tls:
+  # - certManager: cert-manager issues and renews the secrets hearth-node, hearth-operator, hearth-reader and
+  #   hearth-engine-NAMESPACE. Renewals need no restart.
+  # - secrets: you create them, each with ca.crt, tls.crt and tls.key (docs/operations/security.md).
+  # - none: every pod that reaches a node can read and write every block.
+  # To change from or to none, delete all pods after the upgrade: nodes with and without TLS do not work together.
+  source: certManager
+  # Default: an authority for this release only. Every user of a shared issuer can request the certificate of a node.
+  # The issuer must fill ca.crt. Example: {kind: ClusterIssuer, name: hearth}
+  issuerRef: {}
+  # Validity of the certificates. They are renewed after two thirds of it.
+  duration: 2160h
+  # Namespaces of Hearth (tenants) that get a certificate for their engines.
+  engineNamespaces: [default]
+
+# Limits connections to voters and storage nodes, if the cluster's network plugin enforces policies. The pods of the chart
+# may always connect. Both lists have the format of `from` in a NetworkPolicy.
+networkPolicy:
+  enabled: true
+  # Engines and other clients, for all ports. Default: all pods of this namespace. Pods with hostNetwork need an ipBlock.
+  clients:
+    - podSelector: {}
+  # Prometheus and request routers, for the HTTP port only.
+  httpClients:
+    - namespaceSelector:
+        matchLabels: {kubernetes.io/metadata.name: monitoring}
+
+# For the Prometheus operator. The job is called hearth-NAMESPACE, as the alerts and dashboards expect.
 serviceMonitor:
   enabled: false
   interval: 15s
