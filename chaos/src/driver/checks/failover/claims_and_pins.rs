@@ -97,7 +97,7 @@ impl ClaimsAndPins {
                 retry_until_answered(async || client.renew_claim(&grant, CLAIM_TTL, Some(TIMEOUT)).await);
             match renewed.await? {
                 Some(renewed) if renewed.token == grant.token && is_ours => {
-                    self.claims.push_back((absent, renewed))
+                    self.claims.push_back((absent, renewed));
                 }
                 _ if may_have_expired => {}
                 _ => self.claims_lost += 1,
