@@ -254,7 +254,7 @@ BANNED_FORM = re.compile(r"(?<![a-z])({})s?(?![a-z])".format("|".join(FORMS).rep
 def banned_words(files):
     """Yields path, line, the words found, and their value in FORMS."""
     for path, text in files.items():
-        if WORDS_IGNORED.search(path) or not path.endswith((*LANGUAGES, ".md", ".toml", "Makefile")):
+        if WORDS_IGNORED.search(path) or not path.endswith((*LANGUAGES, ".md", ".toml", ".mk", "Makefile")):
             continue
         text = without_code_blocks(text) if path.endswith(".md") else text
         text = re.sub("([a-z0-9])([A-Z])", r"\1_\2", text).lower()

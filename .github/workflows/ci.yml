@@ -9,7 +9,7 @@ permissions:
   contents: read
 
 jobs:
-  # The steps of `.ci/run` that need no root.
+  # The steps of `make check`, on three machines.
   check:
     runs-on: ubuntu-24.04
     strategy:
@@ -17,8 +17,8 @@ jobs:
       matrix:
         targets:
           - lint
-          - test test-python
-          - test-adapters test-vllm-restart
+          - demo test test-python
+          - test-adapters
     steps:
       - uses: actions/checkout@v4
       - run: make --keep-going JOBS=$(nproc) ${{ matrix.targets }}

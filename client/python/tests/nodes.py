@@ -4,31 +4,49 @@ import os
 import signal
 import socket
 import subprocess
+import threading
 import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from itertools import count
 from pathlib import Path
 
 READY_SECONDS_MAX = 60
 # Outside the kernel's range of ephemeral ports.
 FIRST_PORT, PORTS = 20_000, 12_000
-_ports = count(os.getpid() * 97)
+PORTS_PER_RESERVATION = 100
+
+
+def _reserved_ports() -> Iterator[int]:
+    """Yields ports that other test programs do not use, even while a node restarts and does not listen.
+
+    A program reserves a range by listening on its first port until the program ends, like `tests/harness/ports.rs`.
+    """
+    reservations = []
+    for first in range(FIRST_PORT, FIRST_PORT + PORTS, PORTS_PER_RESERVATION):
+        try:
+            reservations.append(socket.create_server(("127.0.0.1", first)))
+        except OSError:
+            continue
+        yield from range(first + 1, first + PORTS_PER_RESERVATION)
+
+
+_ports = _reserved_ports()
+_ports_lock = threading.Lock()
 
 
 def free_port() -> int:
     """Returns a free loopback port."""
-    for number in _ports:
-        port = FIRST_PORT + number % PORTS
-        with socket.socket() as probe:
-            try:
-                probe.bind(("127.0.0.1", port))
-            except OSError:
-                continue
-        return port
-    raise AssertionError("ports do not run out")
+    with _ports_lock:
+        for port in _ports:
+            with socket.socket() as probe:
+                try:
+                    probe.bind(("127.0.0.1", port))
+                except OSError:
+                    continue
+            return port
+    raise AssertionError(f"all {PORTS} ports of the tests are in use")
 
 
 def until(condition: Callable[[], object], seconds: float = 30) -> None:

@@ -1,0 +1,176 @@
+# The suites that need more than Rust: Python, engines, operators' tools, emulated machines and GPUs.
+# The Makefile includes this file. PYTEST_FLAGS="-k name" selects tests of a suite in Python.
+
+# The Python package
+
+# Tests import the package from this folder, with the native module of the dev profile. PYTHONPATH precedes the packages
+# of an environment, so a wheel that is installed there has no effect.
+PACKAGE_DIR := $(DEBUG_DIR)/python
+PYTHON_TEST_ENV := HEARTHD="$(DEBUG_DIR)/hearthd" PYTHONPATH="$(PACKAGE_DIR)"
+PYTHON_TESTS = cd client/python && $(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 "$(PYTHON_DIR)/venv/bin/python" -m pytest
+
+.PHONY: python-package test-python
+python-package: setup
+	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples
+	rm -rf "$(PACKAGE_DIR)"
+	cp -r client/python/python "$(PACKAGE_DIR)"
+	cp "$(DEBUG_DIR)/lib_hearth.so" "$(PACKAGE_DIR)/hearth/_hearth.abi3.so"
+
+test-python: python-package python-environment
+	export HEARTH_CUDA="$(DEBUG_DIR)/libhearth_fake_cuda.so" && $(PYTHON_TESTS) $(PYTEST_FLAGS)
+
+# The adapters, with the engines' classes and real nodes, but without a running model
+
+VLLM_DIR := $(CACHE_DIR)/vllm
+VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
+SGLANG_DIR := $(CACHE_DIR)/sglang
+LMCACHE_DIR := $(CACHE_DIR)/lmcache
+
+# All engines use the packages of vLLM's environment, and one cache of their bytecode.
+KEEP_BYTECODE := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache"
+VLLM_TESTS = cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) "$(VLLM_DIR)/venv/bin/python" -m pytest
+LMCACHE_TESTS = cd tests/engines/lmcache && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
+	LMCACHE_TRACK_USAGE=false $(KEEP_BYTECODE) "$(LMCACHE_DIR)/venv/bin/python" -m pytest
+
+.PHONY: vllm-environment sglang-environment lmcache-environment
+# Follows python-environment, because a parallel make must not run the package manager twice at once.
+vllm-environment: python-package python-environment
+	@scripts/setup.sh python python-dev vllm
+	tests/engines/vllm/install.sh "$(VLLM_DIR)"
+
+sglang-environment: vllm-environment
+	tests/engines/sglang/install.sh "$(SGLANG_DIR)" "$(VLLM_DIR)"
+
+lmcache-environment: vllm-environment
+	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)"
+
+.PHONY: test-adapters test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
+test-adapters: test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
+
+test-vllm-adapter: vllm-environment
+	$(VLLM_TESTS) without_engine $(PYTEST_FLAGS)
+
+# The newest release computes only on GPUs, so only the tests without an engine can run.
+test-vllm-newest: vllm-environment
+	tests/engines/vllm/install_newest.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
+		"$(VLLM_NEWEST_DIR)/venv/bin/python" -m pytest without_engine $(PYTEST_FLAGS)
+
+# Tests SGLang's cache and its controller. SGLang compiles a module for this in the first run.
+test-sglang: sglang-environment
+	cd tests/engines/sglang && $(PYTHON_TEST_ENV) CUDA_VISIBLE_DEVICES= HF_HUB_OFFLINE=1 \
+		PATH="$(VLLM_DIR)/venv/bin:$$PATH" TORCH_EXTENSIONS_DIR="$(SGLANG_DIR)/extensions" \
+		$(KEEP_BYTECODE) "$(SGLANG_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+
+test-lmcache-adapter: lmcache-environment
+	$(LMCACHE_TESTS) test_adapters.py $(PYTEST_FLAGS)
+
+# Running engines, which compute on the CPU
+
+INDEXERS_DIR := $(CACHE_DIR)/engines
+AGENTS_DIR := $(CACHE_DIR)/agents
+
+.PHONY: test-vllm-kinds test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
+# Restarts an engine with each kind of model.
+test-vllm-kinds: vllm-environment
+	$(VLLM_TESTS) test_kinds.py $(PYTEST_FLAGS)
+
+# Runs the tests of vLLM that no other target runs.
+test-vllm: vllm-environment
+	$(VLLM_TESTS) --ignore test_kinds.py --ignore without_engine --ignore gpu_host $(PYTEST_FLAGS)
+
+# Runs an engine of each kind of attention for an hour, while the nodes stall and requests are aborted.
+test-soak: vllm-environment
+	export SOAK_SECONDS=$(or $(SOAK_SECONDS),3600) && $(VLLM_TESTS) test_faults.py -k soak -s -o faulthandler_timeout=0
+
+# Runs the connector on a model of a host with eight GPUs (docs/internals/gpu-host-model.md).
+test-gpu-host: vllm-environment
+	$(VLLM_TESTS) gpu_host $(PYTEST_FLAGS)
+
+# Prints the figures of that model. MODEL_FLAGS="--model Llama-70B decode" selects some.
+gpu-host-figures: vllm-environment
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV):../../../client/python/tests "$(VLLM_DIR)/venv/bin/python" -m gpu_host $(MODEL_FLAGS)
+
+# Tests LMCache's servers with the adapter.
+test-lmcache: lmcache-environment
+	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
+
+# Compares the router's answers with Dynamo's. INDEXER_FLAGS="--seed N --workloads N --chains N" changes the workloads.
+test-indexers: python-package
+	@scripts/setup.sh python
+	tests/engines/install.sh "$(INDEXERS_DIR)"
+	cd tests/engines && PYTHONDONTWRITEBYTECODE=1 "$(INDEXERS_DIR)/venv/bin/python" -m indexers \
+		--hearthd "$(DEBUG_DIR)/hearthd" --vllm "$(INDEXERS_DIR)/vllm_kv_events.py" $(INDEXER_FLAGS)
+
+# Compares the gateway's answers with vLLM's, and tests it with client libraries, Claude Code, Codex and real nodes.
+test-agents: sglang-environment
+	tests/agents/setup/install.sh "$(AGENTS_DIR)"
+	cd tests/agents && $(PYTHON_TEST_ENV) BINARIES="$(DEBUG_DIR)" AGENTS_DIR="$(AGENTS_DIR)" VLLM_DIR="$(VLLM_DIR)" \
+		SGLANG_DIR="$(SGLANG_DIR)" $(KEEP_BYTECODE) "$(AGENTS_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
+
+# Packages, the chart, alerts and the console
+
+DEPLOY_DIR := $(CACHE_DIR)/deploy
+KUBERNETES_DIR := $(CACHE_DIR)/kubernetes
+
+# A plugin of the package cloudcoil would create clusters with kind.
+DEPLOY_TESTS = cd tests/deploy && PATH="$(DEPLOY_DIR)/venv/bin:$(DEPLOY_DIR)/conda/bin:$$PATH" BINARIES="$(DEBUG_DIR)" \
+	$(PYTHON_TEST_ENV) PYTHONDONTWRITEBYTECODE=1 \
+	PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 python -m pytest $(PYTEST_FLAGS)
+
+.PHONY: deploy-environment test-deploy test-dist test-kubernetes
+deploy-environment: python-package
+	@scripts/setup.sh python dist deploy
+	tests/deploy/install.sh "$(DEPLOY_DIR)"
+
+test-deploy: deploy-environment
+	$(DEPLOY_TESTS)
+
+# Tests the artifacts of `make dist`.
+test-dist: deploy-environment
+	export DIST="$(CURDIR)/dist" && $(DEPLOY_TESTS) test_artifacts.py
+
+# Tests the chart and the image on a real Kubernetes. Needs root.
+test-kubernetes: python-package
+	@scripts/setup.sh python dist
+	tests/kubernetes/install.sh "$(KUBERNETES_DIR)"
+	tests/kubernetes/run.sh "$(KUBERNETES_DIR)" "$(DEBUG_DIR)" python -m pytest $(PYTEST_FLAGS)
+
+# Devices
+
+# Folder for the kernel of the emulated machine (tests/lab/README.md).
+LAB_DIR := $(CACHE_DIR)/lab
+
+.PHONY: test-lab test-lab-nvme test-gpu test-gpu-python
+# Tests RDMA. Needs root and Debian, and Debian's mirrors for the first run. FILTER=name selects tests.
+test-lab: setup
+	tests/lab/run.sh "$(LAB_DIR)" rdma $(CARGO_FLAGS)
+
+# Runs the store's tests in the same machine.
+test-lab-nvme: setup
+	tests/lab/run.sh "$(LAB_DIR)" nvme $(CARGO_FLAGS)
+
+# Needs a GPU and its driver, but no CUDA toolkit. To run only the binary: `gpu-* --ignored device::`.
+test-gpu: test-gpu-python
+	cargo test $(CARGO_FLAGS) --workspace --test gpu -- --ignored --nocapture device::
+
+# Tests transfers to and from a GPU from Python. Tensors are tested if the environment has torch.
+test-gpu-python: python-package python-environment
+	export HEARTH_CUDA=libcuda.so.1 && $(PYTHON_TESTS) tests/test_gpu.py $(PYTEST_FLAGS)
+
+# Tools that need a nightly compiler
+
+.PHONY: fuzz miri
+# Needs cargo-fuzz. FUZZ_SECONDS=n is the duration of each target.
+fuzz:
+	for target in proto/header proto/body store/footer store/superblock store/entry store/decode; do \
+		( cd $${target%/*} && cargo +nightly fuzz run --target-dir "$(CARGO_TARGET_DIR)/fuzz-nightly" $${target#*/} \
+			-- -max_total_time=$(or $(FUZZ_SECONDS),60) ) || exit 1; \
+	done
+
+# Takes some minutes. MIRI_TESTS selects other tests. crossbeam-epoch tags pointers, which stacked borrows do not allow,
+# and never frees its global collector.
+miri:
+	MIRIFLAGS="-Zmiri-disable-stacked-borrows -Zmiri-permissive-provenance -Zmiri-ignore-leaks -Zmiri-disable-isolation" \
+		cargo +nightly miri test $(CARGO_FLAGS) -p hearth-router --lib -- \
+		$(or $(MIRI_TESTS),epoch:: index::run_filter index::copy index::runs index::tests::readers catalog::tests::threads)
