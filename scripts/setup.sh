@@ -7,7 +7,7 @@
 #   mooncake    also the libraries that Mooncake's wheel needs
 #   dist        also programs that build the image
 #   deploy      also programs that test the packages, the alerts and the console
-# WITH_PEERS=1 also installs the systems that hearth-bench compares with Hearth.
+# WITH_PEERS=1 also installs fio, which hearth-bench compares with the store.
 set -euo pipefail
 
 log() { printf 'setup: %s\n' "$*"; }
