@@ -47,14 +47,16 @@ lmcache-environment: vllm-environment
 .PHONY: test-adapters test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
 test-adapters: test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
 
+# test-vllm-newest runs the tests with missing names, which concern later releases.
 test-vllm-adapter: vllm-environment
-	$(VLLM_TESTS) without_engine $(PYTEST_FLAGS)
+	$(VLLM_TESTS) without_engine --ignore without_engine/test_missing_names.py $(PYTEST_FLAGS)
 
-# The newest release computes only on GPUs, so only the tests without an engine can run.
+# The newest release computes only on GPUs, so only the tests without an engine can run. Of the GPU transport, only the
+# plugin depends on the release. Two releases would replace each other's entries in vLLM's cache of models.
 test-vllm-newest: vllm-environment
-	tests/engines/vllm/install_newest.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
-	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) \
-		"$(VLLM_NEWEST_DIR)/venv/bin/python" -m pytest without_engine $(PYTEST_FLAGS)
+	tests/engines/vllm-newest/install.sh "$(VLLM_NEWEST_DIR)" "$(VLLM_DIR)"
+	cd tests/engines/vllm && $(PYTHON_TEST_ENV) $(KEEP_BYTECODE) VLLM_CACHE_ROOT="$(VLLM_NEWEST_DIR)/cache" \
+		"$(VLLM_NEWEST_DIR)/venv/bin/python" -m pytest without_engine -k "not test_gpu_transport or plugin" $(PYTEST_FLAGS)
 
 # Tests SGLang's cache and its controller. SGLang compiles a module for this in the first run.
 test-sglang: sglang-environment

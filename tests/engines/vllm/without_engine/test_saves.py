@@ -51,8 +51,8 @@ def make_saver(client: hearth.Client, layers: list[torch.Tensor], blocks: int) -
 
 def make_connector(saver: SegmentSaver) -> HearthConnector:
     """Returns the connector of a worker that has only a saver."""
-    connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(), Mock(enable_kv_events=False))
-    connector._part = worker
+    connector, worker = object.__new__(HearthConnector), Worker(Mock(), Mock(kv_cache_groups=[]), Mock(enable_kv_events=False))
+    connector._worker = worker
     worker.registration, worker._saver, worker._caches, worker._format = REGISTRATION, saver, {0: Mock()}, FORMAT
     return connector
 

@@ -43,7 +43,9 @@ PAGES = SimpleNamespace(get_block_ids=lambda: (list(range(1, BLOCKS + 2)),))
 def make_cache(config: VllmConfig, pages: int = 1_000, is_divided: bool = False) -> SimpleNamespace:
     """Returns a cache with one group of layers, in a form that all releases of vLLM accept."""
     spec = SimpleNamespace(block_size=BLOCK_TOKENS, dcp_sharded=is_divided)
-    group = SimpleNamespace(kv_cache_spec=spec, max_allocated_blocks_per_request=lambda _: 1 << 20)
+    group = SimpleNamespace(**vars(spec), kv_cache_spec=spec, kv_cache_specs={"layer": spec})
+    spec.page_size_bytes = 1
+    spec.max_memory_usage_bytes = group.max_allocated_blocks_per_request = lambda _: 1 << 20
     hash_tokens = BLOCK_TOKENS * (config.parallel_config.decode_context_parallel_size if is_divided else 1)
     return SimpleNamespace(
         prefix_cacheable_group_ids=[0], kv_cache_groups=[group], hash_block_size=hash_tokens, num_blocks=pages
@@ -59,6 +61,8 @@ def make_scheduler(
     config.scheduler_config.max_num_batched_tokens, config.parallel_config.tensor_parallel_size = STEP_TOKENS, 2
     options = {"addr": node.addr, "lookup_timeout_ms": lookup_timeout_ms, "enable_kv_events": True}
     scheduler = Scheduler(config, make_cache(config, **cache), Settings.read(options))
+    blocks = [SimpleNamespace(block_id=page) for page in PAGES.get_block_ids()[0]]
+    scheduler.cache_manager = SimpleNamespace(get_blocks=lambda _: SimpleNamespace(blocks=[blocks]))
     if is_registered:
         report(scheduler, registrations=REGISTRATIONS)
     return scheduler
@@ -102,7 +106,6 @@ def step(scheduler: Scheduler, request: Request, computed: int, tokens: int) -> 
         scheduled_cached_reqs=SimpleNamespace(req_ids=[], num_computed_tokens=[]),
         num_scheduled_tokens={request.request_id: tokens},
         total_num_scheduled_tokens=tokens,
-        kv_connector_block_state=SimpleNamespace(get_block_ids=lambda _: (list(range(1, BLOCKS + 2)),)),
     )
     return scheduler.plan(output).saves
 
@@ -238,21 +241,6 @@ def test_a_load_waits_until_all_loads_could_be_computed_instead(cluster, asked):
     assert scheduler.loadable_tokens(other, 0) is None
     step(scheduler, asked, BLOCKS * BLOCK_TOKENS, 1)
     assert loadable(scheduler, other) == BLOCKS
-    scheduler.close()
-
-
-def test_before_release_31_a_prompt_that_does_not_fit_waits_for_the_loads_behind_it(cluster, asked, monkeypatch):
-    monkeypatch.setattr("hearth.vllm.connector.scheduling.admission.STARTS_LOADED_REQUESTS_FIRST", False)
-    store(cluster[0], asked)
-    scheduler = make_scheduler(cluster[0], 10_000, pages=2 * BLOCKS)
-    large = Request("large", PROMPT, SamplingParams(), None)
-    small = Request("small", PROMPT[: BLOCK_TOKENS + 1], SamplingParams(), None, block_hasher=lambda _: asked.block_hashes[:1])
-    assert (loadable(scheduler, small), loadable(scheduler, asked)) == (1, BLOCKS)
-    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
-    assert scheduler.loadable_tokens(large, 0) is None
-    assert scheduler.loadable_tokens(small, 0) is None, "further loads would keep the large prompt waiting"
-    step(scheduler, asked, BLOCKS * BLOCK_TOKENS, 1)
-    assert (loadable(scheduler, large), loadable(scheduler, small)) == (0, 1)
     scheduler.close()
 
 

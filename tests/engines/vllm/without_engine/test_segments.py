@@ -13,21 +13,20 @@ from unittest.mock import MagicMock, Mock
 
 import pytest
 import torch
-import vllm
-from nodes import Node, until
-
-if vllm.__version_tuple__[:2] != (0, 32):
-    pytest.skip("the stand-in for a model uses the internal interfaces of vLLM 0.32", allow_module_level=True)
-
-from configuration import attention, cache_of, served
+from configuration import Layer, attention, cache_of, caches_of, served, spec_of, state, window_of
 from fake_gpu import FakeGpu
+from nodes import Node, until
 from vllm import SamplingParams
+from vllm.config import ModelConfig, VllmConfig
+from vllm.distributed import parallel_state
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.utils.hashing import sha256
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.scheduler import Scheduler
-from vllm.v1.kv_cache_interface import KVCacheSpec, MambaSpec
+from vllm.v1.engine.core import EngineCore
+from vllm.v1.executor.uniproc_executor import UniProcExecutor
 from vllm.v1.outputs import KVConnectorOutput, ModelRunnerOutput
 from vllm.v1.request import Request, RequestStatus
 from vllm.v1.structured_output import StructuredOutputManager
@@ -36,18 +35,19 @@ from vllm.v1.worker.utils import allocate_kv_cache
 import hearth
 from hearth.engine import compatibility
 from hearth.engine.device import self_test
-from hearth.vllm import HearthConnector, layout
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.transfers.saver import SegmentSaver
 from hearth.vllm.connector.transfers.staging import CopyStream, DirectStream
+from hearth.vllm.releases import HAS_GROUP_MANAGERS
 
 PAGE_TOKENS, SEGMENT_TOKENS, RANKS = 16, 256, 4
-STATE = MambaSpec(block_size=PAGE_TOKENS, shapes=((2_048,),), dtypes=(torch.bfloat16,), mamba_cache_mode="align")
-MODELS: dict[str, tuple[dict[str, KVCacheSpec], int]] = {
+ANSWER_SECONDS_MAX = 120
+STATE = state()
+MODELS: dict[str, tuple[dict[str, Layer], int]] = {
     "a head for each rank": ({"a": attention(heads=2), "b": attention(heads=2)}, RANKS),
     "two KV heads": ({"a": attention(), "b": attention()}, 2),
-    "latent attention": ({"a": attention("MLAAttentionSpec", max_tp_shards=1)}, 1),
-    "sliding window": ({"a": attention(), "b": attention("SlidingWindowSpec", sliding_window=100)}, 2),
+    "latent attention": ({"a": attention(is_latent=True)}, 1),
+    "sliding window": ({"a": attention(), "b": attention(window=100)}, 2),
     "states": ({"a": attention(), "b": STATE, "c": STATE}, 2),
 }
 """The layers of each kind of model, and the number of its distinct shards. The configuration has two KV heads."""
@@ -57,31 +57,55 @@ def prompt(tokens: int) -> list[int]:
     return random.choices(range(3, 4_096), k=tokens)
 
 
+def use_own_layers(patch: pytest.MonkeyPatch) -> None:
+    """Declares that the model has vLLM's own layers. Newer releases run Llama with those of Transformers."""
+    patch.setattr(ModelConfig, "using_transformers_backend", lambda _: False)
+
+
+class StandInCore(EngineCore):
+    """vLLM's core and its executor, with a worker that does nothing."""
+
+    def __init__(self, config: VllmConfig, make_scheduler: Callable[[], Any]) -> None:
+        self.vllm_config = config
+        self.model = SimpleNamespace(load_weights=lambda weights: None)
+        self.model_executor = UniProcExecutor.__new__(UniProcExecutor)
+        self.model_executor.driver_worker = Mock(get_model=lambda: self.model)
+        self.model_executor.sleeping_tags = set()
+        self.scheduler = make_scheduler()
+
+
 class Engine:
     """The scheduler and the workers of an engine. A rank in `dead_ranks` saves nothing."""
 
-    def __init__(self, node: Node, model: str, patch: pytest.MonkeyPatch, pages: int = 600, **settings: Any) -> None:
+    def __init__(
+        self, node: Node, model: str, patch: pytest.MonkeyPatch, pages: int = 600, ranks: int = RANKS, **settings: Any
+    ) -> None:
         self._layers, self._shards = MODELS[model]
+        use_own_layers(patch)
         config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=600, max_num_seqs=8)
-        config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = RANKS, False
-        config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
+        config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = ranks, False
+        if not HAS_GROUP_MANAGERS:
+            config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
         timeouts = {"lookup_timeout_ms": 10_000, "load_timeout_ms": 10_000}
         config.kv_transfer_config.kv_connector_extra_config = {"addr": node.addr, **timeouts, **settings}
-        self._cache = cache_of(config, self._layers, pages)
-        self._cache.hash_block_size, config.cache_config.num_gpu_blocks = PAGE_TOKENS, self._cache.num_blocks
+        cache, self._cache = caches_of(config, self._layers, pages)
+        cache.hash_block_size = self._cache.hash_block_size = PAGE_TOKENS
         self.workers, self._tensors, self.dead_ranks = [], [], set()
-        patch.setattr(layout, "get_pp_group", lambda: SimpleNamespace(rank_in_group=0, world_size=1))
-        for rank in range(RANKS):
-            patch.setattr(layout, "get_tp_group", lambda rank=rank: SimpleNamespace(rank_in_group=rank, world_size=RANKS))
+        patch.setattr(parallel_state, "_PP", SimpleNamespace(rank_in_group=0, world_size=1))
+        for rank in range(ranks):
+            patch.setattr(parallel_state, "_TP", SimpleNamespace(rank_in_group=rank, world_size=ranks))
             order = config.cache_config.get_resolved_kv_cache_layout()
             self._tensors.append(allocate_kv_cache(self._cache, torch.device("cpu"), order))
-            self.workers.append(HearthConnector(config, KVConnectorRole.WORKER, self._cache))
+            self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, self._cache))
             self.workers[-1].register_kv_caches(self._tensors[-1])
         init_none_hash(sha256)
-        self.scheduler = Scheduler(config, self._cache, StructuredOutputManager(config), PAGE_TOKENS, PAGE_TOKENS)
-        # These steps take no time, so that no load would be worthwhile.
-        patch.setattr(self.scheduler.connector._scheduler._cost.compute, "record", lambda *_: None)
-        self._aggregator, self.computed_tokens, self.counters = KVOutputAggregator(RANKS), 0, {}
+        grammars = StructuredOutputManager(config)
+        self.core = StandInCore(config, lambda: Scheduler(config, cache, grammars, PAGE_TOKENS, PAGE_TOKENS))
+        self.scheduler = self.core.scheduler
+        if part := getattr(self.scheduler.connector, "_scheduler", None):
+            # These steps take no time, so that no load would be worthwhile.
+            patch.setattr(part._cost.compute, "record", lambda *_: None)
+        self._aggregator, self.computed_tokens, self.counters = KVOutputAggregator(ranks), 0, {}
 
     def add(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> Request:
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True, **options)
@@ -89,13 +113,24 @@ class Engine:
         self.scheduler.add_request(request)
         return request
 
-    def serve(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> int:
-        """Serves a prompt, and waits for its saves. Returns the number of tokens that were not computed."""
+    def answer(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> int:
+        """Serves a prompt. Returns the number of tokens that were not computed."""
         request, self.computed_tokens = self.add(tokens, new_tokens, **options), 0
+        deadline = time.monotonic() + ANSWER_SECONDS_MAX
         while not request.is_finished():
+            assert time.monotonic() < deadline, f"the request is still {request.status.name}"
             self.step()
-        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
         return len(tokens) + new_tokens - 1 - self.computed_tokens
+
+    def serve(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> int:
+        """Like `answer`, and waits for the saves of the prompt."""
+        cached = self.answer(tokens, new_tokens, **options)
+        until(lambda: self.step() or all(each._worker._saver.free_bytes == each._worker._save_bytes for each in self.workers))
+        return cached
+
+    def close(self) -> None:
+        for connector in (self.scheduler.connector, *self.workers):
+            connector.shutdown()
 
     def step(self) -> None:
         output = self.scheduler.schedule()
@@ -118,24 +153,26 @@ class Engine:
             )
             for name, count in getattr(worker.get_kv_connector_stats(), "data", {}).items():
                 self.counters[name] = self.counters.get(name, 0) + count
-            indices = {name: index for index, name in enumerate(names)}
-            outputs.append(ModelRunnerOutput(names, indices, sampled, kv_connector_output=report))
+            # Newer releases derive the indices.
+            indices = {} if HAS_GROUP_MANAGERS else {"req_id_to_index": {name: index for index, name in enumerate(names)}}
+            outputs.append(ModelRunnerOutput(names, **indices, sampled_token_ids=sampled, kv_connector_output=report))
         self.scheduler.update_from_output(output, self._aggregator.aggregate(outputs))
 
     def _compute(self, rank: int, request: Request, first: int) -> None:
         """Verifies the pages of the tokens before `first`, and writes those of the scheduled ones."""
         end, tables = request.num_computed_tokens, self.scheduler.kv_cache_manager.get_block_ids(request.request_id)
         for group, table in zip(self._cache.kv_cache_groups, tables, strict=True):
-            spec, positions = group.kv_cache_spec, torch.arange(end)
+            positions = torch.arange(end)
             for name in group.layer_names:
-                shard = rank if spec is STATE else rank * self._shards // RANKS
+                layer = self._layers[name]
+                shard = rank if layer is STATE else rank * self._shards // RANKS
                 numbers = (torch.tensor(request.all_token_ids[:end]).cumsum(0) * 31 + ord(name) * 7 + shard).to(torch.int16)
                 cache, pages = self._tensors[rank][name].view(torch.int16), torch.tensor(table)[positions // PAGE_TOKENS]
-                if isinstance(spec, MambaSpec):
+                if layer is STATE:
                     assert not first or (cache[pages[first - 1]] == numbers[first - 1]).all(), f"state {name} at {first}"
                     cache[pages[-1]] = numbers[-1]
                     continue
-                read = slice(max(0, first + 1 - (spec.sliding_window or end)), first)
+                read = slice(max(0, first + 1 - (window_of(layer) or end)), first)
                 found = cache[pages[read], :, positions[read] % PAGE_TOKENS]
                 assert (found == numbers[read, None, None]).all(), f"layer {name} of rank {rank} before {first}"
                 cache[pages[first:], :, positions[first:] % PAGE_TOKENS] = numbers[first:, None, None]
@@ -166,8 +203,7 @@ def engine(cluster: list[Node], monkeypatch: pytest.MonkeyPatch) -> Iterator[Cal
 
     yield make
     for each in engines:
-        for connector in (each.scheduler.connector, *each.workers):
-            connector.shutdown()
+        each.close()
 
 
 @pytest.fixture
@@ -178,14 +214,14 @@ def own_node(tmp_path: Path) -> Iterator[Node]:
     node.kill()
 
 
-@pytest.mark.parametrize(("model", "loaded"), zip(MODELS, [1_280, 1_280, 1_280, 1_440, 1_488], strict=True))
+@pytest.mark.parametrize(("model", "loaded"), list(zip(MODELS, [1_280, 1_280, 1_280, 1_440, 1_488], strict=True)))
 def test_each_shard_is_stored_once_and_loaded_by_all_of_its_ranks(engine: Callable[..., Engine], model: str, loaded: int):
     """A segment is no longer than a sliding window. A checkpoint has the blocks behind the last segment."""
     first, tokens, (layers, shards) = engine(model), prompt(1_500), MODELS[model]
     assert first.serve(tokens) == 0
     assert engine(model).serve(tokens) == loaded
-    attention_bytes = sum(spec.page_size_bytes for spec in layers.values() if spec is not STATE) * loaded // PAGE_TOKENS
-    state_bytes = sum(spec.page_size_bytes for spec in layers.values() if spec is STATE)
+    attention_bytes = sum(spec_of(each).page_size_bytes for each in layers.values() if each is not STATE) * loaded // PAGE_TOKENS
+    state_bytes = sum(spec_of(each).page_size_bytes for each in layers.values() if each is STATE)
     assert first.counters["saved_bytes"] == shards * attention_bytes + RANKS * state_bytes
 
 
@@ -358,6 +394,28 @@ def test_a_pin_waits_for_the_checkpoint_and_names_only_existing_ones(engine: Cal
     assert jobs[0].result().statuses == ["pinned"]
 
 
+CHANGES_OF_WEIGHTS = {
+    "update": lambda core: core.collective_rpc("update_weights", kwargs={"update_info": {}}),
+    "reload of tensors": lambda core: core.collective_rpc("reload_weights", kwargs={"weights_iterator": []}),
+    "reload with an unknown argument": lambda core: core.collective_rpc("reload_weights", kwargs={"tensors": []}),
+    "deep sleep": lambda core: core.model_executor.sleep(2),
+    "version": lambda core: core.set_weight_version("2"),
+    "reset of external caches": lambda core: core.reset_prefix_cache(reset_connector=True),
+    "trainer in the process": lambda core: core.model.load_weights([]),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES_OF_WEIGHTS)
+def test_each_way_to_change_weights_passes_a_hook(engine: Callable[..., Engine], change: str):
+    ours, tokens = engine(ranks=1), prompt(300)
+    ours.serve(tokens)
+    ours.core.model_executor.sleep(1)
+    ours.core.model_executor.wake_up()
+    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 256
+    CHANGES_OF_WEIGHTS[change](ours.core)
+    assert ours.core.reset_prefix_cache() and ours.serve(tokens) == 0
+
+
 def test_engines_with_different_segments_share_nothing(engine: Callable[..., Engine], caplog):
     tokens = prompt(1_100)
     engine().serve(tokens)
@@ -392,7 +450,8 @@ def test_a_hint_concerns_all_parts_of_the_segments_in_its_range(engine: Callable
     ],
     ids=str,
 )
-def test_ranks_are_replicas_only_if_they_are_in_every_layer(overrides: dict[str, Any], context_ranks: int, replicas: int):
+def test_ranks_are_replicas_only_if_they_are_in_every_layer(monkeypatch, overrides: dict, context_ranks: int, replicas: int):
+    use_own_layers(monkeypatch)
     config = served(block_size=PAGE_TOKENS, hf_overrides=overrides)
     cache = cache_of(config, {"a": attention()})
     config.parallel_config.tensor_parallel_size, config.parallel_config.decode_context_parallel_size = 8, context_ranks

@@ -5,13 +5,11 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import fields, replace
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
-
-pytest.importorskip("vllm.v1.kv_offload.tiering.backpressure", reason="HearthTier needs vLLM 0.31")
-
-from configuration import attention, cache_of, served, write_model
+from configuration import attention, cache_of, caches_of, served, write_model
 from nodes import Node, until
 from vllm import SamplingParams
 from vllm.config import VllmConfig, get_current_vllm_config_or_none, set_current_vllm_config
@@ -19,7 +17,6 @@ from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.lora.request import LoRARequest
-from vllm.v1.core.kv_cache_utils import generate_scheduler_kv_cache_config
 from vllm.v1.kv_hints import KvHintAction, KvHintsEnvelope
 from vllm.v1.kv_offload import base
 from vllm.v1.kv_offload.base import (
@@ -38,21 +35,24 @@ from vllm.v1.kv_offload.config import (
     OffloadingModelConfig,
     OffloadingParallelConfig,
 )
-from vllm.v1.kv_offload.tiering.base import TransferJob
 from vllm.v1.kv_offload.tiering.manager import TieringOffloadingManager
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 from vllm.v1.request import Request
 
 from hearth import Client
-from hearth.engine.hints import Hints, Retention
-from hearth.vllm import HearthTier, OffloadingConnector
-from hearth.vllm.offloading import RequestOrigin, attach_origin, choose_chunk_length
-from hearth.vllm.tier import chunk_runs
+from hearth.engine.hints import Retention
+from hearth.vllm import OffloadingConnector, Settings
+from hearth.vllm.tier.chunk_store import ChunkStore, chunk_runs
+from hearth.vllm.tier.offloading import choose_chunk_length, current_request, set_current_request
 
 CHUNK_BYTES, BLOCK_TOKENS = 64 << 10, 16
 CHUNKS = 8
+REQUESTS: dict[str, Request] = {}
+"""The requests whose prompts matter, by their names."""
 STORE_OPTIONS = {"trigger": base.StoreTrigger.ON_COMPUTE} if hasattr(base, "StoreTrigger") else {}
 """Arguments that exist since vLLM 0.35."""
+HAS_PLANS = hasattr(TieringOffloadingManager, "commit_hits")
+"""Whether loads start only after the scheduler has accepted the hits of a request, as in vLLM 0.36."""
 
 
 def parallel_config(ranks: int, is_agnostic: bool) -> OffloadingParallelConfig:
@@ -93,13 +93,19 @@ class Memory:
             self.manager: TieringOffloadingManager = TieringOffloadingSpec(config).get_manager()
         self.rows = np.asarray(self.manager.primary_tier.get_kv_memoryview())
 
+    def add(self, context: ReqContext) -> None:
+        """Begins a request, as the connector does."""
+        with set_current_request(REQUESTS.get(context.req_id) or Request(context.req_id, [1], SamplingParams(), None)):
+            self.manager.on_new_request(context)
+
     def step(self) -> None:
         """Runs the scheduler's actions at the end of a step."""
-        self.manager.on_schedule_end(ScheduleEndContext((), ()))
+        live_requests = [list(self.manager._req_state)] if HAS_PLANS else []
+        self.manager.on_schedule_end(ScheduleEndContext((), (), *live_requests))
 
     def store(self, request: ReqContext, chunks: dict[bytes, np.ndarray]) -> None:
         """Writes chunks to the memory tier, as a GPU would, and waits until Hearth has stored or refused them."""
-        self.manager.on_new_request(request)
+        self.add(request)
         output = self.manager.prepare_store(list(chunks), request, **STORE_OPTIONS)
         for key, row in zip(output.keys_to_store, output.store_spec.chunk_ids, strict=True):
             self.rows[row] = chunks[key]
@@ -113,6 +119,9 @@ class Memory:
         end = time.monotonic() + seconds
         while True:
             found = [self.manager.lookup(key, request) for key in keys]
+            if HAS_PLANS and LookupResult.HIT_PENDING in found and LookupResult.RETRY not in found:
+                hits = [key for key, result in zip(keys, found, strict=True) if result != LookupResult.MISS]
+                self.manager.commit_hits(hits, request)
             self.step()
             if set(found) <= {LookupResult.HIT, LookupResult.MISS}:
                 return found
@@ -149,9 +158,9 @@ def asked(tokens: list[int], hashes: list[bytes], adapter: LoRARequest | None = 
     name = os.urandom(8).hex()
     request = Request(name, tokens, SamplingParams(), None, lora_request=adapter, block_hasher=lambda _: hashes)
     context = ReqContext(name)
-    context.set_state(RequestOrigin(request))
+    REQUESTS[name] = request
     for number, block in enumerate(hashes, 1):
-        context.set_offload_key_position(make_offload_key(block, 0), number * BLOCK_TOKENS)
+        context._offload_key_positions[make_offload_key(block, 0)] = number * BLOCK_TOKENS
     return context
 
 
@@ -159,7 +168,7 @@ def test_another_engine_loads_chunks_unchanged(memory):
     stored = chunks(CHUNKS)
     memory().store(ReqContext("first"), stored)
     other, request = memory(), ReqContext("second")
-    other.manager.on_new_request(request)
+    other.add(request)
     assert other.lookup(request, list(stored)) == [LookupResult.HIT] * CHUNKS
     spec = other.manager.prepare_load(list(stored), request)
     for row, chunk in zip(spec.chunk_ids, stored.values(), strict=True):
@@ -171,7 +180,7 @@ def test_engines_with_other_parallel_sizes_share_only_canonical_chunks(memory, i
     stored = chunks(2)
     memory(ranks=4, is_canonical=is_canonical).store(ReqContext("first"), stored)
     other, request = memory(ranks=8, is_canonical=is_canonical), ReqContext("second")
-    other.manager.on_new_request(request)
+    other.add(request)
     assert other.lookup(request, list(stored)) == [LookupResult.HIT if is_canonical else LookupResult.MISS] * 2
 
 
@@ -192,7 +201,7 @@ def test_an_engine_that_differs_loads_nothing_and_logs_why(memory, difference, r
     stored = chunks(2)
     memory(served(**model)).store(ReqContext("first"), stored)
     other, request = memory(served(**model | difference)), ReqContext("second")
-    other.manager.on_new_request(request)
+    other.add(request)
     assert other.lookup(request, list(stored)) == [LookupResult.MISS] * 2
     until(lambda: reason in caplog.text)
 
@@ -201,7 +210,7 @@ def test_a_model_is_the_same_under_any_name(memory):
     stored = chunks(2)
     memory().store(ReqContext("first"), stored)
     renamed, request = memory(served(write_model("renamed"))), ReqContext("second")
-    renamed.manager.on_new_request(request)
+    renamed.add(request)
     assert renamed.lookup(request, list(stored)) == [LookupResult.HIT] * 2
 
 
@@ -211,7 +220,7 @@ def test_a_model_is_the_same_under_any_name(memory):
 def test_a_tier_with_unusable_settings_is_refused(chunk_bytes, reason):
     view = memoryview(np.zeros((1, chunk_bytes), np.int8))
     with pytest.raises(ValueError, match=reason):
-        HearthTier(None, view, "HearthTier", addr="127.0.0.1:1")
+        ChunkStore(None, view, Settings.read({"addr": "127.0.0.1:1"}), None)
 
 
 def test_the_connector_passes_the_configuration_to_tiers(monkeypatch):
@@ -237,8 +246,7 @@ def test_a_chunk_is_as_long_as_a_segment(layers: int, chosen: dict[str, int], ex
 
 def test_the_scheduler_and_the_workers_choose_the_same_chunks_for_unequal_layers():
     engine, chosen = served(block_size=16, enable_prefix_caching=True), []
-    cache = cache_of(engine, {str(size): attention("MLAAttentionSpec", head_size=size) for size in (576, 128)})
-    for known in (cache, generate_scheduler_kv_cache_config([cache])):
+    for known in caches_of(engine, {str(size): attention(head_size=size, is_latent=True) for size in (576, 128)}):
         options = engine.kv_transfer_config.kv_connector_extra_config = {}
         choose_chunk_length(engine, known)
         chosen.append(options)
@@ -246,13 +254,18 @@ def test_the_scheduler_and_the_workers_choose_the_same_chunks_for_unequal_layers
 
 
 def test_the_connector_passes_the_request_to_tiers(monkeypatch):
-    context, request = ReqContext("request"), Request("request", [1], SamplingParams(), None)
-    monkeypatch.setattr(offloading_connector.OffloadingConnector, "on_new_request", lambda *_: attach_origin(context))
+    passed, request = [], Request("request", [1], SamplingParams(), None)
+    monkeypatch.setattr(offloading_connector.OffloadingConnector, "on_new_request", lambda *_: passed.append(current_request()))
     OffloadingConnector.__new__(OffloadingConnector).on_new_request(request)
-    assert context.get_state(RequestOrigin).request is request
-    stranger = ReqContext("of another engine")
-    attach_origin(stranger)
-    assert stranger.get_state(RequestOrigin) is None
+    assert passed == [request] and current_request() is None
+
+
+def test_a_request_that_the_connector_has_not_passed_finds_nothing(memory):
+    """Its adapter is unknown."""
+    stored, other, stranger = chunks(1), memory(), ReqContext("stranger")
+    memory().store(ReqContext("first"), stored)
+    other.manager.on_new_request(stranger)
+    assert other.lookup(stranger, list(stored)) == [LookupResult.MISS]
 
 
 def test_chunks_are_stored_in_the_order_of_the_prompt():
@@ -260,7 +273,7 @@ def test_chunks_are_stored_in_the_order_of_the_prompt():
     hashes = [os.urandom(32) for _ in range(8)]
     context, keys = asked([1], hashes), [make_offload_key(block, 0) for block in hashes]
     given = {keys[place]: place for place in (5, 0, 2, 6, 1)}
-    job = TransferJob(1, given.keys(), np.array([*given.values()]), False, context)
+    job = SimpleNamespace(keys=given.keys(), chunk_ids=np.array([*given.values()]), req_context=context)
     found = [(run.first, run.keys, run.rows) for run in chunk_runs(job, {0: BLOCK_TOKENS})]
     assert found == [(0, keys[:3], [0, 1, 2]), (5, keys[5:7], [5, 6])]
 
@@ -271,7 +284,7 @@ def test_a_retrained_adapter_loads_no_old_chunks(memory, tmp_path):
 
     def found(number: int) -> set[LookupResult]:
         request, other = asked(tokens, hashes, LoRARequest("adapter", 200 + number, str(tmp_path))), memory()
-        other.manager.on_new_request(request)
+        other.add(request)
         return set(other.lookup(request, list(stored)))
 
     (tmp_path / "adapter_model.safetensors").write_bytes(b"weights")
@@ -286,10 +299,10 @@ def test_a_retrained_adapter_loads_no_old_chunks(memory, tmp_path):
 def test_nothing_is_in_flight_after_a_reset(memory, monkeypatch):
     ours, request = memory(), ReqContext("first")
     stored = chunks(2)
-    ours.manager.on_new_request(request)
+    ours.add(request)
     output = ours.manager.prepare_store(list(stored), request, **STORE_OPTIONS)
     ours.manager.complete_store(output.keys_to_store, request, **STORE_OPTIONS)
-    (tier,) = ours.manager.secondary_tiers
+    tier = ours.manager.secondary_tiers[0]._store
     # The tier is notified some time after the end of a job.
     looks = [tier._process_completions, lambda: None, lambda: None]
     monkeypatch.setattr(tier, "_process_completions", lambda: (looks.pop() if len(looks) > 1 else looks[0])())
@@ -302,11 +315,11 @@ def test_after_a_reset_nothing_older_is_loaded(memory):
     ours.store(ReqContext("first"), stored)
     ours.manager.reset_cache()
     request = ReqContext("second")
-    ours.manager.on_new_request(request)
+    ours.add(request)
     assert ours.lookup(request, list(stored)) == [LookupResult.MISS] * 2
     ours.store(ReqContext("third"), dict(zip(stored, chunks(2).values(), strict=True)))
     request = ReqContext("fourth")
-    other.manager.on_new_request(request)
+    other.add(request)
     assert other.lookup(request, list(stored)) == [LookupResult.HIT] * 2
     for row, chunk in zip(other.manager.prepare_load(list(stored), request).chunk_ids, stored.values(), strict=True):
         assert (other.rows[row] == chunk).all()
@@ -315,20 +328,19 @@ def test_after_a_reset_nothing_older_is_loaded(memory):
 def test_requests_that_may_have_chunks_of_earlier_weights_store_nothing(memory):
     """vLLM keeps the chunks of earlier weights in its own memory until its external caches are reset."""
     ours, tokens, hashes = memory(run="run"), [1] * 4 * BLOCK_TOKENS, [os.urandom(32) for _ in range(4)]
-    (tier,) = ours.manager.secondary_tiers
+    tier = ours.manager.secondary_tiers[0]._store
     ours.store(asked(tokens, hashes), chunks(2, hashes[:2]))
     tier._weights._set_version(lambda _: None, "1")
     continued, new = chunks(2, hashes[2:]), chunks(2)
     ours.store(asked(tokens, hashes), continued)
     ours.store(asked(tokens, [key[:-4] for key in new]), new)
-    keys = tier._salted_keys([*continued, *new], ReqContext("plain"))
-    until(lambda: tier._client.exists(keys) == [False, False, True, True])
+    until(lambda: tier._client.exists([*continued, *new]) == [False, False, True, True])
 
 
 def test_a_request_that_is_kept_during_an_update_stores_again_after_the_reset(memory):
     ours, hashes = memory(run="run"), [os.urandom(32) for _ in range(2)]
-    (tier,), kept = ours.manager.secondary_tiers, asked([1] * 2 * BLOCK_TOKENS, hashes)
-    ours.manager.on_new_request(kept)
+    tier, kept = ours.manager.secondary_tiers[0]._store, asked([1] * 2 * BLOCK_TOKENS, hashes)
+    ours.add(kept)
     tier._weights._set_version(lambda _: None, "1")
     assert not tier._is_current(kept)
     ours.manager.reset_cache()
@@ -344,7 +356,7 @@ def test_a_silent_store_is_a_miss_on_time(memory, cluster):
         node.pause()
     try:
         request, began = ReqContext("second"), time.monotonic()
-        other.manager.on_new_request(request)
+        other.add(request)
         assert other.lookup(request, list(stored)) == [LookupResult.MISS] * 2
         assert time.monotonic() - began < 1
         began = time.monotonic()
@@ -365,7 +377,7 @@ def test_stored_and_lost_chunks_are_published(tmp_path):
 
     def take_events_after_misses() -> list[OffloadingEvent]:
         request = ReqContext(os.urandom(8).hex())
-        memory.manager.on_new_request(request)
+        memory.add(request)
         assert memory.lookup(request, list(stored)) == [LookupResult.MISS] * 2
         memory.manager.on_request_finished(request)
         return take_storage_events()
@@ -392,8 +404,10 @@ def test_stored_and_lost_chunks_are_published(tmp_path):
 def test_hints_set_the_retention_of_chunks(memory):
     action = KvHintAction("1", "kv.retain", "1.0", {"priority": 90, "duration_ms": 60_000})
     request = ReqContext("first", kv_hints=KvHintsEnvelope("1.0", "1", [action]))
-    memory().store(request, chunks(1))
-    assert list(request.get_state(Hints).retentions(0, 1, BLOCK_TOKENS)) == [(0, 1, Retention(90, 60_000))]
+    ours = memory()
+    ours.add(request)
+    hints = ours.manager.secondary_tiers[0]._store._origins["first"].hints
+    assert list(hints.retentions(0, 1, BLOCK_TOKENS)) == [(0, 1, Retention(90, 60_000))]
 
 
 def test_the_urgency_in_the_parameters_of_an_http_request_applies_to_its_loads(memory, monkeypatch):
@@ -410,6 +424,6 @@ def test_the_urgency_in_the_parameters_of_an_http_request_applies_to_its_loads(m
     monkeypatch.setattr(Client, "submit_get", record)
     action = {"action_type": "hearth.load", "action_version": "1.0", "payload": {"urgency": "urgent"}}
     request = ReqContext("second", kv_transfer_params={"kv_hints": {"actions": [action]}})
-    other.manager.on_new_request(request)
+    other.add(request)
     assert other.lookup(request, list(stored)) == [LookupResult.HIT]
     assert urgencies == ["urgent"]

@@ -16,47 +16,78 @@ from functools import partial
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from ..engine.interface import Guard
 from .settings import Settings
 
 if TYPE_CHECKING:
     from .connector import HearthConnector
-    from .offloading import OffloadingConnector
-    from .tier import HearthTier
+    from .tier.offloading import OffloadingConnector
+    from .tier.tier import HearthTier
 
 __all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings"]
 
-MODULES = {"HearthConnector": "connector", "HearthTier": "tier", "OffloadingConnector": "offloading"}
+CLASSES = {"HearthConnector": ".connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
+"""The module of each class."""
+WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's transport"
 
 
 def install_plugin() -> None:
     """The entry point among vLLM's general plugins. A worker with a `HearthConnector` then reserves the ring of the GPU
     transport before vLLM measures the memory that is left for its cache. Other engines are not affected.
     """
-    from vllm.v1.worker.worker_base import WorkerWrapperBase
+    with Guard("vLLM", consequence=WITHOUT_RESERVATION):
+        from vllm.v1.worker.worker_base import WorkerWrapperBase
 
-    init_device = WorkerWrapperBase.init_device
-    if init_device.__module__ == __name__:
-        # vLLM may load its plugins several times.
+        init_device = WorkerWrapperBase.init_device
+        if init_device.__module__ == __name__:
+            # vLLM may load its plugins several times.
+            return
+
+        def init_device_and_reserve(wrapper: Any, *args: Any, **kwargs: Any) -> Any:
+            result = init_device(wrapper, *args, **kwargs)
+            with Guard("vLLM", consequence=WITHOUT_RESERVATION):
+                _reserve(wrapper)
+            return result
+
+        WorkerWrapperBase.init_device = init_device_and_reserve
+
+
+def _reserve(wrapper: Any) -> None:
+    if "HearthConnector" not in str(wrapper.vllm_config.kv_transfer_config):
         return
+    # Workers for CPUs have no device.
+    device = getattr(wrapper.worker, "device", None)
+    if device is None or device.type != "cuda":
+        return
+    reservation = import_module(".connector.reservation", __name__)
+    measure = wrapper.worker.determine_available_memory
+    reservation.reserve_transports(wrapper.vllm_config, device)
+    # The wrapper forwards the methods that it lacks to its worker.
+    wrapper.determine_available_memory = partial(_call_after, reservation.wait_until_pinned, measure)
 
-    def measure_after(wait: Callable[[], None], worker: Any) -> int:
-        wait()
-        return worker.determine_available_memory()
 
-    def init_device_and_reserve(wrapper: Any) -> None:
-        init_device(wrapper)
-        transfer, device = wrapper.vllm_config.kv_transfer_config, getattr(wrapper.worker, "device", None)
-        if "HearthConnector" in str(transfer) and getattr(device, "type", None) == "cuda":
-            reservation = import_module(".connector.reservation", __name__)
-            reservation.reserve_transports(wrapper.vllm_config, device)
-            # The wrapper forwards the methods that it lacks to its worker.
-            wrapper.determine_available_memory = partial(measure_after, reservation.wait_until_pinned, wrapper.worker)
+def _call_after(wait: Callable[[], None], call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    wait()
+    return call(*args, **kwargs)
 
-    WorkerWrapperBase.init_device = init_device_and_reserve
+
+def _checked_class(name: str) -> Any:
+    adapter = getattr(import_module(CLASSES[name], __name__), name)
+    adapter._check_interface()
+    return adapter
 
 
 def __getattr__(name: str) -> Any:
-    """Imports a class when vLLM uses it. `HearthTier` needs vLLM 0.31, and the connector works with older ones."""
-    if name not in MODULES:
+    """Imports a class when vLLM uses it. Returns a substitute that transfers nothing if this release of vLLM lacks something
+    that the class needs.
+    """
+    if name not in CLASSES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f".{MODULES[name]}", __name__), name)
+    with Guard("vLLM"):
+        if name == "OffloadingConnector":
+            # Without the connector, vLLM also does not use a tier that it could not call.
+            _checked_class("HearthTier")
+        return _checked_class(name)
+    if name == "HearthTier":
+        return import_module(".tier.idle_tier", __name__).IdleTier
+    return import_module(".no_connector", __name__).NoConnector

@@ -88,7 +88,7 @@ def _identify(lora: LoRARequest) -> Adapter:
     adapter = _adapter_at(lora.path)
     if former_path != lora.path:
         # The workers know adapters only by number. They keep the former one unless the request replaces it.
-        (_adapters[former_path] if getattr(lora, "load_inplace", False) else adapter).make_unknown()
+        (_adapters[former_path] if lora.load_inplace else adapter).make_unknown()
     return adapter
 
 

@@ -6,10 +6,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from vllm.distributed.kv_events import MEDIUM_STORAGE, BlockStored, KVCacheEvent
-from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash
+from vllm.v1.core.kv_cache_utils import generate_block_hash_extra_keys, maybe_convert_block_hash, to_event_extra_keys
 from vllm.v1.kv_offload.base import Locality, Medium, OffloadingEvent, OffloadKey
-
-from .releases import event_extra_keys
 
 if TYPE_CHECKING:
     from vllm.v1.request import Request
@@ -52,7 +50,10 @@ class BlockGeometry:
         def of_blocks(first: int, end: int) -> tuple[Any, ...] | None:
             return generate_block_hash_extra_keys(request, first * self.block_tokens, end * self.block_tokens, 0)[0]
 
-        return event_extra_keys([of_blocks(block, block + 1) for block in range(first, end)]) if of_blocks(first, end) else None
+        if not of_blocks(first, end):
+            return None
+        extra_keys = [of_blocks(block, block + 1) for block in range(first, end)]
+        return to_event_extra_keys(extra_keys) if any(extra_keys) else None
 
 
 @dataclass

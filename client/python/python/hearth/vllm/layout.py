@@ -14,14 +14,14 @@ from functools import lru_cache
 from importlib.metadata import entry_points, version
 from itertools import groupby
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import vllm
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
-from vllm.v1.kv_offload.base import OffloadingSpec
+from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 
 from .. import Client
 from ..engine.classification import Classification
@@ -29,8 +29,11 @@ from ..engine.compatibility import check_compatibility as check_traits
 from ..engine.compatibility import format_traits
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .releases import has_draft_model
+from .releases import has_draft_model, model_runner
 from .settings import Settings
+
+if TYPE_CHECKING:
+    from vllm.v1.kv_offload.base import OffloadingSpec
 
 log = logging.getLogger("hearth")
 
@@ -97,7 +100,7 @@ def worker_registration(
 
 
 def tier_registration(
-    spec: OffloadingSpec, config: VllmConfig, settings: Settings, chunk_bytes: int
+    spec: "OffloadingSpec", config: VllmConfig, settings: Settings, chunk_bytes: int
 ) -> WorkerRegistration:
     """Returns the registration for the tier below vLLM's own cache in host memory, whose chunks have the data of all
     workers.
@@ -140,7 +143,7 @@ def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
     else:
         values = {name: value for name, value in values.items() if not name.startswith("speculative_config")}
     traits = classification.traits(values.items()) | {"revision": settings.revision, "vLLM": vllm.__version__}
-    traits["model runner"] = "2" if config.use_v2_model_runner else "1"
+    traits["model runner"] = str(model_runner(config))
     if model.is_multimodal_model or model.using_transformers_backend():
         traits["transformers"] = version("transformers")
     # Plugins can replace models and kernels.
@@ -176,7 +179,7 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
     available instructions.
     """
     layers = config.compilation_config.static_forward_context.values()
-    backends = {layer.attn_backend.get_name() for layer in layers if hasattr(layer, "attn_backend")}
+    backends = {layer.get_attn_backend().__name__ for layer in layers if isinstance(layer, AttentionLayerBase)}
     if device.type == "cpu":
         amx = ", AMX" if torch.cpu._is_amx_tile_supported() else ""
         backends.add(f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}{amx}")

@@ -9,14 +9,17 @@ import inspect
 import logging
 import re
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial, wraps
 from typing import Any
 
+import vllm
 from vllm.config import LoadConfig, ModelConfig, VllmConfig
+from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from ..engine.interface import require_members, require_parameters
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, digest_of, identify_checkpoint
 from .adapters import add_adapter, forget_adapter_number, forget_unknown_adapters
@@ -35,12 +38,20 @@ HARMLESS_METHODS = {
     # These change caches, adapters or connections.
     *("add_lora", "pin_lora", "remove_lora", "reset_encoder_cache", "reset_mm_cache", "shutdown"),
     *("init_weight_transfer_engine", "release_late_interaction_query_cache", "shutdown_weight_transfer_engine"),
-    *("extend_kv_cache", "notify_kv_cache_ready", "set_kv_cache_reclaimable"),
+    *("extend_kv_cache", "flush_aux_output", "notify_kv_cache_ready", "set_kv_cache_reclaimable"),
     # These move the same weights between memories or ranks. `sleep` with level 2 discards them, and is a change.
     *("checkpoint_prepare", "checkpoint_restore", "discard", "sleep", "wake_up"),
     *("elastic_ep_execute", "handle_ft_command", "reinitialize_distributed"),
 }
 """The methods of workers that leave the weights as they are."""
+PARAMETERS = {
+    "add_lora": ("lora_request",),
+    "reload_weights": ("weights_iterator", "weights_path", "is_checkpoint_format"),
+    "remove_lora": ("lora_id",),
+    "sleep": ("level",),
+    "update_config": ("overrides",),
+}
+"""The methods of workers whose effect depends on their arguments. A call with other arguments counts as a change."""
 DEFAULT_FORMATS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
 """The values of `--load-format` that read the usual files of a model."""
 OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai_streamer_sharded", "sharded_state"}
@@ -54,7 +65,7 @@ def running_core() -> Any:
     from vllm.v1.engine.core import EngineCore
 
     frame = inspect.currentframe()
-    while frame and not (frame.f_code.co_name == "__init__" and isinstance(frame.f_locals.get("self"), EngineCore)):
+    while frame and not isinstance(frame.f_locals.get("self"), EngineCore):
         frame = frame.f_back
     return frame.f_locals["self"] if frame else None
 
@@ -92,6 +103,10 @@ class EngineWeights:
 
         `on_change` is called on the engine's thread after `name` has changed. `has_host_cache` is whether vLLM's
         connector has a cache of its own, which only a reset of external caches empties.
+
+        Raises:
+            AttributeError: The engine lacks a method through which its weights can change.
+            InterfaceError: Such a method has other parameters.
         """
         self._on_change = on_change
         self._has_host_cache = has_host_cache
@@ -104,7 +119,7 @@ class EngineWeights:
         self._other_traits = {"files of the model": self._versions.other_files or digest_of(self._source["model"])}
         if has_draft_model(config):
             speculative = config.speculative_config
-            load = getattr(speculative, "draft_load_config", None) or config.load_config
+            load = speculative.draft_load_config or config.load_config
             source = _source_of(speculative.draft_model_config, load)
             draft = WeightVersions(settings, partial(_identify, source, began_ns))
             self._other_traits["draft model"] = digest_of([draft.id, draft.other_files or source["model"]])
@@ -164,44 +179,67 @@ class EngineWeights:
         self._wrapped, self._core = [], None
 
     def _watch(self, core: Any) -> None:
-        self._wrap(core.model_executor, "collective_rpc", self._call_workers)
-        self._wrap(core, "reset_prefix_cache", self._reset_prefix_cache)
-        self._wrap(core, "_reset_caches", self._reset_for_pause)
-        self._wrap(core, "set_weight_version", self._set_version)
-        # Trainers that have the engine in their own process call its model directly.
-        if worker := getattr(core.model_executor, "driver_worker", None):
-            self._wrap(worker.get_model(), "load_weights", self._load_weights)
+        from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
-    def _wrap(self, owner: Any, name: str, wrapper: Callable[..., Any]) -> None:
-        """Replaces a method of one object. `wrapper` receives the original method as its first argument."""
-        if method := getattr(owner, name, None):
+        # The wrappers read these names during the engine's own calls, which an error would abort.
+        require_members(LoRARequest, "path", "lora_int_id", "load_inplace")
+        executor = core.model_executor
+        hooks: list[tuple[Any, str, Callable[..., Any]]] = [
+            (executor, "collective_rpc", self._call_workers),
+            (core, "reset_prefix_cache", self._reset_prefix_cache),
+            (core, "_reset_caches", self._reset_for_pause),
+            (core, "set_weight_version", self._set_version),
+        ]
+        # Trainers that have the engine in their own process call its model directly.
+        if isinstance(executor, UniProcExecutor):
+            hooks.append((executor.driver_worker.get_model(), "load_weights", self._load_weights))
+        # Check all methods first, so that an error leaves the engine unchanged.
+        for owner, name, wrapper in hooks:
+            method = getattr(owner, name)
+            require_parameters(f"{type(owner).__name__}.{name}", method, partial(wrapper, method))
+        for owner, name, wrapper in hooks:
+            method = getattr(owner, name)
             setattr(owner, name, wraps(method)(partial(wrapper, method)))
             self._wrapped.append((owner, name))
 
-    def _call_workers(self, call: Callable[..., Any], method: Any, *rest: Any, **options: Any) -> Any:
-        if method not in ("execute_model", "sample_tokens"):
-            given = dict(zip(("timeout", "args", "kwargs"), rest, strict=False)) | options
+    def _call_workers(
+        self,
+        call: Callable[..., Any],
+        method: Any,
+        timeout: float | None = None,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        *rest: Any,
+        **options: Any,
+    ) -> Any:
+        run = partial(call, method, timeout, args, kwargs, *rest, **options)
+        if not isinstance(method, str):
+            self._record_change("the workers have run a function, which may change the weights")
+        elif method in PARAMETERS:
+            return self._call_with_arguments(run, method, args or (), kwargs or {})
+        elif method == "reset_encoder_cache":
+            self._current.has_media = self._stale.has_media = False
+        elif method not in self._harmless:
+            self._record_change(f"the workers have run {method}, which may change the weights")
+        return run()
 
-            def arguments(*names: str) -> dict[str, Any]:
-                return dict(zip(names, given.get("args") or (), strict=False)) | (given.get("kwargs") or {})
-
-            run = partial(call, method, *rest, **options)
-            if method == "reload_weights":
-                return self._reload(run, arguments("weights_iterator", "weights_path", "is_checkpoint_format"))
-            if method == "update_config":
-                return self._update_config(run, arguments("overrides").get("overrides"))
-            if method == "add_lora":
-                return add_adapter(arguments("lora_request")["lora_request"], run)
-            if method == "remove_lora":
-                forget_adapter_number(arguments("lora_id")["lora_id"])
-            elif method == "reset_encoder_cache":
-                self._current.has_media = self._stale.has_media = False
-            elif method == "sleep" and arguments("level").get("level", 1) != 1:
-                self._record_change("the engine has discarded its weights to sleep")
-            elif not isinstance(method, str) or method not in self._harmless:
-                name = method if isinstance(method, str) else "a function"
-                self._record_change(f"the workers have run {name}, which may change the weights")
-        return call(method, *rest, **options)
+    def _call_with_arguments(self, run: Callable[[], Any], method: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        names = PARAMETERS[method]
+        if len(args) > len(names) or not kwargs.keys() <= set(names):
+            self._record_change(f"the workers of vLLM {vllm.__version__} have run {method} with unknown arguments {list(kwargs)}")
+            return run()
+        arguments = dict(zip(names, args, strict=False)) | dict(kwargs)
+        if method == "reload_weights":
+            return self._reload(run, arguments)
+        if method == "update_config":
+            return self._update_config(run, arguments.get("overrides"))
+        if method == "add_lora":
+            return add_adapter(arguments["lora_request"], run)
+        if method == "remove_lora":
+            forget_adapter_number(arguments["lora_id"])
+        if method == "sleep" and arguments.get("level", 1) != 1:
+            self._record_change("the engine has discarded its weights to sleep")
+        return run()
 
     def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         is_from_files = arguments.get("weights_iterator") is None

@@ -5,7 +5,6 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import torch
-import vllm
 from vllm.config import KVTransferConfig, VllmConfig
 from vllm.distributed.kv_events import KVCacheEvent
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
@@ -13,31 +12,25 @@ from vllm.distributed.kv_transfer.kv_connector.v1.base import (
     KVConnectorBase_V1,
     KVConnectorMetadata,
     KVConnectorRole,
+    KVConnectorTransferResults,
     SupportsHMA,
 )
-from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorStats
+from vllm.distributed.kv_transfer.kv_connector.v1.metrics import KVConnectorPromMetrics, KVConnectorStats
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.kv_cache_interface import KVCacheConfig
 from vllm.v1.outputs import KVConnectorOutput
 
+from ...engine.interface import Guard, require_members, require_overrides
 from ...errors import ConfigError
-from ..releases import (
-    IS_RESTART_POSSIBLE,
-    check_release,
-    has_all_pages,
-    knows_context_parallel_pages,
-    stores_states,
-    transfer_results,
-)
+from ..releases import check_release, stores_states
 from ..settings import Settings
 from ..weight_changes import running_core
-from .metrics import HearthPromMetrics, HearthStats
+from .metrics import HearthPromMetrics, HearthStats, NoPromMetrics
 from .plan import TransferPlan, WorkerReport
 from .scheduler import Scheduler
 from .worker import Worker
 
 if TYPE_CHECKING:
-    from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorTransferResults
     from vllm.forward_context import ForwardContext
     from vllm.v1.attention.backend import AttentionMetadata
     from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
@@ -56,25 +49,45 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     With the `kv_role` `kv_consumer`, the engine only loads blocks. The connector can be one of several in a
     `MultiConnector`, in any position.
 
+    If vLLM lacks something that the connector needs, the engine serves without the store. A worker that fails at its start
+    does not register, and the scheduler plans no transfer until all workers have registered.
+
     Raises:
         ConfigError: The settings are invalid, or the engine has an unsupported kind of cache.
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        check_supported(vllm_config, kv_cache_config)
-        settings = Settings.read(self._kv_transfer_config.kv_connector_extra_config)
-        self._part: Scheduler | Worker
-        if role == KVConnectorRole.SCHEDULER:
-            check_release()
-            # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
-            core = running_core()
-            transfer = (core.vllm_config if core else vllm_config).kv_transfer_config
-            check_transfer_config(transfer)
-            self._has_neighbours = transfer.kv_connector == "MultiConnector"
-            self._part = Scheduler(vllm_config, kv_cache_config, settings)
-        else:
-            self._part = Worker(vllm_config, kv_cache_config, settings)
+        self._guard = Guard("vLLM", self.shutdown)
+        # The part of this role. It is `None` after an error.
+        self._scheduler: Scheduler | None = None
+        self._worker: Worker | None = None
+        # The requests that wait for a load and are in no plan yet.
+        self._unplanned_loads: set[str] = set()
+        self._plan = TransferPlan([], [])
+        with self._guard:
+            check_supported(vllm_config, kv_cache_config)
+            settings = Settings.read(vllm_config.kv_transfer_config.kv_connector_extra_config)
+            if role == KVConnectorRole.SCHEDULER:
+                check_release()
+                # In a `MultiConnector`, this connector has a copy of the configuration with only its own part.
+                core = running_core()
+                transfer = (core.vllm_config if core else vllm_config).kv_transfer_config
+                check_transfer_config(transfer)
+                self._has_neighbours = transfer.kv_connector == "MultiConnector"
+                self._scheduler = Scheduler(vllm_config, kv_cache_config, settings)
+            else:
+                self._worker = Worker(vllm_config, kv_cache_config, settings)
+
+    @staticmethod
+    def _check_interface() -> None:
+        """Raises `InterfaceError` unless vLLM calls the connector as it expects, and accepts the reports of its workers."""
+        require_overrides(HearthConnector)
+        require_overrides(WorkerReport, "__init__", "is_empty_step")
+        require_overrides(HearthStats, "count", "take")
+        require_overrides(HearthPromMetrics)
+        require_members(KVConnectorStats, "data")
+        require_members(KVConnectorTransferResults, "finished_recving", "failed_recving")
 
     def __init_subclass__(cls) -> None:
         _register(cls)
@@ -85,37 +98,56 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         return False
 
     def shutdown(self) -> None:
-        self._part.close()
+        part = self._scheduler or self._worker
+        self._scheduler = None
+        self._worker = None
+        if part:
+            part.close()
 
     # Methods in the scheduler.
 
     def bind_kv_cache_manager(self, kv_cache_manager: "KVCacheManager") -> None:
         super().bind_kv_cache_manager(kv_cache_manager)
-        self._scheduler.page_tables.manager = kv_cache_manager
+        if self._scheduler:
+            self._scheduler.cache_manager = kv_cache_manager
 
     def get_num_new_matched_tokens(self, request: "Request", num_computed_tokens: int) -> tuple[int | None, bool]:
-        # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
-        is_remote = self._has_neighbours and bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
-        tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
-        return tokens, bool(tokens)
+        if self._scheduler:
+            with self._guard:
+                # Another connector receives the whole prompt from a prefill engine, which keeps its blocks until then.
+                is_remote = self._has_neighbours and bool((request.kv_transfer_params or {}).get("do_remote_prefill"))
+                tokens = self._scheduler.loadable_tokens(request, num_computed_tokens, may_load=not is_remote)
+                return tokens, bool(tokens)
+        return 0, False
 
-    def update_state_after_alloc(
-        self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int
-    ) -> None:
-        self._scheduler.plan_load(request, blocks, num_external_tokens)
+    def update_state_after_alloc(self, request: "Request", blocks: "KVCacheBlocks", num_external_tokens: int) -> None:
+        if num_external_tokens:
+            self._unplanned_loads.add(request.request_id)
+        if self._scheduler:
+            with self._guard:
+                self._scheduler.plan_load(request, blocks, num_external_tokens)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> KVConnectorMetadata:
-        return self._scheduler.plan(scheduler_output)
+        loads, self._unplanned_loads = self._unplanned_loads, set()
+        if self._scheduler:
+            with self._guard:
+                return self._scheduler.plan(scheduler_output)
+        # Only the workers can end the wait of these requests.
+        return TransferPlan([], [], failed_loads=loads)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
-        self._scheduler.take_output(connector_output)
+        if self._scheduler:
+            with self._guard:
+                self._scheduler.take_output(connector_output)
 
     def reset_cache(self) -> bool:
-        self._scheduler.reset()
+        if self._scheduler:
+            with self._guard:
+                self._scheduler.reset()
         return True
 
     def take_events(self) -> Iterable[KVCacheEvent]:
-        return self._scheduler.take_events()
+        return self._scheduler.take_events() if self._scheduler else []
 
     def request_finished(self, request: "Request", block_ids: list[int]) -> tuple[bool, dict[str, Any] | None]:
         return self.request_finished_all_groups(request, (block_ids,))
@@ -123,18 +155,25 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def request_finished_all_groups(
         self, request: "Request", block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        self._scheduler.forget(request)
+        if self._scheduler:
+            with self._guard:
+                self._scheduler.forget(request)
         return False, None
 
     # Methods in a worker.
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        self._worker.register(kv_caches)
+        if self._worker:
+            with self._guard:
+                self._worker.register(kv_caches)
 
     def bind_connector_metadata(self, connector_metadata: KVConnectorMetadata) -> None:
         # vLLM has queued the zeroing of new pages by now, but not the work of the step.
         super().bind_connector_metadata(connector_metadata)
-        self._worker.begin_step(self._plan)
+        assert isinstance(connector_metadata, TransferPlan)
+        self._plan = connector_metadata
+        if self._worker:
+            self._worker.begin_step(self._plan)
 
     def start_load_kv(self, forward_context: "ForwardContext", **kwargs: Any) -> None:
         """Does nothing, because the loads have started before the step."""
@@ -148,49 +187,37 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
         """Does nothing: with microbatches, a layer is incomplete at this point."""
 
     def wait_for_save(self) -> None:
-        self._worker.save(self._plan)
+        if self._worker:
+            self._worker.save(self._plan)
 
-    def get_transfer_results(self, finished_req_ids: set[str]) -> "KVConnectorTransferResults":
-        return transfer_results(*self._worker.finished_loads(finished_req_ids))
-
-    def get_finished(self, finished_req_ids: set[str]) -> tuple[None, set[str]]:
-        """The form of `get_transfer_results` in vLLM 0.29."""
-        return None, self._worker.finished_loads(finished_req_ids)[0]
+    def get_transfer_results(self, finished_req_ids: set[str]) -> KVConnectorTransferResults:
+        if self._worker is None:
+            return KVConnectorTransferResults()
+        finished, failed = self._worker.finished_loads(finished_req_ids)
+        return KVConnectorTransferResults(finished_recving=finished, failed_recving=failed)
 
     def get_block_ids_with_load_errors(self) -> set[int]:
-        return self._worker.take_invalid_pages()
+        return self._worker.take_invalid_pages() if self._worker else set()
 
     def build_connector_worker_meta(self) -> WorkerReport | None:
-        return self._worker.take_report()
+        return self._worker.take_report() if self._worker else None
 
     # Metrics.
 
     def get_kv_connector_stats(self) -> KVConnectorStats | None:
-        return self._part.take_stats()
+        part = self._scheduler or self._worker
+        return part.take_stats() if part else None
 
     @classmethod
     def build_kv_connector_stats(cls, data: dict[str, Any] | None = None) -> KVConnectorStats:
         return HearthStats(data or {})
 
     @classmethod
-    def build_prom_metrics(cls, *args: Any) -> HearthPromMetrics:
-        return HearthPromMetrics(*args)
-
-    @property
-    def _scheduler(self) -> Scheduler:
-        assert isinstance(self._part, Scheduler), "vLLM calls this method only in the scheduler"
-        return self._part
-
-    @property
-    def _worker(self) -> Worker:
-        assert isinstance(self._part, Worker), "vLLM calls this method only in a worker"
-        return self._part
-
-    @property
-    def _plan(self) -> TransferPlan:
-        plan = self._get_connector_metadata()
-        assert isinstance(plan, TransferPlan)
-        return plan
+    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> KVConnectorPromMetrics:
+        # This runs in the process of the frontend, which transfers nothing.
+        with Guard("vLLM", consequence="has no metrics of Hearth"):
+            return HearthPromMetrics(*args, **kwargs)
+        return NoPromMetrics(*args, **kwargs)
 
 
 def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
@@ -203,18 +230,9 @@ def check_supported(config: VllmConfig, cache: KVCacheConfig) -> None:
             cache.has_mamba_layers and not stores_states(config),
         ),
         (
-            f"layers with a sliding window or a state in vLLM {vllm.__version__}",
-            not (IS_RESTART_POSSIBLE or has_all_pages(cache)),
-        ),
-        (
             "engines without --enable-prefix-caching, which vLLM turns off if a model cannot continue a loaded prompt on "
             "this device,",
             not config.cache_config.enable_prefix_caching,
-        ),
-        (
-            f"context parallelism in vLLM {vllm.__version__}",
-            parallel.decode_context_parallel_size * parallel.prefill_context_parallel_size > 1
-            and not knows_context_parallel_pages(cache),
         ),
         (
             "several ranks with --distributed-executor-backend external_launcher, whose schedulers would decide differently,",

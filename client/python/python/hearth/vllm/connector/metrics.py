@@ -57,8 +57,8 @@ class HearthStats(KVConnectorStats):
 class HearthPromMetrics(KVConnectorPromMetrics):
     """The Prometheus metrics `vllm:hearth_...`, for each engine."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self._counters = {
             name: create_metric_per_engine(
                 self._counter_cls(name=f"vllm:hearth_{name}", documentation=text, labelnames=self._labelnames),
@@ -77,3 +77,10 @@ class HearthPromMetrics(KVConnectorPromMetrics):
     def observe(self, transfer_stats_data: dict[str, Any], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():
             self._counters[name][engine_idx].inc(count)
+
+
+class NoPromMetrics(KVConnectorPromMetrics):
+    """The substitute for `HearthPromMetrics`. A `MultiConnector` needs metrics for each member that reports counters."""
+
+    def observe(self, *args: Any, **kwargs: Any) -> None:
+        """Discards the counters."""

@@ -10,14 +10,14 @@ from ... import Client
 from ...engine.hints import Retention, Urgency
 from ..kv_events import StoredPart
 from ..layout import WorkerRegistration
-from ..releases import cached_groups, has_state
+from ..releases import has_state
 from .segment_format import ATTENTION, SegmentFormat, WorkerPart
 
 
 def split_groups(cache: KVCacheConfig) -> tuple[list[int], list[int]]:
     """Returns the groups of layers with attention, and those of layers with a state."""
     groups: tuple[list[int], list[int]] = [], []
-    for group in cached_groups(cache):
+    for group in cache.prefix_cacheable_group_ids:
         groups[has_state(cache, group)].append(group)
     return groups
 
@@ -96,6 +96,8 @@ class TransferPlan(KVConnectorMetadata):
     an engine can use it, and NIXL does."""
     is_empty: bool = False
     """Whether the step computes no tokens."""
+    failed_loads: set[str] = field(default_factory=set)
+    """The requests that wait for a load which the scheduler could not plan."""
 
 
 @dataclass(frozen=True)

@@ -6,9 +6,9 @@ from math import gcd
 from typing import Any
 
 from vllm.config import VllmConfig
-from vllm.v1.kv_cache_interface import KVCacheConfig
+from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig
 
-from ..releases import has_draft_model, layer_specs, shard_limit
+from ..releases import has_draft_model, layer_specs
 
 SPECS_WITH_HEADS = "AttentionSpec", "FullAttentionSpec", "SlidingWindowSpec", "ChunkedLocalAttentionSpec"
 """The kinds of caches that are known to have the KV heads of the model."""
@@ -33,8 +33,8 @@ def count_replicas(config: VllmConfig, cache: KVCacheConfig, groups: Iterable[in
     ranks = replicas = parallel.tensor_parallel_size
     head_counts = _kv_head_counts(config) if ranks > 1 else []
     for spec in (spec for group in groups for spec in layer_specs(cache, group)):
-        if limit := shard_limit(spec):
-            shard_counts = [limit]
+        if isinstance(spec, AttentionSpec) and spec.max_tp_shards:
+            shard_counts = [spec.max_tp_shards]
         elif type(spec).__name__ in SPECS_WITH_HEADS and spec.num_kv_heads == 1:
             shard_counts = head_counts
         else:

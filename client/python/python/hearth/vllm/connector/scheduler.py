@@ -24,7 +24,7 @@ from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..kv_events import BlockGeometry, StoredBlockEvents
 from ..layout import WorkerRank, WorkerRegistration, check_compatibility
 from ..lookup import ChainLookup
-from ..releases import PageTables, dropped_blocks, failed_loads, hash_tokens, hints_of, page_tokens, reads_no_store
+from ..releases import LazyPageNumbers, dropped_blocks, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .metrics import HearthStats
@@ -39,7 +39,7 @@ from .scheduling.transfer_builder import TransferBuilder
 from .segment_format import SegmentFormat
 
 if TYPE_CHECKING:
-    from vllm.v1.core.kv_cache_manager import KVCacheBlocks
+    from vllm.v1.core.kv_cache_manager import KVCacheBlocks, KVCacheManager
     from vllm.v1.request import Request
 
 REPAIR_SECONDS = 1
@@ -67,7 +67,7 @@ class Scheduler:
         self._block_tokens = lcm(*tokens.values())
         self._pages_per_block = {group: self._block_tokens // size for group, size in tokens.items()}
         self._dropped_blocks = dropped_blocks(config)
-        self._hash_tokens = hash_tokens(cache) or self._block_tokens
+        self._hash_tokens = cache.hash_block_size or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
         parallel = config.parallel_config
         self._worker_count = (
@@ -81,7 +81,8 @@ class Scheduler:
         self._requests: dict[str, TrackedRequest] = {}
         # The steps of a request that end before this token need nothing from the connector, as most steps of decoding do.
         self._idle_tokens: dict[str, float] = {}
-        self.page_tables = PageTables()
+        self.cache_manager: KVCacheManager | None = None
+        """vLLM's owner of all pages, which vLLM passes before the first step."""
         self._loads: list[PlannedLoad] = []
         self._admission = LoadAdmission(config, cache)
         self._stats = HearthStats()
@@ -100,12 +101,6 @@ class Scheduler:
         """Returns the number of tokens that can be loaded after the `computed` ones in the engine's own cache; `None` if the
         request has to wait for the answer. vLLM calls this in every step until the request has pages.
         """
-        tokens = self._stored_tokens(request, computed, may_load)
-        if tokens is None or self._admission.must_wait(request.request_id, request.num_tokens, is_load=tokens > 0):
-            return None
-        return tokens
-
-    def _stored_tokens(self, request: "Request", computed: int, may_load: bool) -> int | None:
         tracked = self._tracked(request)
         tracked.computed, tracked.loaded = computed, 0
         if not has_adapter(request, tracked.adapter):
@@ -263,7 +258,6 @@ class Scheduler:
         """Returns the transfers that start in this step."""
         loads, self._loads = self._loads, []
         self._planned_steps += 1
-        self.page_tables.update(output.kv_connector_block_state)
         new, cached = output.scheduled_new_reqs, output.scheduled_cached_reqs
         # Built-in functions iterate over the hundreds of requests, because a loop would take a millisecond.
         names = [*cached.req_ids, *(request.req_id for request in new)]
@@ -338,7 +332,7 @@ class Scheduler:
             # The load ends with the report of the last worker, possibly several steps later.
             for each in self._requests.values():
                 each.has_failed |= each.load is not None and not invalid.isdisjoint(each.load.pages)
-        failed = failed_loads(output)
+        failed = output.failed_recving or set()
         for name in output.finished_recving or ():
             # The load may be that of another connector.
             if (tracked := self._requests.get(name)) and (load := tracked.load):
@@ -415,7 +409,6 @@ class Scheduler:
 
     def forget(self, request: "Request") -> None:
         """Removes the state of a finished request, and executes its hints."""
-        self.page_tables.forget(request.request_id)
         self._admission.remove(request.request_id)
         self._idle_tokens.pop(request.request_id, None)
         tracked = self._requests.get(request.request_id)
@@ -467,7 +460,7 @@ class Scheduler:
         request, transfers = tracked.request, []
         computed = min(min(end, self._hashed(request)) // self._segment_blocks, save_queue.end + KEYS_MAX)
         for first, last in save_queue.take(computed, min(free_segments, KEYS_MAX)):
-            transfer = self._transfers.segments(tracked, self.page_tables.of(request.request_id), range(first, last))
+            transfer = self._transfers.segments(tracked, self._pages_of(request.request_id), range(first, last))
             if not all(map(all, transfer.pages)):
                 # Groups with a sliding window have released the pages behind it.
                 self._count_skipped(last - first)
@@ -485,7 +478,7 @@ class Scheduler:
         if not missing:
             return
         first, now = missing[0][0], time.monotonic()
-        segment = self._transfers.segments(tracked, self.page_tables.of(tracked.request.request_id), range(first, first + 1))
+        segment = self._transfers.segments(tracked, self._pages_of(tracked.request.request_id), range(first, first + 1))
         is_running = now < self._repairs.get(segment.keys[0], -inf) + REPAIR_SECONDS
         # A group with a sliding window has no pages behind it.
         if is_running or not all(map(all, segment.pages)):
@@ -512,7 +505,7 @@ class Scheduler:
                 if page and not is_within_block and tokens > tracked.loaded and end <= self._hashed(tracked.request):
                     states.setdefault(end, {})[group] = page
             for end, state_pages in states.items():
-                checkpoint = self._transfers.checkpoint(tracked, self.page_tables.of(name), state_pages, range(end))
+                checkpoint = self._transfers.checkpoint(tracked, self._pages_of(name), state_pages, range(end))
                 tracked.saved_checkpoint = checkpoint[0].keys
                 self._used_blocks.add(tracked.saved_checkpoint)
                 transfers += [transfer for transfer in checkpoint if all(map(all, transfer.pages))]
@@ -531,6 +524,11 @@ class Scheduler:
             trace = traceparent_of(name, request.trace_headers)
             self._requests[name] = TrackedRequest(request, Hints(hints_of(request)), adapter_of(request), trace)
         return self._requests[name]
+
+    def _pages_of(self, request: str) -> list[LazyPageNumbers]:
+        """Returns the pages of a request, by group of layers."""
+        assert self.cache_manager is not None, "vLLM calls `bind_kv_cache_manager` before the first step"
+        return list(map(LazyPageNumbers, self.cache_manager.get_blocks(request).blocks))
 
     def _hashed(self, request: "Request") -> int:
         """Returns the number of blocks whose keys are known."""

@@ -35,7 +35,7 @@ LayerCaches = dict[str, torch.Tensor | list[torch.Tensor]]
 
 
 class Worker:
-    """Transfers blocks between the cache of one worker and Hearth."""
+    """Transfers blocks between the cache of one worker and Hearth. It reads vLLM's objects only until `register` has ended."""
 
     def __init__(self, config: VllmConfig, cache: KVCacheConfig, settings: Settings) -> None:
         self._config = config
@@ -46,7 +46,9 @@ class Worker:
         self._format: SegmentFormat | None = None
         self._needs_registration = self._is_empty_step = False
         self._loading: set[str] = set()
+        self._unplanned_loads: set[str] = set()
         self._invalid: set[int] = set()
+        self._has_all_pages = has_all_pages(cache)
         self._measured: list[LoadMeasurement] = []
         self._reported_free_bytes = 0
 
@@ -133,6 +135,7 @@ class Worker:
         self._format = plan.segment_format or self._format
         self._needs_registration |= plan.needs_registrations
         self._is_empty_step = plan.is_empty
+        self._unplanned_loads |= plan.failed_loads
         if plan.loads:
             self._loading.update(load.request for load in plan.loads)
             self._loader.submit(map(self._own_share, plan.loads))
@@ -165,7 +168,8 @@ class Worker:
         """
         if aborted := self._loading & ended_requests:
             self._loader.cancel(aborted)
-        finished, failed = set(), set()
+        failed, self._unplanned_loads = self._unplanned_loads, set()
+        finished = set(failed)
         for result in self._loader.take_results():
             request, transfers = result.planned.request, result.planned.transfers
             by_path = self._transport.take_loaded_bytes(result.size_bytes)
@@ -175,7 +179,7 @@ class Worker:
             if ATTENTION in self._caches and result.seconds is not None:
                 self._measured.append(LoadMeasurement(request, loaded, result.seconds))
             finished.add(request)
-            if missing and has_all_pages(self._cache):
+            if missing and self._has_all_pages:
                 (transfer,) = transfers
                 self._invalid.update(filter(None, transfer.cut(result.keys, len(transfer.keys)).pages[0]))
             elif missing:

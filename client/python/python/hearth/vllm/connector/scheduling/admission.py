@@ -12,7 +12,7 @@ from math import ceil
 from vllm.config import VllmConfig
 from vllm.v1.kv_cache_interface import KVCacheConfig
 
-from ...releases import STARTS_LOADED_REQUESTS_FIRST, has_state, page_tokens, request_pages_max
+from ...releases import has_state, page_tokens, request_pages_max
 
 
 @dataclass(frozen=True)
@@ -41,28 +41,12 @@ class LoadAdmission:
         speculative = config.speculative_config
         self._draft_tokens = 2 * (speculative.num_speculative_tokens + 1) if speculative else 0
         self._waiting: dict[str, PageDemand] = {}
-        self._held_back: set[str] = set()
 
     def has_capacity(self, tokens: int) -> bool:
         """Returns whether a request with a prompt of `tokens` tokens may start a load now."""
         waiting = self._waiting.values()
         reserved = sum(demand.held for demand in waiting) + max((demand.further for demand in waiting), default=0)
         return not waiting or reserved + self._pages_to_compute(tokens) <= self._capacity
-
-    def must_wait(self, request: str, tokens: int, *, is_load: bool) -> bool:
-        """Returns whether a request with a prompt of `tokens` tokens must not ask for pages now.
-
-        Before 0.31, a request that does not fit also blocks the loads that have overtaken it, which then hold their pages
-        for ever. Such a request waits until they run, and no further load starts meanwhile.
-        """
-        self._held_back.discard(request)
-        if STARTS_LOADED_REQUESTS_FIRST or request in self._waiting:
-            return False
-        if is_load:
-            return bool(self._held_back and self._waiting)
-        if not self.has_capacity(tokens):
-            self._held_back.add(request)
-        return request in self._held_back
 
     def add(self, request: str, tokens: int, pages: Iterable[list[int]]) -> None:
         """Records the pages of a request that may wait for a load, also for that of another connector."""
@@ -75,7 +59,6 @@ class LoadAdmission:
 
     def remove(self, request: str) -> bool:
         """Records that a request runs or has ended. Returns whether it has waited until now."""
-        self._held_back.discard(request)
         return self._waiting.pop(request, None) is not None
 
     def _pages_to_compute(self, tokens: int) -> int:

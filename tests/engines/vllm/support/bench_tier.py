@@ -15,7 +15,7 @@ from pathlib import Path
 
 import numpy as np
 
-sys.path += [str(Path(__file__).parents[1] / folder) for folder in (".", "support", "../../../client/python/tests")]
+sys.path += [str(Path(__file__).parents[1] / folder) for folder in (".", "without_engine", "../../../client/python/tests")]
 
 import test_tier
 from nodes import Node
@@ -35,7 +35,7 @@ def measure(addr: str) -> int:
         memories[0].store(ReqContext("first"), stored)
         rates["store"].append(gigabytes / (time.perf_counter() - began))
         request = ReqContext("second")
-        memories[1].manager.on_new_request(request)
+        memories[1].add(request)
         began = time.perf_counter()
         memories[1].lookup(request, list(stored))
         rates["load"].append(gigabytes / (time.perf_counter() - began))

@@ -1,10 +1,9 @@
-"""Secondary tier `HearthTier` for vLLM's `OffloadingConnector`."""
+"""Transfers between vLLM's cache in host memory and Hearth, on behalf of `HearthTier`."""
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import groupby
-from typing import Any, ClassVar
 
 import numpy as np
 from vllm.config import get_current_vllm_config_or_none
@@ -16,28 +15,38 @@ from vllm.v1.kv_offload.base import (
     OffloadingSpec,
     OffloadKey,
     ReqContext,
-    RequestOffloadingContext,
-    ScheduleEndContext,
     get_offload_group_idx,
     make_offload_key,
 )
-from vllm.v1.kv_offload.tiering.backpressure import BackpressureDetector
-from vllm.v1.kv_offload.tiering.base import JobResult, SecondaryTierManager, TransferJob
+from vllm.v1.kv_offload.tiering.base import JobResult, TransferJob
+from vllm.v1.request import Request
 
-from .. import Client, CompletionQueue, Job
-from ..client import BLOCK_BYTES_MAX, key_batches
-from ..engine.hints import FinishedHints, Hints, Urgency
-from ..engine.traces import FailedLoads, traceparent_of
-from ..engine.weight_versions import UsedBlocks
-from ..errors import ConfigError
-from .adapters import adapter_of, has_adapter
-from .kv_events import PublishedChunks
-from .layout import check_compatibility, tier_registration, with_weights
-from .lookup import RetryingLookup
-from .offloading import RequestOrigin, attach_origin
-from .releases import hints_of
-from .settings import Settings
-from .weight_changes import EngineWeights
+from ... import Client, CompletionQueue, Job
+from ...client import BLOCK_BYTES_MAX, key_batches
+from ...engine.hints import FinishedHints, Hints
+from ...engine.traces import FailedLoads, traceparent_of
+from ...engine.weight_versions import UsedBlocks
+from ...errors import ConfigError
+from ..adapters import adapter_of, has_adapter
+from ..kv_events import PublishedChunks
+from ..layout import check_compatibility, tier_registration, with_weights
+from ..lookup import RetryingLookup
+from ..releases import claim_chunks, hints_of
+from ..settings import Settings
+from ..weight_changes import EngineWeights
+from .offloading import current_request
+
+
+@dataclass
+class RequestOrigin:
+    """A request in progress, of which vLLM's `ReqContext` has only the name."""
+
+    request: Request
+    hints: Hints
+    adapter: bytes
+    """Id of its LoRA adapter."""
+    is_stale: bool
+    """Whether its chunks may depend on earlier weights."""
 
 
 @dataclass
@@ -49,34 +58,23 @@ class TierTransfer:
     results: dict[OffloadKey, bool] = field(default_factory=dict)
 
 
-class HearthTier(SecondaryTierManager):
+class ChunkStore:
     """Stores chunks from vLLM's cache in host memory, and loads them back.
 
     vLLM calls the tier from its scheduler, so no method waits: calls submit jobs, and later calls process the completed
     ones. Every job ends by its deadline, and its chunks in host memory belong to it until then.
     """
 
-    medium: ClassVar[Medium] = Medium.STORAGE
-
     def __init__(
-        self,
-        offloading_spec: OffloadingSpec,
-        primary_kv_view: memoryview,
-        tier_type: str,
-        backpressure_detector: BackpressureDetector | None = None,
-        **options: Any,
+        self, offloading_spec: OffloadingSpec, chunks: memoryview, settings: Settings, locality: Locality | None
     ) -> None:
-        """Creates a tier. It connects on first use, so that vLLM starts without waiting for the store.
-
-        Raises:
-            ConfigError: The settings are invalid, the chunks are too large, or the connector is not that of
-                `hearth.vllm`.
-        """
-        super().__init__(offloading_spec, primary_kv_view, tier_type, backpressure_detector)
-        self._settings = Settings.read(options)
-        if self.block_size_bytes > BLOCK_BYTES_MAX:
+        """`chunks` is vLLM's host memory. *Shape*: chunks, and the bytes of a chunk."""
+        self._settings = settings
+        self._chunks = np.asarray(chunks)
+        self._chunk_bytes = self._chunks.strides[0]
+        if self._chunk_bytes > BLOCK_BYTES_MAX:
             raise ConfigError(
-                f"a chunk of the OffloadingConnector has {self.block_size_bytes} bytes for all workers, but the "
+                f"a chunk of the OffloadingConnector has {self._chunk_bytes} bytes for all workers, but the "
                 f'limit of a block is {BLOCK_BYTES_MAX}; reduce "block_size" in kv_connector_extra_config'
             )
         config = get_current_vllm_config_or_none()
@@ -85,51 +83,49 @@ class HearthTier(SecondaryTierManager):
                 'HearthTier cannot identify the weights of the engine; set "kv_connector_module_path": "hearth.vllm" '
                 'next to "kv_connector": "OffloadingConnector"'
             )
-        registration = tier_registration(offloading_spec, config, self._settings, self.block_size_bytes)
+        registration = tier_registration(offloading_spec, config, self._settings, self._chunk_bytes)
         self._layout = registration.layout
-        self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
         self._used_blocks = UsedBlocks()
         self._origins: dict[str, RequestOrigin] = {}
         # The number of the engine's resets when the requests in progress last ran.
         self._resets = 0
-        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir).with_layout(
-            with_weights(self._layout, self._weights.name), block_bytes=self.block_size_bytes
-        )
-        check_compatibility(self._client, "hearth.vllm.HearthTier", config, registration.traits | self._weights.traits())
-        if instance := self._settings.instance:
-            rank = offloading_spec.config.parallel.data_parallel_index
-            self._client.report_bandwidth(config.model_config.served_model_name, instance, rank)
         cache, groups = offloading_spec.config.cache, offloading_spec.config.groups
         self._finished_hints = FinishedHints(self._settings.save_timeout_ms)
         self._tokens_per_hash = cache.tokens_per_hash
         # Number of tokens per chunk of each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
-        self._chunks = np.asarray(primary_kv_view)
         self._queue = CompletionQueue()
         self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
         self._transfers: dict[Job, tuple[TierTransfer, list[OffloadKey]]] = {}
         self._failed_loads = FailedLoads()
         self._finished_jobs: list[JobResult] = []
         self._published_chunks: PublishedChunks | None = None
-        if locality := self._settings.locality:
-            self.locality = Locality(locality)
         if self._settings.enable_kv_events and offloading_spec.kv_events_config.enable_kv_cache_events:
-            self._published_chunks = PublishedChunks(self.medium, self.locality)
+            self._published_chunks = PublishedChunks(Medium.STORAGE, locality)
         # The lookup results of each request; `None` while a lookup is running.
         self._lookup_results: dict[str, dict[OffloadKey, bool | None]] = {}
         self._requested_keys: dict[str, tuple[ReqContext, list[OffloadKey]]] = {}
+        model = config.model_config.served_model_name
+        rank = offloading_spec.config.parallel.data_parallel_index
+        self._weights = EngineWeights(config, self._settings, self._use_new_weights, has_host_cache=True)
+        self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir).with_layout(
+            with_weights(self._layout, self._weights.name), block_bytes=self._chunk_bytes
+        )
+        check_compatibility(self._client, "hearth.vllm.HearthTier", config, registration.traits | self._weights.traits())
+        if instance := self._settings.instance:
+            self._client.report_bandwidth(model, instance, rank)
 
-    def on_new_request(self, req_context: ReqContext) -> RequestOffloadingContext:
-        req_context.set_state(Hints(hints_of(req_context)))
-        attach_origin(req_context)
-        if origin := req_context.get_state(RequestOrigin):
-            self._restart_after_reset()
-            origin.is_stale = self._weights.is_stale(origin.request, is_cached=True)
-            self._origins[req_context.req_id] = origin
-        # Since 0.35, vLLM has a class of its own for this.
-        return super().on_new_request(req_context) or RequestOffloadingContext()
+    def add_request(self, req_context: ReqContext) -> None:
+        """Records a new request with its hints and its adapter."""
+        request = current_request()
+        if request is None:
+            return
+        self._restart_after_reset()
+        is_stale = self._weights.is_stale(request, is_cached=True)
+        self._origins[req_context.req_id] = RequestOrigin(request, Hints(hints_of(req_context)), adapter_of(request), is_stale)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
+        """Returns whether a chunk is stored, or `RETRY` until that is known."""
         if not self._is_current(req_context):
             return LookupResult.MISS
         results = self._lookup_results.setdefault(req_context.req_id, {})
@@ -141,7 +137,7 @@ class HearthTier(SecondaryTierManager):
             return LookupResult.RETRY
         return LookupResult.HIT if is_stored else LookupResult.MISS
 
-    def on_schedule_end(self, context: ScheduleEndContext) -> None:
+    def end_step(self) -> None:
         """Starts the lookups that this step has requested, and processes completed jobs."""
         self._restart_after_reset()
         self._process_completions()
@@ -154,19 +150,29 @@ class HearthTier(SecondaryTierManager):
                 self._lookups.append((request, keys, lookup))
 
     def submit_load(self, job_metadata: TransferJob) -> None:
+        """Starts to load chunks into the host memory."""
+        if job_metadata.req_context.req_id not in self._origins:
+            # The request has ended, and the keys of its chunks depend on its adapter.
+            self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
+            return
+        # vLLM may have cancelled the job, lack the space for it, or have all of its chunks by now.
+        if not claim_chunks(job_metadata) or not job_metadata.keys:
+            self._finished_jobs.append(JobResult(job_metadata.job_id, success=True))
+            return
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         context, deadline_ms = job_metadata.req_context, self._settings.load_timeout_ms
-        client, hints, origin = self._client_of(context), context.get_state(Hints), context.get_state(RequestOrigin)
-        urgency: Urgency = "normal" if hints is None else hints.urgency(origin.request.priority if origin else 0)
+        client, origin = self._client_of(context), self._origins[context.req_id]
+        urgency = origin.hints.urgency(origin.request.priority)
         for run, keys, chunks in self._prepare(job_metadata):
             job = client.submit_get(keys, chunks, deadline_ms=deadline_ms, urgency=urgency, queue=self._queue)
             self._transfers[job] = transfer, run.keys
 
     def submit_store(self, job_metadata: TransferJob) -> None:
+        """Starts to store chunks of the host memory."""
         if not self._is_current(job_metadata.req_context):
             self._finished_jobs.append(JobResult(job_metadata.job_id, success=False))
             return
-        hints = job_metadata.req_context.get_state(Hints) or Hints(None)
+        hints = self._origins[job_metadata.req_context.req_id].hints
         transfer = TierTransfer(job_metadata, list(job_metadata.keys))
         for run, keys, chunks in self._prepare(job_metadata):
             tokens = self._chunk_tokens[get_offload_group_idx(run.keys[0])]
@@ -183,7 +189,8 @@ class HearthTier(SecondaryTierManager):
                 )
                 self._transfers[job] = transfer, run.keys[part]
 
-    def get_finished_jobs(self) -> Iterable[JobResult]:
+    def take_finished_jobs(self) -> list[JobResult]:
+        """Returns the results of the jobs that have ended since the last call."""
         self._process_completions()
         finished_jobs, self._finished_jobs = self._finished_jobs, []
         return finished_jobs
@@ -192,32 +199,32 @@ class HearthTier(SecondaryTierManager):
         """Returns the KV events for routers. The removal of a chunk is detected when a request looks it up."""
         return self._published_chunks.take() if self._published_chunks else ()
 
-    def has_pending_work(self) -> bool:
-        return bool(self._transfers or self._finished_jobs)
-
-    def on_request_finished(self, req_context: ReqContext) -> None:
-        hints, origin = req_context.get_state(Hints), req_context.get_state(RequestOrigin)
-        if self._is_current(req_context) and hints and origin:
+    def forget_request(self, req_context: ReqContext) -> None:
+        """Removes the state of a finished request, and executes its hints."""
+        origin = self._origins.get(req_context.req_id)
+        if self._is_current(req_context) and origin and origin.hints:
             for group, tokens in self._chunk_tokens.items():
                 hashes = origin.request.block_hashes[tokens // self._tokens_per_hash - 1 :: tokens // self._tokens_per_hash]
                 # The last token is never computed.
                 chunks = [make_offload_key(each, group) for each in hashes[: (origin.request.num_tokens - 1) // tokens]]
                 keys = self._salted_keys(chunks, req_context)
-                self._finished_hints.execute(hints, self._client, keys, tokens, group)
+                self._finished_hints.execute(origin.hints, self._client, keys, tokens, group)
         self._origins.pop(req_context.req_id, None)
         self._lookup_results.pop(req_context.req_id, None)
         self._requested_keys.pop(req_context.req_id, None)
 
-    def drain_jobs(self) -> None:
-        """Waits until no job uses the host memory. vLLM calls this method only for a reset of external caches."""
+    def reset(self) -> None:
+        """Processes a reset of the engine's external caches, after which no job uses the host memory."""
         self._drain()
         self._weights.record_external_reset()
         self._lookup_results.clear()
         if self._published_chunks:
             self._published_chunks.clear()
 
-    def shutdown(self) -> None:
-        self._drain()
+    def close(self) -> None:
+        """Waits until no job uses the host memory, and closes the connections."""
+        for job in self._transfers:
+            job.wait()
         self._weights.close()
         self._finished_hints.close()
         self._client.close()
@@ -228,7 +235,7 @@ class HearthTier(SecondaryTierManager):
         """Switches to the layout of the current weights. The requests in progress may have chunks of the former ones."""
         self._used_blocks.demote([self._client])
         layout = with_weights(self._layout, self._weights.name)
-        self._client = self._client.with_layout(layout, block_bytes=self.block_size_bytes)
+        self._client = self._client.with_layout(layout, block_bytes=self._chunk_bytes)
         for origin in self._origins.values() if self._resets == self._weights.resets else ():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
@@ -243,8 +250,9 @@ class HearthTier(SecondaryTierManager):
     def _is_current(self, context: ReqContext) -> bool:
         """Returns whether all chunks of a request are of the current weights, and records its prompt as cached."""
         self._restart_after_reset()
-        if (origin := context.get_state(RequestOrigin)) is None:
-            return True
+        if (origin := self._origins.get(context.req_id)) is None:
+            # The adapter of this request and the weights of its cached blocks are unknown.
+            return False
         self._weights.record_prompt(origin.request, is_stale=origin.is_stale)
         return not origin.is_stale and has_adapter(origin.request, origin.adapter)
 
@@ -258,13 +266,12 @@ class HearthTier(SecondaryTierManager):
 
     def _client_of(self, context: ReqContext) -> Client:
         """Returns the client with the trace of a request."""
-        origin = context.get_state(RequestOrigin)
-        return self._client.with_trace(traceparent_of(context.req_id, origin.request.trace_headers if origin else None))
+        headers = self._origins[context.req_id].request.trace_headers
+        return self._client.with_trace(traceparent_of(context.req_id, headers))
 
     def _salted_keys(self, keys: list[OffloadKey], context: ReqContext) -> list[bytes]:
         """Returns the keys in Hearth, which include the adapter of the request."""
-        origin = context.get_state(RequestOrigin)
-        salt = origin.adapter if origin else b""
+        salt = self._origins[context.req_id].adapter
         return [salt + key for key in keys]
 
     def _prepare(self, job: TransferJob) -> Iterator[tuple["ChunkRun", list[bytes], list[np.ndarray]]]:
@@ -310,7 +317,7 @@ class HearthTier(SecondaryTierManager):
                 success=len(stored_keys) == len(transfer.keys),
                 successful_keys=stored_keys if job.is_promotion else None,
                 transfer_time=time.monotonic() - job.submit_time,
-                transfer_bytes=len(stored_keys) * self.block_size_bytes,
+                transfer_bytes=len(stored_keys) * self._chunk_bytes,
             )
         )
 

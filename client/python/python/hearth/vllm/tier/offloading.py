@@ -5,18 +5,18 @@ itself passes only names and keys to its tiers.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from typing import Any
 
 from vllm.config import VllmConfig, set_current_vllm_config
 from vllm.distributed.kv_transfer.kv_connector.v1 import offloading_connector
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.v1.kv_cache_interface import KVCacheConfig
-from vllm.v1.kv_offload.base import ReqContext
 from vllm.v1.request import Request
 
-from ..engine.segments import count_segment_blocks
-from .adapters import adapter_of
-from .releases import begins_with_full_attention
+from ...engine.interface import Guard, InterfaceError, require_overrides
+from ...engine.segments import count_segment_blocks
+from ..releases import begins_with_full_attention
 
 
 class OffloadingConnector(offloading_connector.OffloadingConnector):
@@ -26,14 +26,31 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     """
 
     def __init__(self, vllm_config: VllmConfig, role: KVConnectorRole, kv_cache_config: KVCacheConfig) -> None:
-        choose_chunk_length(vllm_config, kv_cache_config)
+        transfer = vllm_config.kv_transfer_config
+        given_options = dict(transfer.kv_connector_extra_config)
+        guard = Guard("vLLM")
+        with guard:
+            choose_chunk_length(vllm_config, kv_cache_config)
+        if guard.has_failed:
+            transfer.kv_connector_extra_config = without_hearth_tiers(given_options)
         # The constructor creates the tiers, which can read the configuration only from this context.
         with set_current_vllm_config(vllm_config):
             super().__init__(vllm_config, role, kv_cache_config)
 
     def on_new_request(self, request: Request) -> None:
-        with set_current_origin(request):
+        with set_current_request(request):
             super().on_new_request(request)
+
+    @staticmethod
+    def _check_interface() -> None:
+        """Raises `InterfaceError` unless vLLM calls the connector as it expects."""
+        require_overrides(OffloadingConnector)
+
+
+def without_hearth_tiers(options: dict[str, Any]) -> dict[str, Any]:
+    """Returns the options of the connector with only the other tiers below vLLM's cache in host memory."""
+    tiers = [tier for tier in options.get("secondary_tiers", ()) if tier.get("type") != "HearthTier"]
+    return options | {"secondary_tiers": tiers}
 
 
 def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
@@ -48,34 +65,26 @@ def choose_chunk_length(config: VllmConfig, cache: KVCacheConfig) -> None:
     if begins_with_full_attention(cache):
         offloading = build_offloading_config(config, cache)
         block_bytes = offloading.worker_kv_bytes_per_block * (1 if offloading.replicated_layout else parallel.world_size)
-        options["blocks_per_chunk"] = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)
+        blocks = count_segment_blocks(offloading.groups[0].tokens_per_block, block_bytes)
+        options["blocks_per_chunk"] = blocks
+        # Later, vLLM would refuse to start with an option that it does not know.
+        if build_offloading_config(config, cache).cache.blocks_per_chunk != blocks:
+            raise InterfaceError("the option blocks_per_chunk is missing")
 
 
-class RequestOrigin:
-    """The request and its adapter, which a tier stores in the context of the request."""
-
-    def __init__(self, request: Request) -> None:
-        self.request = request
-        self.adapter = adapter_of(request)
-        """Id of its LoRA adapter."""
-        self.is_stale = False
-        """Whether its chunks may depend on earlier weights."""
-
-
-_current_origin: ContextVar[RequestOrigin | None] = ContextVar("current_origin", default=None)
+_current_request: ContextVar[Request | None] = ContextVar("current_request", default=None)
 
 
 @contextmanager
-def set_current_origin(request: Request) -> Iterator[None]:
+def set_current_request(request: Request) -> Iterator[None]:
     """Makes a new request available to the tiers that are notified within the context."""
-    token = _current_origin.set(RequestOrigin(request))
+    token = _current_request.set(request)
     try:
         yield
     finally:
-        _current_origin.reset(token)
+        _current_request.reset(token)
 
 
-def attach_origin(context: ReqContext) -> None:
-    """Stores the current request in the tier's context."""
-    if origin := _current_origin.get():
-        context.set_state(origin)
+def current_request() -> Request | None:
+    """Returns the request of which vLLM is notifying the tiers; `None` if it has not passed through the connector."""
+    return _current_request.get()

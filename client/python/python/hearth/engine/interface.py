@@ -1,0 +1,114 @@
+"""Protection against releases of an engine that lack something that an adapter needs (INV-HARMLESS, INV-SAME).
+
+An adapter follows two rules, so that such an engine serves without the store and never shares blocks on a guess:
+
+1. It reads the engine's names without a default, and within a `Guard`. The first error ends sharing.
+2. Some changes raise no error: the engine no longer calls a method that the adapter overrides or wraps. The adapter checks
+   these names at the start, and also those that it reads where no `Guard` can be.
+"""
+
+import inspect
+import logging
+from collections.abc import Callable
+from importlib import import_module
+from types import TracebackType
+from typing import Any
+
+from ..errors import ConfigError
+
+log = logging.getLogger("hearth")
+
+
+class InterfaceError(Exception):
+    """A name or a parameter that an adapter needs is not in this release of the engine."""
+
+
+class Guard:
+    """A context manager that logs and suppresses errors. `ConfigError` passes, because the operator can correct it."""
+
+    def __init__(
+        self, engine: str, on_failure: Callable[[], None] | None = None, consequence: str = "serves without the store"
+    ) -> None:
+        """`engine` is the name of the engine's package in any case of letters. `on_failure` runs after the first error."""
+        self.has_failed = False
+        self._engine = engine
+        self._on_failure = on_failure
+        self._consequence = consequence
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None) -> bool:
+        if not isinstance(error, Exception) or isinstance(error, ConfigError):
+            return False
+        if not self.has_failed:
+            self.has_failed = True
+            self._log(error)
+            if self._on_failure:
+                self._on_failure()
+        return True
+
+    def _log(self, error: Exception) -> None:
+        release = getattr(import_module(self._engine.lower()), "__version__", "of an unknown release")
+        log.warning(
+            "Hearth's adapter does not work with %s %s, so this engine %s: %s: %s",
+            self._engine,
+            release,
+            self._consequence,
+            type(error).__name__,
+            error,
+            # Other errors may also be bugs of the adapter.
+            exc_info=None if isinstance(error, InterfaceError | ImportError) else error,
+        )
+
+
+def require_members(owner: type, *names: str) -> None:
+    """Checks that a class has these attributes or fields.
+
+    Raises:
+        InterfaceError: One of them is missing.
+    """
+    for name in names:
+        is_field = any(name in inspect.get_annotations(base) for base in owner.__mro__)
+        if not is_field and not hasattr(owner, name):
+            raise InterfaceError(f"{owner.__name__}.{name} is missing")
+
+
+def require_parameters(name: str, original: Callable[..., Any], replacement: Callable[..., Any]) -> None:
+    """Checks that a replacement has the parameters of the engine's function `name`. A replacement with `*` or `**` may omit
+    the last ones.
+
+    Raises:
+        InterfaceError: The parameters differ.
+    """
+    needed = _named_parameters(replacement)
+    found = _named_parameters(original)
+    accepts_more = len(needed) < len(inspect.signature(replacement).parameters)
+    compared = found[: len(needed)] if accepts_more else found
+    if compared != needed:
+        raise InterfaceError(f"{name} has the parameters ({', '.join(found)}) instead of ({', '.join(needed)})")
+
+
+def require_overrides(adapter: type, *own_names: str) -> None:
+    """Checks that the constructor and the public members of a class, except `own_names`, override those of the engine's base
+    classes, and that no abstract method remains.
+
+    Raises:
+        InterfaceError: A base class lacks a member, or has other parameters or another abstract method.
+    """
+    bases = [base for base in adapter.__mro__ if not base.__module__.startswith("hearth.")]
+    for name in vars(adapter):
+        if name in own_names or (name.startswith("_") and name != "__init__"):
+            continue
+        owner = next((base for base in bases if name in vars(base)), None)
+        if owner is None:
+            raise InterfaceError(f"{bases[0].__name__}.{name} is missing")
+        if inspect.isroutine(getattr(adapter, name)):
+            require_parameters(f"{owner.__name__}.{name}", getattr(owner, name), getattr(adapter, name))
+    if abstract := getattr(adapter, "__abstractmethods__", None):
+        raise InterfaceError(f"{bases[0].__name__} has the unknown methods {', '.join(sorted(abstract))}")
+
+
+def _named_parameters(function: Callable[..., Any]) -> list[str]:
+    parameters = inspect.signature(function).parameters.values()
+    return [each.name for each in parameters if each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD)]

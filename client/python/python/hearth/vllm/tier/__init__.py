@@ -1,0 +1,1 @@
+"""The secondary tier `HearthTier`, and the `OffloadingConnector` that passes requests to it."""
