@@ -2,16 +2,13 @@
 
 from unittest.mock import patch
 
-import pytest
 from engine import hashes_of, prompt
 from models import PAGE_TOKENS
 from nodes import until
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorage, PoolName
+from sglang.srt.mem_cache.hicache_storage import PoolName
 
 from hearth import Client
 from hearth.sglang.host_pool import key_of
-
-pytestmark = pytest.mark.skipif(not hasattr(HiCacheStorage, "consumes_kv_hints"), reason="exists since SGLang 1.0")
 
 
 def envelope(action, **payload):

@@ -11,7 +11,7 @@ from models import write_checkpoint
 from nodes import until
 from sglang.srt.environ import EnvField, Envs
 from sglang.srt.lora.lora_registry import LoRARef
-from sglang.srt.mem_cache.hicache_storage import HiCacheStorageConfig, PoolName
+from sglang.srt.mem_cache.hicache_storage import PoolName
 from sglang.srt.runtime_context import get_context
 
 from hearth.engine.classification import Classification
@@ -112,7 +112,6 @@ def test_unknown_weights_are_shared_only_with_a_revision(engine, options, caplog
     assert engine(**options | {"model": "s3://bucket/other"}, revision="7").load(tokens) == ({}, 0)
 
 
-@pytest.mark.skipif(not hasattr(HiCacheStorageConfig, "is_rank_replicated"), reason="exists since SGLang 1.0")
 @pytest.mark.parametrize("split", [{"rank_replicated": False}, {"dcp_size": 2, "logical_page_size": 128}], ids=str)
 def test_ranks_of_mla_with_different_pages_do_not_share(engine, split):
     ours, key = engine("mla", rank=(0, 2)), os.urandom(32)

@@ -193,7 +193,6 @@ def test_a_killed_node_causes_misses_and_nothing_else(engine, node):
     assert ours.save(prompt())[1] == 0
 
 
-@pytest.mark.skipif(not hasattr(hicache_storage, "HiCacheStorageFailureInjector"), reason="exists since SGLang 0.5.23")
 def test_loaded_pages_are_right_under_injected_failures(engine, monkeypatch):
     monkeypatch.setenv("SGLANG_TEST_HICACHE_BACKEND_RANDOM_DELAY", "0.02")
     monkeypatch.setenv("SGLANG_TEST_HICACHE_BACKEND_RANDOM_FAILURE", "0.3")

@@ -8,7 +8,7 @@ import pytest
 from engine import PROMPT_TOKENS, hashes_of, prompt
 from models import write_checkpoint
 from nodes import until
-from scheduler import HAS_SESSIONS, UPDATES, ModellessScheduler
+from scheduler import UPDATES, ModellessScheduler
 from sglang.srt.managers.io_struct import AttachHiCacheStorageReqInput
 from sglang.srt.managers.scheduler import TypeBasedDispatcher
 from sglang.srt.mem_cache.hicache_storage import PoolName
@@ -128,7 +128,6 @@ def test_engines_share_an_equal_version_only_within_a_named_run(engine, train):
     assert trained("22", run="a").load(tokens) == MISS, "the weights have changed, but their version has not"
 
 
-@pytest.mark.skipif(not HAS_SESSIONS, reason="exists since SGLang 0.5.23")
 def test_pages_of_half_replaced_weights_are_not_stored(engine):
     tokens, ours = prompt(), engine(run="a")
     scheduler, (kind, fields) = ModellessScheduler(ours), UPDATES["tensor"]

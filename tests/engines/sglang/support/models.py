@@ -17,6 +17,7 @@ from sglang.srt.mem_cache.memory_pool import (
     MLATokenToKVPool,
     ReqToTokenPool,
 )
+from sglang.srt.mem_cache.static_kv_storage import StaticPoolShape, kv_storage_of
 from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
 from sglang.srt.mem_cache.unified_cache.components.base import ComponentType
 
@@ -27,8 +28,6 @@ WINDOW_TOKENS = 2 * PAGE_TOKENS
 REQUESTS = 4
 SMALL = {"head_num": 2, "head_dim": 64}
 LARGE = {"head_num": 8, "head_dim": 128}
-HAS_TREE_SLOTS = hasattr(CacheInitParams, "tree_slots")
-"""Whether the cache has the parameters of SGLang 1.0."""
 
 
 def write_checkpoint(folder: Path, value: int = 0) -> str:
@@ -81,11 +80,7 @@ def cache_of(kind: str, dtype: torch.dtype, heads: int = 2, **options: Any) -> C
 
 
 def _tree_of(requests: ReqToTokenPool, allocator: Any, others: tuple[ComponentType, ...]) -> dict[str, Any]:
-    """Returns the parameter with the components of the radix tree, which SGLang derives from the pools since 1.0."""
-    if not HAS_TREE_SLOTS:
-        return {"tree_components": (ComponentType.FULL, *others)}
-    from sglang.srt.mem_cache.static_kv_storage import StaticPoolShape, kv_storage_of
-
+    """Returns the parameter with the components of the radix tree, which SGLang derives from the pools."""
     has_window, has_state = ComponentType.SWA in others, ComponentType.MAMBA in others
     if has_state:
         allocator.state = requests.state
@@ -113,7 +108,7 @@ def _requests_with_states() -> HybridReqToTokenPool:
         size=REQUESTS,
         mamba_size=5 * REQUESTS,
         mamba_spec_state_size=REQUESTS,
-        **{"row_width" if HAS_TREE_SLOTS else "max_context_len": TOKENS},
+        row_width=TOKENS,
         device="cpu",
         enable_memory_saver=False,
         cache_params=Mamba2CacheParams(shape=shape, layers=[0, 2]),

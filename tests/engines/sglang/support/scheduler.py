@@ -10,8 +10,6 @@ from sglang.srt.managers import io_struct
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.managers.scheduler_components import weight_updater
 
-HAS_SESSIONS = hasattr(io_struct, "BeginWeightUpdateReqInput")
-"""Whether updates from tensors must be between a begin and an end, as in releases since 0.5.23."""
 LOADS = (
     *(f"update_weights_from_{source}" for source in ("disk", "distributed", "ipc", "tensor")),
     "load_weights_from_distributed",
@@ -50,7 +48,7 @@ class ModellessScheduler:
     def update(self, source: str, parts: int = 1, **fields: Any) -> None:
         """Replaces the weights with tensors from a source, in `parts` requests."""
         kind, required = UPDATES[source]
-        is_session = HAS_SESSIONS and source != "ipc"
+        is_session = source != "ipc"
         if is_session:
             assert self.send("BeginWeightUpdateReqInput").success
         for _ in range(parts):

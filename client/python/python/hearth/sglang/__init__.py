@@ -8,7 +8,26 @@ computed.
 `Settings` documents the further keys of the extra config.
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from ..engine.interface import Guard
 from .settings import Settings
-from .storage import HearthHiCache
+
+if TYPE_CHECKING:
+    from .storage import HearthHiCache
 
 __all__ = ["HearthHiCache", "Settings"]
+
+
+def __getattr__(name: str) -> Any:
+    """Imports the backend when SGLang uses it. Returns a substitute that transfers nothing if this release of SGLang lacks
+    something that the backend needs.
+    """
+    if name != "HearthHiCache":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    with Guard("SGLang"):
+        backend = import_module(".storage", __name__).HearthHiCache
+        backend._check_interface()
+        return backend
+    return import_module(".no_storage", __name__).NoStorage

@@ -6,12 +6,12 @@ from hashlib import sha256
 from typing import Any
 
 import torch
+from sglang.srt.mem_cache.hicache_storage import l3_page_span
 from sglang.srt.mem_cache.pool_host import HostKVCache
 
 from .. import Client
 from ..client import BLOCK_BYTES_MAX
 from ..errors import ConfigError
-from .releases import indices_per_page
 
 BLOCKS_MAX = 2
 """Limit of blocks per page. K and V are one block each, and are sent without a copy. A page with more parts, such as
@@ -82,7 +82,7 @@ class PagePool:
 
 def part_bytes_of(host_pool: HostKVCache) -> tuple[int, ...]:
     """Returns the sizes of the parts of each page. Empty if the pool has no memory of its own."""
-    meta = host_pool.get_page_buffer_meta(torch.arange(indices_per_page(host_pool)))
+    meta = host_pool.get_page_buffer_meta(torch.arange(l3_page_span(host_pool)))
     return tuple(meta[1]) if meta else ()
 
 

@@ -20,7 +20,6 @@ from ..engine.compatibility import format_traits
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import digest_of
 from ..layout import Layout
-from .releases import decode_context_rank, has_equal_ranks, storage_format
 from .settings import Settings
 from .weight_changes import identify_at_start
 
@@ -47,10 +46,10 @@ def traits_of(
         "tokens of a page": str(pool.page_size),
         "arrangement": f"{pool.layout}, {transfer_mode}",
         "layers": f"{pool.start_layer} to {pool.end_layer}",
-        "tensor parallel ranks": "any" if has_equal_ranks(config) else str(config.tp_lcm_size or config.tp_size),
+        "tensor parallel ranks": "any" if config.is_rank_replicated else str(config.tp_lcm_size or config.tp_size),
         "pipeline parallel ranks": str(config.pp_size),
         "context parallel ranks": str(config.attn_cp_size),
-        **dict(_file_traits({name: arguments[name] for name in FILE_ARGUMENTS if arguments.get(name)}, settings)),
+        **dict(_file_traits({name: arguments[name] for name in FILE_ARGUMENTS if arguments[name]}, settings)),
         **classes.traits((arguments | classes.variables(os.environ, "SGLANG_", "SGL_")).items()),
     }
 
@@ -71,7 +70,7 @@ def head_groups_of(config: HiCacheStorageConfig, pool: HostKVCache) -> range | N
     With `tp_lcm_size`, a common multiple of the numbers of ranks, SGLang guarantees that each group has the same bytes
     with all of them, in the layout `page_head`.
     """
-    if has_equal_ranks(config) or not config.tp_lcm_size or pool.layout != "page_head":
+    if config.is_rank_replicated or not config.tp_lcm_size or pool.layout != "page_head":
         return None
     groups = config.tp_lcm_size // config.tp_size
     return range(config.tp_rank * groups, (config.tp_rank + 1) * groups)
@@ -81,7 +80,7 @@ def shard_of(config: HiCacheStorageConfig, name: str, pool: HostKVCache) -> tupl
     """Returns the position of this rank among those with distinct pages in a pool, and their number. If all ranks have the
     same bytes, one of them stores the pages for all.
     """
-    is_replicated = has_equal_ranks(config) and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
+    is_replicated = config.is_rank_replicated and name != PoolName.MAMBA and not isinstance(pool, MHATokenToKVPoolHost)
     return (0, 1) if is_replicated else (config.tp_rank, config.tp_size)
 
 
@@ -97,8 +96,8 @@ def layout_of(
     of those of a group of heads if the page `has_groups`.
     """
     traits = traits | {
-        "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {storage_format(pool)}",
-        "context parallel rank": f"{config.attn_cp_rank}, in decoding {decode_context_rank(config)}",
+        "pool": f"{name!s}, {type(pool).__name__}, {pool.layout}, {pool.storage_format_tag}",
+        "context parallel rank": f"{config.attn_cp_rank}, in decoding {config.dcp_rank}",
         "groups of heads": str(config.tp_lcm_size if has_groups else 1),
     }
     return Layout(

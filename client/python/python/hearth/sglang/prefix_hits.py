@@ -5,8 +5,6 @@ from itertools import takewhile
 
 from sglang.srt.mem_cache.hicache_storage import PoolHitPolicy, PoolName, PoolTransfer, PoolTransferResult
 
-from .releases import BLOCK_GROUPS
-
 
 def prefix_length(pages: Sequence[bool]) -> int:
     """Returns the number of consecutive stored pages, starting with the first one."""
@@ -22,7 +20,8 @@ def loadable_prefixes(stored: Mapping[str, Sequence[bool]], transfers: Sequence[
     hits = {PoolName.KV: longest}
     prefixes = set(range(1, longest + 1))
     for transfer in transfers:
-        if transfer.hit_policy == BLOCK_GROUPS:
+        if transfer.hit_policy == PoolHitPolicy.BLOCK_GROUPS:
+            # Such a pool never shortens a loadable prefix.
             continue
         window = max(1, len(transfer.keys or ())) if transfer.hit_policy == PoolHitPolicy.TRAILING_PAGES else longest
         lengths = _prefix_lengths(stored[transfer.name][:longest], window)

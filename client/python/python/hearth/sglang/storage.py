@@ -3,9 +3,12 @@
 import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack
+from functools import wraps
+from importlib import import_module
 from pathlib import PurePath
 from threading import Lock
-from typing import Any
+from typing import Any, TypeVar, cast
 
 import torch
 from sglang.srt.mem_cache.hicache_storage import (
@@ -24,6 +27,7 @@ from .. import Client, Job
 from ..client import key_batches
 from ..engine.compatibility import check_compatibility
 from ..engine.hints import FinishedHints
+from ..engine.interface import Guard, require_overrides
 from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
 from .host_pool import PagePool, key_of, part_bytes_of
@@ -40,6 +44,22 @@ RETRY_SECONDS_MAX = 5
 """Limit of the retries between two successful saves. SGLang cannot evict the pages of waiting saves."""
 RETRY_PAUSE_SECONDS = 0.1
 
+Method = TypeVar("Method", bound=Callable[..., Any])
+
+
+def guarded(method: Method) -> Method:
+    """Decorates a method that SGLang calls. From the first error on, `NoStorage` answers all calls."""
+
+    @wraps(method)
+    def call(backend: "HearthHiCache", *args: Any, **kwargs: Any) -> Any:
+        if not backend._guard.has_failed:
+            with backend._guard:
+                return method(backend, *args, **kwargs)
+        substitute = import_module(".no_storage", __package__).NoStorage()
+        return getattr(substitute, method.__name__)(*args, **kwargs)
+
+    return cast(Method, call)
+
 
 class HearthHiCache(HiCacheStorage):
     """Stores pages from SGLang's host memory, and loads them back.
@@ -55,12 +75,23 @@ class HearthHiCache(HiCacheStorage):
     rank_keyed_mha_drafts = True
     """Makes every rank store its pages of a draft model with MHA, even if one rank stores those of the main model."""
 
-    def __init__(self, storage_config: HiCacheStorageConfig, options: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, storage_config: HiCacheStorageConfig, *options: Any, **named_options: Any) -> None:
         """Creates a backend. It connects on first use, so that SGLang starts without waiting for the store.
 
         Raises:
             ConfigError: See `Settings.read`.
         """
+        self._guard = Guard("SGLang")
+        self._resources = ExitStack()
+        with self._guard:
+            self._start(storage_config)
+
+    @staticmethod
+    def _check_interface() -> None:
+        """Raises `InterfaceError` unless SGLang calls the backend as it expects."""
+        require_overrides(HearthHiCache, "__init__")
+
+    def _start(self, storage_config: HiCacheStorageConfig) -> None:
         extra_config = storage_config.extra_config or {}
         self._settings = Settings.read(extra_config)
         self._config = storage_config
@@ -69,18 +100,22 @@ class HearthHiCache(HiCacheStorage):
             config_name = self._settings.config_name
             log.warning('SGLang copies every page twice; set "interface_v1": 1 in %s to avoid this', config_name)
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir)
+        self._resources.callback(self._client.close)
         self._pools: dict[str, PagePool] = {}
         self._pools_lock = Lock()
         self._used = UsedBlocks()
         self._hints = FinishedHints(self._settings.save_timeout_ms)
+        self._resources.callback(self._hints.close)
         self._retry_until: float | None = None
         self._is_first_rank = (storage_config.tp_rank, storage_config.attn_cp_rank) == (0, 0)
         self._stats = StorageMetrics()
 
+    @guarded
     def consumes_kv_hints(self) -> bool:
         """Makes SGLang pass the hints of a request to lookups and loads."""
         return not self._is_copied
 
+    @guarded
     def register_mem_pool_host(self, mem_pool_host: HostKVCache) -> None:
         """Registers the pool of keys and values.
 
@@ -102,16 +137,19 @@ class HearthHiCache(HiCacheStorage):
             model = PurePath(get_model().model_path.partition("?")[0]).name.rpartition("@")[2]
             check_compatibility(self._client, "hearth.sglang", model, self._traits)
 
+    @guarded
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
         """Registers any pool, like `register_mem_pool_host`."""
         with self._pools_lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
             self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
 
+    @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
         """Returns the number of consecutive stored pages, starting with the first one."""
         return prefix_length(self._find({PoolName.KV: keys}, extra_info)[PoolName.KV])
 
+    @guarded
     def batch_exists_v2(
         self,
         keys: list[str],
@@ -123,30 +161,35 @@ class HearthHiCache(HiCacheStorage):
         found = self._find({PoolName.KV: keys} | {transfer.name: keys for transfer in transfers}, extra_info)
         return loadable_prefixes(found, transfers)
 
+    @guarded
     def batch_get_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
         """Loads pages to `host_indices`, and returns whether each was loaded."""
         return self.batch_get_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)], extra_info)[PoolName.KV]
 
+    @guarded
     def batch_set_v1(
         self, keys: list[str], host_indices: torch.Tensor, extra_info: HiCacheStorageExtraInfo | None = None
     ) -> list[bool]:
         """Stores the pages at `host_indices`, and returns whether each is stored."""
         return self.batch_set_v2([PoolTransfer(PoolName.KV, host_indices, keys=keys)], extra_info)[PoolName.KV]
 
+    @guarded
     def batch_get_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Loads pages of several pools, like `batch_get_v1`."""
         return self._load(*self._memory(transfers), extra_info)
 
+    @guarded
     def batch_set_v2(
         self, transfers: list[PoolTransfer], extra_info: HiCacheStorageExtraInfo | None = None
     ) -> dict[str, list[bool]]:
         """Stores pages of several pools, like `batch_set_v1`."""
         return self._save(*self._memory(transfers), extra_info)
 
+    @guarded
     def batch_get(
         self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
     ) -> list[torch.Tensor | None]:
@@ -161,6 +204,7 @@ class HearthHiCache(HiCacheStorage):
         """Loads one page, like `batch_get`."""
         return self.batch_get([key], None if target_location is None else [target_location])[0]
 
+    @guarded
     def batch_set(
         self,
         keys: list[str],
@@ -185,6 +229,7 @@ class HearthHiCache(HiCacheStorage):
         """Not supported, because other engines use the pages too. SGLang logs the exception."""
         raise NotImplementedError("pages in Hearth are for all engines of the cluster; they are evicted when necessary")
 
+    @guarded
     def get_stats(self) -> StorageMetrics:
         """Returns the transfer statistics since the last call."""
         stats, self._stats = self._stats, StorageMetrics()
@@ -192,8 +237,7 @@ class HearthHiCache(HiCacheStorage):
 
     def close(self) -> None:
         """Closes the connections."""
-        self._hints.close()
-        self._client.close()
+        self._resources.close()
 
     def _memory(self, transfers: list[PoolTransfer]) -> tuple[dict[str, list[str]], dict[str, list[Any]]]:
         """Returns the pages of each pool, and the memory of their blocks."""

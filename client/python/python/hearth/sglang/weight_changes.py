@@ -17,6 +17,7 @@ import psutil  # type: ignore[import-untyped]
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.runtime_context import get_exec, get_model, get_serving
 
+from ..engine.interface import InterfaceError, require_members, require_parameters
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import Checkpoint, UnknownWeightsError, identify_checkpoint
 from .settings import Settings
@@ -40,6 +41,28 @@ PASSIVE_REQUESTS = frozenset(
 )
 """Requests that neither change weights nor compute pages. A LoRA adapter that is loaded at run time gets a new random
 id, which is part of the hashes of its pages."""
+MESSAGE_FIELDS = {
+    "BeginWeightUpdateReqInput": (),
+    "BeginWeightUpdateReqOutput": ("success",),
+    "CheckWeightsReqInput": ("action",),
+    "EndWeightUpdateReqInput": (),
+    "EndWeightUpdateReqOutput": ("success",),
+    "PluginWeightUpdateReqInput": ("weight_version",),
+    "PluginWeightUpdateReqOutput": ("success",),
+    "ReleaseMemoryOccupationReqInput": ("tags",),
+    "RpcReqInput": ("method",),
+    "UpdateWeightFromDiskReqInput": ("load_format", "manifest", "model_path", "weight_version"),
+    "UpdateWeightFromDiskReqOutput": ("success",),
+    "UpdateWeightVersionReqInput": ("new_version",),
+    "UpdateWeightsFromDistributedReqInput": ("weight_version",),
+    "UpdateWeightsFromDistributedReqOutput": ("success",),
+    "UpdateWeightsFromIPCReqInput": ("weight_version",),
+    "UpdateWeightsFromIPCReqOutput": ("success",),
+    "UpdateWeightsFromTensorReqInput": ("weight_version",),
+    "UpdateWeightsFromTensorReqOutput": ("success",),
+}
+"""The requests and replies that describe an update, with the fields that this module reads. They are checked at the start,
+because an error in the dispatcher would end the engine, and a renamed `success` would hide a failed update."""
 FILE_FORMATS = frozenset(
     "auto bitsandbytes fastsafetensors gguf instanttensor layered mistral npcache pt runai_streamer safetensors "
     "sharded_state".split()
@@ -55,7 +78,10 @@ class WeightChanges:
     """The id of the weights of one scheduler, and whether the pages in its caches were computed with them."""
 
     def __init__(self, host_pool: HostKVCache, settings: Settings) -> None:
+        _require_messages()
         model = get_model()
+        features = get_exec().features
+        self._discards_weights = features.enable_memory_saver and not features.enable_weights_cpu_backup
         self._settings = settings
         self._lock = Lock()
         self._versions = WeightVersions(settings, _identify_model)
@@ -68,15 +94,15 @@ class WeightChanges:
         self._recorded_version: str | None = None
         self._is_updating = self._is_in_session = self._awaits_version = False
         self._has_pages = self._has_old_pages = self._has_warned = False
+        clear = host_pool.clear
         if _observe_dispatcher():
             self._new_change = "Hearth was attached to a running engine, whose weights may have been replaced"
             self._has_pages = self._has_old_pages = True
         _observers.add(self)
-        clear = host_pool.clear
 
-        def clear_and_record() -> None:
+        def clear_and_record(*args: Any, **kwargs: Any) -> None:
             # SGLang has emptied its tree and stopped the threads that call the backend.
-            clear()
+            clear(*args, **kwargs)
             self._has_pages = self._has_old_pages = False
 
         host_pool.clear = clear_and_record
@@ -132,9 +158,7 @@ class WeightChanges:
     def _keeps_weights(self, kind: str, request: Any) -> bool:
         """Returns whether a request of a kind that can change weights does not do so."""
         if kind == "ReleaseMemoryOccupationReqInput":
-            features = get_exec().features
-            is_discarded = features.enable_memory_saver and not features.enable_weights_cpu_backup
-            return not is_discarded or (bool(request.tags) and "weights" not in request.tags)
+            return not self._discards_weights or (bool(request.tags) and "weights" not in request.tags)
         if kind == "CheckWeightsReqInput":
             return request.action in ("checksum", "compare", "snapshot")
         if kind == "RpcReqInput":
@@ -185,7 +209,7 @@ def identify_at_start(path: str, revision: str | None = None) -> Checkpoint:
 
 def _identify_model() -> Checkpoint:
     model = get_model()
-    if model.load_format not in FILE_FORMATS or getattr(model, "weight_cache_mode", None) == "client":
+    if model.load_format not in FILE_FORMATS or model.weight_cache_mode == "client":
         raise UnknownWeightsError("SGLang does not read the weights from the model's files")
     return identify_at_start(model.model_path, model.revision)
 
@@ -193,9 +217,16 @@ def _identify_model() -> Checkpoint:
 def _identify_update(request: Any, began_ns: int) -> Checkpoint:
     model = get_model()
     # The format selects among the files of a folder.
-    if request.load_format not in (None, model.load_format) or getattr(request, "manifest", None):
+    if request.load_format not in (None, model.load_format) or request.manifest:
         raise UnknownWeightsError("the request has its own load format or a manifest")
     return identify_checkpoint(request.model_path, model.revision, read_since_ns=began_ns)
+
+
+def _require_messages() -> None:
+    from sglang.srt.managers import io_struct
+
+    for kind, names in MESSAGE_FIELDS.items():
+        require_members(getattr(io_struct, kind), *names)
 
 
 def _observe_dispatcher() -> bool:
@@ -203,14 +234,19 @@ def _observe_dispatcher() -> bool:
     # Imported late, because the scheduler's module imports the cache.
     from sglang.srt.managers.scheduler import TypeBasedDispatcher
 
+    # Every class has the attribute `__call__`, with which it creates its instances.
+    if "__call__" not in vars(TypeBasedDispatcher):
+        raise InterfaceError("TypeBasedDispatcher.__call__ is missing")
+    require_parameters("TypeBasedDispatcher.__call__", TypeBasedDispatcher.__call__, _dispatch)
     if not hasattr(TypeBasedDispatcher, "hearth_dispatch"):
         TypeBasedDispatcher.hearth_dispatch = TypeBasedDispatcher.__call__
         TypeBasedDispatcher.__call__ = _dispatch
     return any(frame.f_code is TypeBasedDispatcher.hearth_dispatch.__code__ for frame, _ in traceback.walk_stack(None))
 
 
-def _dispatch(dispatcher: Any, request: Any) -> Any:
-    handle = partial(dispatcher.hearth_dispatch, request)
+def _dispatch(self: Any, obj: Any) -> Any:
+    """Replaces `TypeBasedDispatcher.__call__`, and has its parameters. `obj` is a request."""
+    handle = partial(self.hearth_dispatch, obj)
     for observer in list(_observers):
-        handle = partial(observer.observe, request, handle)
+        handle = partial(observer.observe, obj, handle)
     return handle()
