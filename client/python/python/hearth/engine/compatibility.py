@@ -89,8 +89,9 @@ def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
 
 
 def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
-    """Logs a warning if a release of an engine is not among the tested ones, which may lack their last parts."""
-    if not any(f"{version}.".startswith(f"{release}.") for release in tested):
+    """Logs a warning if a release of an engine is not among the tested ones."""
+    # A suffix such as `+cpu` names a build of the same release.
+    if version.partition("+")[0] not in tested:
         log.warning(
             "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases "
             "are %s",

@@ -18,8 +18,8 @@ from ..layout import Layout
 UNKNOWN_FORMAT = ""
 """The format of chunks without a known one, such as those that LMCache has serialized."""
 RELEASE = version("lmcache")
-TESTED = ("0.5.4", "0.5.5", "0.5.6", "0.5.7.post1")
-"""The releases with which the tests pass, as in `docs/integrations/compatibility.md`."""
+TESTED = ("0.5.7.post1",)
+"""The releases that the tests pin."""
 SEPARATOR = "@"
 """Separates the parts of LMCache's chunk names: model, number of ranks and rank in hexadecimal digits, group of layers,
 hash."""
