@@ -16,7 +16,6 @@ from lmcache.v1.distributed.storage_manager import StorageManager
 from nodes import until
 
 from hearth.lmcache.layout import RELEASE
-from hearth.lmcache.required_names import API, BRIDGE, MEMORY, STORAGE
 
 COUNT = 8
 GRACE_SECONDS = 0.5
@@ -218,10 +217,10 @@ def test_invalid_settings_are_named_in_the_error(adapter, settings, message):
 @pytest.mark.parametrize(
     ("module", "name"),
     [
-        (BRIDGE, "NativeConnectorL2Adapter"),
-        (API, "MemoryResidency"),
-        (MEMORY, "MemoryObjMetadata"),
-        (STORAGE, "StorageManager.clear"),
+        ("lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter", "NativeConnectorL2Adapter"),
+        ("lmcache.v1.distributed.api", "MemoryResidency"),
+        ("lmcache.v1.memory_management", "MemoryObjMetadata"),
+        ("lmcache.v1.distributed.storage_manager", "StorageManager.clear"),
     ],
 )
 def test_a_release_without_a_required_name_serves_without_the_store(adapter, monkeypatch, caplog, module, name):
@@ -231,7 +230,7 @@ def test_a_release_without_a_required_name_serves_without_the_store(adapter, mon
         patch.delattr(f"{module}.{name}")
         patch.delitem(sys.modules, "hearth.lmcache.adapter")
         ours = adapter()
-    assert f"LMCache {RELEASE} lacks" in caplog.text and f"{module}.{name}" in caplog.text
+    assert f"does not work with LMCache {RELEASE}" in caplog.text and name in caplog.text
     assert ours.lookup(stored_keys) == ours.load(stored_keys, new_chunks(COUNT)) == [False] * COUNT
     assert not ours.store(more_keys, new_chunks(COUNT)) and not any(other.lookup(more_keys))
     assert ours.inner.report_status()["is_healthy"]

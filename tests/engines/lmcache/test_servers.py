@@ -122,7 +122,7 @@ def test_a_server_that_lacks_a_required_name_serves_from_its_memory(
     finally:
         server.end()
     assert (found, len(computed), loaded) == ([0] * PROMPTS, PROMPTS, computed)
-    assert "StorageManager.clear, so this server neither" in (tmp_path / "server.log").read_text()
+    assert "StorageManager.clear is missing" in (tmp_path / "server.log").read_text()
 
 
 def test_a_new_engine_beside_a_new_server_loads_its_prompt(servers: list[Server], tmp_path: Path) -> None:

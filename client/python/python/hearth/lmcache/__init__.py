@@ -6,15 +6,10 @@
 `Settings` documents the `adapter_params`.
 """
 
-import logging
-from importlib.metadata import version
-
-from .required_names import find_missing_names
+from ..engine.interface import Guard
 from .settings import Settings
 
 __all__ = ["Settings"]
-
-log = logging.getLogger("hearth")
 
 
 def __getattr__(name: str) -> type:
@@ -23,16 +18,11 @@ def __getattr__(name: str) -> type:
     """
     if name != "HearthL2Adapter":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if missing := find_missing_names():
-        log.warning(
-            "LMCache %s lacks %s, so this server neither loads nor stores chunks in Hearth; upgrade hearth-kv, or use "
-            "a tested release of LMCache",
-            version("lmcache"),
-            ", ".join(missing),
-        )
-        from .no_store import NoStoreAdapter
+    with Guard("LMCache"):
+        from .adapter import HearthL2Adapter, require_interface
 
-        return NoStoreAdapter
-    from .adapter import HearthL2Adapter
+        require_interface()
+        return HearthL2Adapter
+    from .no_store import NoStoreAdapter
 
-    return HearthL2Adapter
+    return NoStoreAdapter

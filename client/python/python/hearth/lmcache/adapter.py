@@ -1,21 +1,17 @@
 """LMCache adapter `HearthL2Adapter`, which receives the data types and shapes of chunks."""
 
-from __future__ import annotations
-
+import inspect
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
 from lmcache.v1.distributed.l2_adapters.native_connector_l2_adapter import NativeConnectorL2Adapter
+from lmcache.v1.memory_management import MemoryObj, MemoryObjMetadata
 
+from ..engine.interface import require_members, require_overrides
 from .chunk_client import ChunkClient
-from .layout import UNKNOWN_FORMAT, format_of
-from .required_names import memory_tags
+from .layout import UNKNOWN_FORMAT, format_of, memory_tags
 from .settings import Settings
-
-if TYPE_CHECKING:
-    from lmcache.v1.distributed.api import MemoryLayoutDesc, ObjectKey
-    from lmcache.v1.distributed.l2_adapters.base import L2TaskId
-    from lmcache.v1.memory_management import MemoryObj
 
 
 class HearthL2Adapter(NativeConnectorL2Adapter):
@@ -33,24 +29,20 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
             ConfigError: See `Settings.read`, or `run` is set.
         """
         self._chunks = ChunkClient(Settings.read(options))
-        tags = memory_tags()
-        if tags is None:
-            super().__init__(self._chunks, type_name="hearth")
-        else:
-            super().__init__(self._chunks, type_name="hearth", memory_tags=tags)
+        super().__init__(self._chunks, memory_tags=memory_tags(), type_name="hearth")
 
-    def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2TaskId:
+    def submit_store_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
         with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_store_task(keys, objects)
 
     def submit_lookup_and_lock_task(
         self, keys: list[ObjectKey], group_layout_descs: dict[int, MemoryLayoutDesc]
-    ) -> L2TaskId:
+    ) -> int:
         groups = {group: format_of(desc.shapes, desc.dtypes) for group, desc in group_layout_descs.items()}
         with self._chunks.with_formats([groups.get(key.object_group_id, UNKNOWN_FORMAT) for key in keys]):
             return super().submit_lookup_and_lock_task(keys, group_layout_descs)
 
-    def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> L2TaskId:
+    def submit_load_task(self, keys: list[ObjectKey], objects: list[MemoryObj]) -> int:
         with self._chunks.with_formats([_chunk_format(chunk) for chunk in objects]):
             return super().submit_load_task(keys, objects)
 
@@ -59,6 +51,26 @@ class HearthL2Adapter(NativeConnectorL2Adapter):
         remains healthy.
         """
         return super().report_status() | {"is_unavailable": self._chunks.is_unavailable}
+
+
+def require_interface() -> None:
+    """Checks that this release of LMCache has what `HearthL2Adapter` needs.
+
+    Raises:
+        Exception: Something is missing, and the message names it.
+    """
+    # Imported late, because that module imports the adapters.
+    from lmcache.v1.distributed.storage_manager import StorageManager
+
+    # Without this hook, replaced weights would go unnoticed.
+    require_members(StorageManager, "clear")
+    require_members(ObjectKey, "object_group_id")
+    require_members(MemoryLayoutDesc, "shapes", "dtypes")
+    require_members(MemoryObj, "metadata")
+    require_members(MemoryObjMetadata, "shape", "shapes", "dtype", "dtypes")
+    # The constructor has parameters of its own, so only its call of the base class is checked.
+    require_overrides(HearthL2Adapter, "__init__")
+    inspect.signature(NativeConnectorL2Adapter).bind(None, memory_tags=memory_tags(), type_name="hearth")
 
 
 def _chunk_format(chunk: MemoryObj) -> str:

@@ -9,8 +9,10 @@ changing them makes stored chunks unreachable.
 from collections.abc import Sequence
 from hashlib import sha256
 from importlib.metadata import version
+from typing import Any
 
 import torch
+from lmcache.v1.distributed import api
 
 from ..engine.compatibility import format_traits
 from ..layout import Layout
@@ -23,6 +25,11 @@ TESTED = ("0.5.7.post1",)
 SEPARATOR = "@"
 """Separates the parts of LMCache's chunk names: model, number of ranks and rank in hexadecimal digits, group of layers,
 hash."""
+
+
+def memory_tags() -> Any:
+    """Returns the tags that describe Hearth to LMCache."""
+    return api.MemoryTags(api.MemorySegment.STORAGE, api.MemoryResidency.REMOTE)
 
 
 def layout_of(weights: str) -> Layout:

@@ -6,6 +6,7 @@ It uses only LMCache's interface for plugins.
 import os
 import threading
 from collections.abc import Sized
+from contextlib import suppress
 from itertools import count
 from typing import Any
 
@@ -13,7 +14,7 @@ from lmcache.lmcache_native import Bitmap
 from lmcache.v1.distributed.internal_api import L2StoreResult
 from lmcache.v1.distributed.l2_adapters.base import L2AdapterInterface
 
-from .required_names import memory_tags
+from .layout import memory_tags
 
 
 class EndedTasks:
@@ -51,7 +52,10 @@ class NoStoreAdapter(L2AdapterInterface):
 
     def __init__(self, *_args: Any, **_kwargs: Any) -> None:
         super().__init__()
-        self._tags = memory_tags()
+        self._tags = None
+        # The tags may be what this release lacks.
+        with suppress(AttributeError, TypeError):
+            self._tags = memory_tags()
         self._stores = EndedTasks()
         self._lookups = EndedTasks()
         self._loads = EndedTasks()
