@@ -5,8 +5,6 @@ hearth_planted_bugs::planted_bugs! {
     VoteNotSynced,
     /// Log entries are acknowledged before they are on disk.
     AppendNotSynced,
-    /// A leader that restarts continues to lead without an election.
-    LeaderRestored,
     /// An append that times out counts as acknowledged by the follower.
     CommitWithoutQuorum,
     /// The log is not truncated before other entries replace its end.

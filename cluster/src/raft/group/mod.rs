@@ -37,7 +37,6 @@ use super::state_machine::{ApplyEvents, SnapshotTrigger, StateCheck, StateMachin
 use super::types::{AppendAnswer, CommandBytes, LogId, Proposal, TypeConfig, Vote};
 use crate::config::{RESYNCS_MAX, Tuning};
 use crate::environment::spawn_blocking;
-use crate::planted_bugs::PlantedBug;
 use crate::state::State;
 
 /// How long this node may lack contact with a majority of a group before it is no longer ready.
@@ -709,9 +708,8 @@ fn raft_config(id: GroupId, tuning: &Tuning) -> Result<Config, String> {
         enable_pre_vote: Some(true),
         // Elections stay off until `allow_votes`, because the data folder may be an older copy.
         enable_elect: false,
-        // A leader that lost power may have lost entries that it had already sent. If it continued in its old term it
-        // would reuse their indexes for other entries, so it needs a new election.
-        enable_leader_restore: Some(PlantedBug::LeaderRestored.is_on()),
+        // A restarted leader waits for its election timeout like a follower, because the group may have a new leader.
+        enable_leader_restore: Some(false),
         // A follower whose folder was replaced by an older copy gets the missing entries again. Without this option the
         // leader would assume that it has them (INV-MEMBER).
         allow_log_reversion: Some(true),
