@@ -125,7 +125,7 @@ lint-rust: setup
 	python3 scripts/style.py --check
 	scripts/product_features.sh
 	cargo fmt --all --check
-	cargo clippy $(CARGO_FLAGS) --workspace --all-targets $(CLIPPY_FLAGS)
+	cargo clippy $(CARGO_FLAGS) --workspace --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
 	cargo clippy $(CARGO_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)
 	RUSTDOCFLAGS="-D warnings" cargo doc $(CARGO_FLAGS) --workspace --no-deps --exclude hearth-python
 	for crate in proto store; do \

@@ -185,7 +185,8 @@ async fn run(command: Command) -> anyhow::Result<bool> {
         Command::Processes(args) => metadata::processes::run(args).await,
         Command::Recovery(args) => recovery::run(args).await,
         Command::Scale { options } => {
-            let program = hearth_tests::sibling_binary("hearth-bench-scale")?;
+            let program = hearth_tests::sibling_binary("hearth-bench-scale")
+                .context("this benchmark is built only with `--features hearth-chaos/scale`")?;
             // Each Raft group reserves megabytes that it never touches. Huge pages would make them resident for every node.
             Err(std::process::Command::new(program).env("MIMALLOC_ALLOW_THP", "0").args(options).exec())
                 .context("cannot start hearth-bench-scale")
