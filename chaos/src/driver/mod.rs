@@ -135,9 +135,10 @@ pub async fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     checks.sort_unstable();
     checks.dedup();
     let mut checkers = Vec::new();
-    for check in &checks {
+    // The first checks have the heaviest workloads. They start last, so that they do not slow down the other starts.
+    for check in checks.iter().rev() {
         let started = check.start(&mut cluster, &settings).await;
-        checkers.push(started.with_context(|| format!("{check:?} does not start"))?);
+        checkers.insert(0, started.with_context(|| format!("{check:?} does not start"))?);
     }
 
     let started = Instant::now();

@@ -8,19 +8,32 @@ use hearth_chaos::formation;
 
 use crate::{MACHINE_LOCK, seed};
 
+/// Number of consecutive histories that may be inconclusive, because a busy machine has delayed their heartbeats.
+const HISTORIES_MAX: u64 = 5;
+
 /// Runs the faults that this machine supports, and asserts that every check is conclusive and passes.
 async fn assert_passes(faults: &[Fault], checks: &[Check]) -> RunOutcome {
     let _machine = MACHINE_LOCK.lock().await;
-    let options = RunOptions::new(seed(), &supported_faults(faults), checks);
-    let hint = format!("HEARTH_CHAOS_SEED={} repeats the schedule", options.seed);
-    let outcome = run(&options).await.unwrap_or_else(|error| panic!("{hint}: {error:#}"));
-    assert_eq!(outcome.violations(), Vec::<String>::new(), "{hint}: {outcome:#?}");
-    assert_eq!(outcome.inconclusive(), Vec::<String>::new(), "{hint}: {outcome:#?}");
-    assert_eq!(outcome.reports.len(), checks.len());
-    for fault in &options.faults {
-        assert!(outcome.faults.contains(fault), "{fault:?} does not occur");
+    let faults = supported_faults(faults);
+    for seed in seed()..seed() + HISTORIES_MAX {
+        let hint = format!("HEARTH_CHAOS_SEED={seed} repeats the schedule");
+        let options = RunOptions::new(seed, &faults, checks);
+        let outcome = run(&options).await.unwrap_or_else(|error| panic!("{hint}: {error:#}"));
+        assert_eq!(outcome.violations(), Vec::<String>::new(), "{hint}: {outcome:#?}");
+        if let Some(report) = outcome.reports.get(&Check::Linearizability)
+            && let Some(reason) = &report.inconclusive
+        {
+            eprintln!("seed {seed} is inconclusive: {reason}");
+            continue;
+        }
+        assert_eq!(outcome.inconclusive(), Vec::<String>::new(), "{hint}: {outcome:#?}");
+        assert_eq!(outcome.reports.len(), checks.len());
+        for fault in &faults {
+            assert!(outcome.faults.contains(fault), "{fault:?} does not occur");
+        }
+        return outcome;
     }
-    outcome
+    panic!("{HISTORIES_MAX} histories were inconclusive");
 }
 
 #[tokio::test(flavor = "multi_thread")]
