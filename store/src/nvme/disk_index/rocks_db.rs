@@ -13,7 +13,7 @@ use crate::error::OpenError;
 use crate::nvme::format::{BlockEntry, ExtentEntry, StoreId};
 
 /// The format of folder, index and records that this build reads and writes.
-const FORMAT: u32 = 2;
+const FORMAT: u32 = 3;
 const INDEX_FOLDER: &str = "index.db";
 /// The index of builds from before version 0.1.0, which also numbered their formats from 1. The name identifies such an index
 /// without opening it, which would change its files.
@@ -129,7 +129,7 @@ impl RocksDiskIndex {
             return Err(OpenError::NewerFormat { dir: self.dir.clone(), found, supported: FORMAT });
         }
         if found < FORMAT {
-            return Err(self.damaged("its format number is invalid"));
+            return Err(self.damaged("it has an earlier format"));
         }
         let found = self.read_u64(EXTENT_BYTES_KEY)?.ok_or_else(|| self.damaged("it has no extent size"))?;
         let configured = create_options.extent_bytes;
@@ -294,6 +294,16 @@ mod tests {
     }
 
     #[test]
+    fn an_earlier_format_counts_as_damaged() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk_index = open(dir.path()).unwrap();
+        disk_index.db().put(FORMAT_KEY, 2_u64.to_le_bytes()).unwrap();
+        drop(disk_index);
+        let error = open(dir.path()).err().unwrap();
+        assert!(matches!(error, OpenError::IndexDamaged { .. }), "{error}");
+    }
+
+    #[test]
     fn a_newer_format_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let disk_index = open(dir.path()).unwrap();
@@ -301,7 +311,7 @@ mod tests {
         drop(disk_index);
         let error = open(dir.path()).err().unwrap();
         assert!(matches!(error, OpenError::NewerFormat { found: 9, supported: FORMAT, .. }), "{error}");
-        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 2"), "{error}");
+        assert!(error.to_string().contains("format 9") && error.to_string().contains("format 3"), "{error}");
     }
 
     #[test]
