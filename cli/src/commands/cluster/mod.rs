@@ -145,9 +145,14 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
         )?;
     } else {
         // During a takeover, no node or two nodes may report this role.
-        let routers = answers.iter().flatten().filter(|status| status.is_router);
-        let routers: Vec<&str> =
-            routers.filter_map(|status| Some(status.node.as_ref()?.name.as_str())).collect();
+        let mut routers = Vec::new();
+        for (node, answer) in listed.nodes.iter().zip(&answers) {
+            // A node that has replaced a removed one may answer at the address of both.
+            let is_removed = node.state() == v1::NodeState::Removed;
+            if !is_removed && answer.as_ref().is_ok_and(|status| status.is_router) {
+                routers.push(node.name.as_str());
+            }
+        }
         print_cache(&listed, &cache, &routers);
         status_tables(&listed, &answers);
     }
