@@ -80,7 +80,7 @@ gpu-bundle: dist-environment
 # the synchronisation primitives.
 SHUTTLE_TESTS := --workspace --features hearth-router/shuttle --test interleavings --test planted_bugs
 
-.PHONY: demo test-build test planted-bugs test-repeat docs
+.PHONY: demo test-build test planted-bugs test-faults test-repeat docs
 # TRACE=FILE replays a trace. DEMO_FLAGS=--help lists the other options.
 demo: setup
 	cargo build $(CARGO_FLAGS) --workspace --bin hearthd --bin hearth-bench
@@ -101,6 +101,11 @@ test: test-build
 # Checks that every planted bug is found. TEST_FLAGS=--nocapture prints the seeds that find them.
 planted-bugs: setup
 	cargo test $(CARGO_FLAGS) $(SHUTTLE_TESTS) -- $(TEST_FLAGS)
+
+# Injects every fault into real processes, with all checks at once.
+test-faults: setup
+	cargo build $(CARGO_FLAGS) --workspace --bins
+	"$(DEBUG_DIR)/hearth-chaos" run $(FLAGS)
 
 # Runs the end-to-end tests RUNS times, and lists all failures. SLOW is a condition of scripts/slow.sh, and TEST_FLAGS are
 # arguments of the test program, such as the name of a test.
@@ -155,7 +160,7 @@ check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm: test-vllm
 check-neighbours: test-indexers test-lmcache
 check-agents: test-agents
-check-lab: test-lab test-lab-nvme
+check-lab: test-lab test-lab-nvme test-faults
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
 	$(MAKE) test-dist

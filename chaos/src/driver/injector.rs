@@ -5,8 +5,8 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use hearth_proto::v1::ListPurgesRequest;
 use hearth_proto::v1::operate_client::OperateClient;
+use hearth_proto::v1::{ListPurgesRequest, StartPurgeRequest};
 use hearth_proto::{AckLevel, LayoutId, NodeId};
 use hearth_tests::blocks::{chain_in, get_all};
 use hearth_tests::{NodeOptions, NodeProcess, TIMEOUT, TestCluster, http_get_from};
@@ -302,8 +302,14 @@ impl<'a> Injector<'a> {
         for index in 0..self.cluster.node_count() {
             self.cluster.processes.put_on(index, &blocks, BLOCK_BYTES, AckLevel::Durable).await?;
         }
+        let survivor = (node + 1) % self.cluster.node_count();
+        let client = self.cluster.processes.client(survivor).await?;
         let fault = self.kill(&[node]).await?;
-        run_hearth(&self.cluster.seeds(), &["purge", "--layout", &layout.to_string()])?;
+        // `hearth purge` would wait for the nodes without a process that some checks register.
+        let request =
+            StartPurgeRequest { tag: layout.tag().to_vec().into(), subject: format!("layout {layout}") };
+        let is_started = async || client.start_purge(request.clone()).await.is_ok();
+        TestCluster::wait_until("the purge starts", READY_TIMEOUT, is_started).await?;
         self.hold(fault).await?;
         self.launch_stopped().await?;
         self.recover().await?;

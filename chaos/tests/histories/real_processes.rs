@@ -51,14 +51,44 @@ async fn faults_during_moves_lose_no_durable_block() {
 /// Without clock jumps, the expiry times of claims and pins are checked exactly.
 #[tokio::test(flavor = "multi_thread")]
 async fn operations_are_linearizable_and_survive_the_loss_of_leaders() {
-    let faults = [Fault::KillLeader, Fault::PauseLeader, Fault::Partition];
+    let faults = [
+        Fault::KillLeader,
+        Fault::PauseLeader,
+        Fault::Terminate,
+        Fault::KillMajority,
+        Fault::PauseMajority,
+        Fault::Partition,
+    ];
     assert_passes(&faults, &[Check::Linearizability, Check::Failover]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nodes_recover_from_every_fault_by_themselves_and_pass_all_checks() {
-    let outcome = assert_passes(Fault::value_variants(), Check::value_variants()).await;
+async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
+    let faults = [
+        Fault::DiskLost,
+        Fault::DriveLost,
+        Fault::FolderRestored,
+        Fault::AddressChanged,
+        Fault::AllAddressesChanged,
+        Fault::KillAllButOne,
+        Fault::KillAll,
+        Fault::LongPause,
+        Fault::WrongClock,
+        Fault::DescriptorsExhausted,
+        Fault::FilesNotWritable,
+        Fault::NodeAdded,
+        Fault::NodeRemoved,
+        Fault::SecondCluster,
+        Fault::Purged,
+    ];
+    let outcome = assert_passes(&faults, &[Check::Durability, Check::Metadata, Check::Doctor]).await;
     assert!(outcome.recoveries.len() > 2, "too few recoveries: {outcome:?}");
+}
+
+/// `make test-faults` runs all checks with all faults.
+#[tokio::test(flavor = "multi_thread")]
+async fn all_checks_can_run_at_once() {
+    assert_passes(&[Fault::Kill, Fault::ClockJump, Fault::Purged], Check::value_variants()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
