@@ -126,6 +126,29 @@ def test_load_formats_share_only_if_they_select_the_same_files(tmp_path: Path, o
     assert len(names) == 1 + other.startswith("consolidated")
 
 
+def test_a_reload_identifies_the_files_that_the_loader_reads(tmp_path: Path):
+    first, second = (write_files(tmp_path / name, "model.safetensors") for name in ("first", "second"))
+
+    def identity_after_reload(load_format: str) -> str:
+        weights = weights_of(first)
+        overrides = {"model_config": {"model_weights": str(second)}, "load_config": {"load_format": load_format}}
+        weights._call_workers(Mock(), "update_config", args=(overrides,))
+        weights._call_workers(Mock(), "reload_weights")
+        return weights.traits()["weights"]
+
+    expected = weights_of(first)
+    expected._call_workers(Mock(), "reload_weights", kwargs={"weights_path": str(second)})
+    assert identity_after_reload("runai_streamer") == expected.traits()["weights"]
+    assert identity_after_reload("safetensors").startswith("unknown")
+
+
+@pytest.mark.parametrize(("instruction", "is_change"), [("pause", False), ("scale_down", True), ("of_a_later_release", True)])
+def test_recovery_from_a_failed_rank_may_change_the_weights(tmp_path: Path, instruction: str, is_change: bool):
+    weights = weights_of(write_files(tmp_path / "model", "model.safetensors"))
+    weights._call_workers(Mock(), "handle_ft_command", args=(Mock(instruction=instruction),))
+    assert weights.is_trained == is_change
+
+
 def test_after_a_refused_change_of_the_checkpoint_a_reload_gives_unknown_weights(tmp_path: Path):
     first, second = (write_files(tmp_path / name, "model.safetensors") for name in ("first", "second"))
     weights = weights_of(first)

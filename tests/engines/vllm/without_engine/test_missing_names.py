@@ -186,4 +186,4 @@ def test_an_engine_with_the_tier_serves_without_a_name(cluster, stored_hashes, c
 
 def test_the_adapter_reads_no_other_name_with_a_default():
     """The comment at each of these explains why its default is safe."""
-    assert probed_names("vllm") == {"attention_chunk_size", "device", "sliding_window"}
+    assert probed_names("vllm") == {"attention_chunk_size", "device", "instruction", "sliding_window"}

@@ -46,16 +46,21 @@ HARMLESS_METHODS = {
 """The methods of workers that leave the weights as they are."""
 PARAMETERS = {
     "add_lora": ("lora_request",),
+    "handle_ft_command": ("ft_request",),
     "reload_weights": ("weights_iterator", "weights_path", "is_checkpoint_format"),
     "remove_lora": ("lora_id",),
     "sleep": ("level",),
     "update_config": ("overrides",),
 }
 """The methods of workers whose effect depends on their arguments. A call with other arguments counts as a change."""
+HARMLESS_FAULT_INSTRUCTIONS = {"activate_cpu_group_timeouts", "pause", "query_mask", "retry"}
+"""The instructions of `handle_ft_command` that keep the weights. `scale_down` reads a failed rank's experts from the files."""
 DEFAULT_FORMATS = {"auto", "fastsafetensors", "hf", "instanttensor", "runai_streamer", "safetensors"}
 """The values of `--load-format` that read the usual files of a model."""
 OTHER_FILE_FORMATS = {"bitsandbytes", "gguf", "mistral", "npcache", "pt", "runai_streamer_sharded", "sharded_state"}
 """Those that may select other files of the same folder. The remaining formats receive weights from elsewhere."""
+MODEL_WEIGHTS_FORMATS = {"runai_streamer", "runai_streamer_sharded", "sharded_state"}
+"""Those that read the files at `model_weights` instead of `model`, if it is set."""
 PROMPTS_MAX = 1 << 16
 """Limit of the first blocks that are remembered. Beyond it, every cached prompt is suspect after a change."""
 
@@ -116,13 +121,13 @@ class EngineWeights:
         began_ns = int(began[0]) if (began := re.match(r"\d{19}", config.instance_id)) else None
         self._versions = WeightVersions(settings, partial(_identify, self._source, began_ns))
         # Without readable files, the address separates models with the same `revision`. It may contain a secret.
-        self._other_traits = {"files of the model": self._versions.other_files or digest_of(self._source["model"])}
+        self._other_traits = {"files of the model": self._versions.other_files or digest_of(_path_of(self._source))}
         if has_draft_model(config):
             speculative = config.speculative_config
             load = speculative.draft_load_config or config.load_config
             source = _source_of(speculative.draft_model_config, load)
             draft = WeightVersions(settings, partial(_identify, source, began_ns))
-            self._other_traits["draft model"] = digest_of([draft.id, draft.other_files or source["model"]])
+            self._other_traits["draft model"] = digest_of([draft.id, draft.other_files or _path_of(source)])
         self.name = self._name()
         """The part of a layout that identifies the current weights."""
         # The content of the engine's caches that depends on the current weights, and on earlier ones.
@@ -237,6 +242,11 @@ class EngineWeights:
             return add_adapter(arguments["lora_request"], run)
         if method == "remove_lora":
             forget_adapter_number(arguments["lora_id"])
+        if method == "handle_ft_command":
+            # Without the field, the instruction is unknown and counts as a change.
+            instruction = getattr(arguments.get("ft_request"), "instruction", None)
+            if instruction not in HARMLESS_FAULT_INSTRUCTIONS:
+                self._record_change(f"the workers have run the instruction {instruction}, which may change the weights")
         if method == "sleep" and arguments.get("level", 1) != 1:
             self._record_change("the engine has discarded its weights to sleep")
         return run()
@@ -244,7 +254,7 @@ class EngineWeights:
     def _reload(self, reload: Callable[[], Any], arguments: Mapping[str, Any]) -> Any:
         is_from_files = arguments.get("weights_iterator") is None
         if is_from_files and (path := arguments.get("weights_path")):
-            self._source |= {"model": path, "revision": None}
+            self._source |= {"model": path, "model_weights": "", "revision": None}
         began_ns, self._is_reloading = time.time_ns(), True
         try:
             result = reload()
@@ -336,9 +346,18 @@ class EngineWeights:
 
 def _source_of(model: ModelConfig, load: LoadConfig) -> dict[str, Any]:
     """Returns the settings that select a checkpoint."""
+    return {
+        "model": model.model,
+        "model_weights": model.model_weights,
+        "revision": model.revision,
+        "download_dir": load.download_dir,
+        "load_format": load.load_format,
+    }
+
+
+def _path_of(source: Mapping[str, Any]) -> Any:
     # For a model in a bucket, `model` is a temporary folder without the weights.
-    path = model.model_weights or model.model
-    return {"model": path, "revision": model.revision, "download_dir": load.download_dir, "load_format": load.load_format}
+    return source["model_weights"] or source["model"]
 
 
 def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
@@ -349,7 +368,9 @@ def _identify(source: Mapping[str, Any], began_ns: int | None) -> Checkpoint:
         raise UnknownWeightsError("an update of the settings that select it has failed")
     if load_format not in DEFAULT_FORMATS | OTHER_FILE_FORMATS:
         raise UnknownWeightsError(f"the load format {load_format} does not read its files")
-    checkpoint = identify_checkpoint(source["model"], source["revision"], source["download_dir"], read_since_ns=began_ns)
+    if source["model_weights"] and load_format not in MODEL_WEIGHTS_FORMATS:
+        raise UnknownWeightsError(f"the load format {load_format} may ignore the setting model_weights")
+    checkpoint = identify_checkpoint(_path_of(source), source["revision"], source["download_dir"], read_since_ns=began_ns)
     if load_format == "auto" and any(re.search(r"consolidated.*\.safetensors$", name) for name in checkpoint.weight_files):
         # vLLM then prefers these files to the usual ones.
         load_format = "mistral"
