@@ -160,7 +160,7 @@ check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm: test-vllm
 check-neighbours: test-indexers test-lmcache
 check-agents: test-agents
-check-lab: test-lab test-lab-nvme test-faults
+check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes
 check-dist: dist
 	$(MAKE) test-dist

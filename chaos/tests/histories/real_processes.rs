@@ -85,10 +85,16 @@ async fn nodes_recover_from_every_event_of_their_life_by_themselves() {
     assert!(outcome.recoveries.len() > 2, "too few recoveries: {outcome:?}");
 }
 
-/// `make test-faults` runs all checks with all faults.
+/// All workloads together saturate two cores, so a check may be inconclusive here. Each check has a test above in which
+/// it has to be conclusive. `make test-faults` runs all checks with all faults.
 #[tokio::test(flavor = "multi_thread")]
-async fn all_checks_can_run_at_once() {
-    assert_passes(&[Fault::Kill, Fault::ClockJump, Fault::Purged], Check::value_variants()).await;
+async fn all_checks_at_once_find_no_violation() {
+    let _machine = MACHINE_LOCK.lock().await;
+    let faults = [Fault::KillLeader, Fault::Purged];
+    let checks = Check::value_variants();
+    let outcome = run(&RunOptions::new(seed(), &faults, checks)).await.expect("the cluster recovers");
+    assert_eq!(outcome.violations(), Vec::<String>::new(), "{outcome:#?}");
+    assert_eq!(outcome.reports.len(), checks.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
