@@ -51,6 +51,9 @@ def engine(cluster: list[Node], tmp_path: Path) -> Iterator[Callable[..., Engine
         weight_changes.STARTED_NS = options.pop("started_ns", time.time_ns())
         weight_changes._observers.clear()
         options.setdefault("model", model)
+        if addr is None:
+            # A late answer is a miss, so the default of 100 ms would make results depend on the machine's load.
+            options.setdefault("lookup_timeout_ms", 10_000)
         engines.append(Engine(addr or [node.addr for node in cluster], *kind, **options))
         return engines[-1]
 
