@@ -45,7 +45,8 @@ lmcache-environment: vllm-environment
 	tests/engines/lmcache/install.sh "$(LMCACHE_DIR)" "$(VLLM_DIR)"
 
 .PHONY: test-adapters test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
-test-adapters: test-vllm-adapter test-vllm-newest test-sglang test-lmcache-adapter
+# The longest suites come first, so that the jobs of a parallel make end together.
+test-adapters: test-sglang test-vllm-newest test-vllm-adapter test-lmcache-adapter
 
 # test-vllm-newest runs the tests with missing names, which concern later releases.
 test-vllm-adapter: vllm-environment
