@@ -130,7 +130,8 @@ impl BlockPeer {
     /// Returns the RDMA connection whose turn it is. Connections are opened in the background, and no copy waits for them.
     pub(crate) fn next_rail(self: &Arc<Self>, cluster: &Cluster) -> Option<Connection> {
         let own_rails = self.own_rails.as_ref()?;
-        let (mut rails, now) = (self.rails.lock(), Instant::now());
+        let mut rails = self.rails.lock();
+        let now = Instant::now();
         rails.connections.retain(|(_, connection)| !connection.is_closed());
         if rails.connect_at.is_none_or(|at| at <= now) {
             let deadline = now + Duration::from_millis(RDMA_CONNECT_MS_MAX);

@@ -192,7 +192,8 @@ impl JoiningNode {
                 round => round,
             });
         }
-        let (mut state, uuid) = (self.0.formation.lock(), self.0.request.node_uuid.to_vec());
+        let mut state = self.0.formation.lock();
+        let uuid = self.0.request.node_uuid.to_vec();
         let own = FreshNode {
             holds: state.update_hold(&uuid, round, requests_hold),
             is_candidate: state.is_candidate,

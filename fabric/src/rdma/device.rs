@@ -72,7 +72,8 @@ impl RegisteredDevice {
 
     /// Returns the ring of a GPU if nodes are to write there.
     pub(super) fn ring_of<'a>(&self, gpu: &'a Gpu) -> Option<&'a Arc<Ring>> {
-        let (ring, rings) = (gpu.remote_ring(), self.rings.read());
+        let ring = gpu.remote_ring();
+        let rings = self.rings.read();
         let is_registered = rings.iter().any(|(_, known)| Arc::ptr_eq(known, ring));
         (is_registered && gpu.paths().gpudirect_problem().is_none()).then_some(ring)
     }

@@ -19,7 +19,8 @@ pub(crate) struct ArenaMappings(Mutex<Vec<(u64, Weak<Mapping>)>>);
 impl ArenaMappings {
     /// Returns the mapping of the arena that a node has sent.
     pub(crate) fn map(&self, arena: &OwnedFd) -> io::Result<Arc<Mapping>> {
-        let (inode, mut mappings) = (fstat(arena)?.st_ino, self.0.lock());
+        let inode = fstat(arena)?.st_ino;
+        let mut mappings = self.0.lock();
         mappings.retain(|(_, mapping)| mapping.strong_count() > 0);
         let known = mappings.iter().find(|(known, _)| *known == inode);
         if let Some(mapping) = known.and_then(|(_, mapping)| mapping.upgrade()) {

@@ -83,7 +83,8 @@ impl RetentionBudgets {
             Some(*digest)
         });
         let digests: Vec<u64> = chain.take(longest.div_ceil(CHUNK_TOKENS)).collect();
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         if table.chunks.len() + digests.len() > table.chunks.capacity() {
             table.sweep(now);
         }
@@ -109,7 +110,8 @@ impl RetentionBudgets {
 
     /// Restarts the durations of a prompt at the end of its answer, as the engine does in the store.
     pub fn renew(&self, retention: &Retention) {
-        let (mut table, now) = (self.table.lock(), Instant::now());
+        let mut table = self.table.lock();
+        let now = Instant::now();
         for prefix in &retention.prefixes {
             for digest in &retention.digests[..prefix.tokens.div_ceil(CHUNK_TOKENS)] {
                 table

@@ -164,7 +164,8 @@ impl Routing {
                 });
             }
         }
-        let (now_ms, tables) = (self.now_ms(), self.0.usage.lock());
+        let now_ms = self.now_ms();
+        let tables = self.0.usage.lock();
         UsageReport {
             now_ms,
             prefixes: tables.prefixes.top(now_ms, |row| row.requests),

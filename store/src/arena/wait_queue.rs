@@ -36,7 +36,9 @@ impl WaitQueues {
     /// Notifies the first waiter of each queue.
     pub(super) fn notify_waiters(&self) {
         if self.queue_count.load(Ordering::SeqCst) > 0 {
-            self.queues.lock().values().for_each(|queue| queue.space_freed.notify_one());
+            for queue in self.queues.lock().values() {
+                queue.space_freed.notify_one();
+            }
         }
     }
 

@@ -138,7 +138,10 @@ impl MemoryPart {
     /// # Safety
     /// The bytes are valid while `export` exists. They are writable if the memory is used for a get.
     pub(crate) unsafe fn on_host(start: *mut u8, len: usize, export: Py<PyAny>) -> Result<Self, ClientError> {
-        let start = NonNull::new(start).filter(|_| len > 0).ok_or_else(empty_memory)?;
+        if len == 0 {
+            return Err(empty_memory());
+        }
+        let start = NonNull::new(start).ok_or_else(empty_memory)?;
         // SAFETY: the caller guarantees valid memory while `export` exists.
         Ok(Self::Host(unsafe { HostMemory::new(start, len, export) }))
     }

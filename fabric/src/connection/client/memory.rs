@@ -114,13 +114,19 @@ impl TransferMemory {
     /// Memory that the driver refuses to pin is still used, with a copy by the CPU: see
     /// [`TransferMemory::wait_until_pinned`].
     pub fn attach(&self, gpu: &Gpu) {
-        let is_attached = || self.0.gpus.lock().contains(gpu);
-        // The first check spares callers the wait for a registration of another device.
-        let Some(devices) = (!is_attached()).then(|| self.0.devices.lock()).filter(|_| !is_attached()) else {
+        // This check spares callers the wait for a registration of another device.
+        if self.0.gpus.lock().contains(gpu) {
             return;
-        };
+        }
+        let devices = self.0.devices.lock();
+        // Another thread may have attached the GPU during the wait for the lock.
+        if self.0.gpus.lock().contains(gpu) {
+            return;
+        }
         self.0.gpus.lock().push(gpu.clone());
-        devices.iter().for_each(|device| device.add_gpu(gpu));
+        for device in devices.iter() {
+            device.add_gpu(gpu);
+        }
         if let Ok(staging) = self.staging()
             && let Err(error) = staging.mapping().pinned().pin_next(gpu.context())
         {

@@ -85,6 +85,8 @@ impl<S: BlockService> TracedRequests<S> {
 
 impl<S: BlockService> Drop for TracedRequests<S> {
     fn drop(&mut self) {
-        self.open.lock().values().for_each(|summary| self.service.record_request(self.namespace, summary));
+        for summary in self.open.lock().values() {
+            self.service.record_request(self.namespace, summary);
+        }
     }
 }

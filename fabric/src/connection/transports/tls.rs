@@ -196,7 +196,8 @@ impl TlsReadHalf {
 
 impl ReadHalf for TlsReadHalf {
     fn try_read_vectored(&self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        let (mut connection, mut encrypted) = (self.connection.lock(), self.encrypted.lock());
+        let mut connection = self.connection.lock();
+        let mut encrypted = self.encrypted.lock();
         let mut taken = 0;
         for buffer in buffers {
             let mut filled = 0;
@@ -245,7 +246,8 @@ impl WriteHalf for TlsWriteHalf {
         if let Some(node) = &self.node {
             node.lock().verify()?;
         }
-        let (mut connection, mut taken) = (self.connection.lock(), self.taken.lock());
+        let mut connection = self.connection.lock();
+        let mut taken = self.taken.lock();
         self.flush(&mut connection)?;
         if *taken == 0 {
             *taken = connection.writer().write_vectored(bytes)?;

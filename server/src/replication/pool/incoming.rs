@@ -67,7 +67,8 @@ impl Pool {
         let reserved_bytes = self.incoming.lock().reserved_bytes(Instant::now());
         let victims = self.store.coldest(offered_bytes + reserved_bytes);
         let free_bytes = self.with_member(|member, space, now| member.offered_bytes(space, now));
-        let (mut incoming, now) = (self.incoming.lock(), Instant::now());
+        let mut incoming = self.incoming.lock();
+        let now = Instant::now();
         incoming.finish(source, now);
         // The blocks of other sources will take their space first.
         let ahead = (incoming.reserved_bytes(now), first.rank);

@@ -212,7 +212,8 @@ impl Pool {
 
     /// Memory and disks of the largest node that is up.
     fn largest_node_bytes(&self) -> u64 {
-        let (revision, mut known) = (self.cluster.nodes_revision(), self.largest_node.lock());
+        let revision = self.cluster.nodes_revision();
+        let mut known = self.largest_node.lock();
         if known.0 != revision {
             let up = self.cluster.nodes().into_iter().filter(|node| node.state() == v1::NodeState::Up);
             let largest =
@@ -225,7 +226,8 @@ impl Pool {
     /// Waits until the rate limit allows a transfer, and counts its bytes.
     async fn pace(&self, bytes: u64) {
         let wait = {
-            let (mut limiter, now) = (self.rate_limiter.lock(), Instant::now());
+            let mut limiter = self.rate_limiter.lock();
+            let now = Instant::now();
             let wait = limiter.wait(now);
             limiter.consume(bytes, now);
             wait

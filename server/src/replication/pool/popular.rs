@@ -89,7 +89,9 @@ impl Pool {
         blocks: &[v1::BlockReplicas],
     ) {
         let (own, now, popular) = (self.cluster.node_id().0, Instant::now(), &self.popular);
-        let (mut copies, mut source, mut wanted) = (popular.copies.lock(), None, Vec::new());
+        let mut copies = popular.copies.lock();
+        let mut source = None;
+        let mut wanted = Vec::new();
         for (&key, v1::BlockReplicas { replicas }) in keys.iter().zip(blocks) {
             let id = BlockId { namespace, key };
             match replicas.first() {

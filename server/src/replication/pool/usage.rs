@@ -48,7 +48,8 @@ impl Default for RecentUsage {
 impl Pool {
     /// Counts the blocks of a lookup.
     pub(crate) fn record_hits(&self, hits: usize, misses: usize) {
-        let (mut recent, now) = (self.usage.recent.lock(), self.started_at.elapsed());
+        let mut recent = self.usage.recent.lock();
+        let now = self.started_at.elapsed();
         recent.hits.add(hits as u64, now);
         recent.misses.add(misses as u64, now);
     }
@@ -85,7 +86,8 @@ impl Pool {
     pub(crate) fn status(&self) -> v1::PoolStatus {
         let (tier, now) = (self.store.last_tier(), self.started_at.elapsed());
         let popular_copy_bytes = self.popular_copy_bytes();
-        let (recent, slow_nodes) = (self.usage.recent.lock(), self.usage.slow_nodes.lock());
+        let recent = self.usage.recent.lock();
+        let slow_nodes = self.usage.slow_nodes.lock();
         v1::PoolStatus {
             capacity_bytes: tier.capacity_bytes,
             used_bytes: tier.used_bytes,

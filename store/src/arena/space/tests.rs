@@ -72,7 +72,9 @@ fn records_of_one_length_lie_next_to_each_other() {
 fn the_tightest_run_is_taken() {
     let mut map = map(1, 1);
     fill(&mut map, 4);
-    [4, 8, 20, 40, 44, 48].into_iter().for_each(|start| map.release(start));
+    for start in [4, 8, 20, 40, 44, 48] {
+        map.release(start);
+    }
     assert_eq!([4, 7, 9, 2].map(|sectors| map.allocate(sectors)), [Some(20), Some(4), Some(40), Some(49)]);
 }
 
@@ -117,7 +119,9 @@ fn consecutive_segments_are_on_different_stripes() {
 fn windows_consist_of_the_least_valuable_records() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
-    [8, 40].into_iter().for_each(|start| map.release(start));
+    for start in [8, 40] {
+        map.release(start);
+    }
     let value = |owner: Option<u32>| owner.map(|owner| (owner < 32, owner));
     assert_eq!(map.cheapest_window(20, value), Some(Window { start: 32, owners: vec![32, 48] }));
     assert_eq!(
@@ -171,7 +175,9 @@ fn a_reservation_waits_for_the_last_lease() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
     assert!(map.reserve(16, 20) && !map.reserve(0, 8));
-    [16, 24].into_iter().for_each(|start| map.release(start));
+    for start in [16, 24] {
+        map.release(start);
+    }
     assert_eq!((map.allocate_reserved(20), map.allocate(1)), (None, None), "32 is still leased");
     check(&map);
     map.release(32);
@@ -186,7 +192,9 @@ fn an_ended_reservation_frees_its_sectors() {
     let mut map = map(1, 1);
     fill(&mut map, 8);
     assert!(map.reserve(4, 24));
-    [0, 16].into_iter().for_each(|start| map.release(start));
+    for start in [0, 16] {
+        map.release(start);
+    }
     map.end_reservation();
     check(&map);
     assert_eq!(free_runs(&map), [0..8, 16..24]);

@@ -98,7 +98,8 @@ impl Drive {
         bytes: Option<u64>,
         done: Option<CompletionCallback>,
     ) -> impl FnOnce(Option<&io::Error>) -> Option<CompletionCallback> + use<> {
-        let (shared, mut transfers) = (Arc::clone(&self.transfers), self.transfers.lock());
+        let shared = Arc::clone(&self.transfers);
+        let mut transfers = self.transfers.lock();
         transfers.count_time();
         transfers.last_number += 1;
         transfers.discards += usize::from(bytes.is_none());

@@ -286,7 +286,9 @@ impl DiskIndex for SimulatedDiskIndex {
     }
 
     fn blocks(&self, visit: &mut dyn FnMut(BlockEntry)) -> Result<u64, OpenError> {
-        self.state.lock().blocks.values().for_each(|entry| visit(*entry));
+        for entry in self.state.lock().blocks.values() {
+            visit(*entry);
+        }
         Ok(0)
     }
 
