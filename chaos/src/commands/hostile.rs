@@ -39,7 +39,7 @@ async fn print_tables(options: &HostileOptions, goals: &mut MissedGoals) -> anyh
         "| attack | connections | requests | MiB sent | MiB above idle | probes answered | operations succeeded \
          | p99, ms | p99 idle |\n|---|---|---|---|---|---|---|---|---|"
     );
-    run(options, |result| {
+    run(options, &mut |result| {
         let tried = format!("{} | {} | {}", result.connections, result.requests, result.sent_bytes >> 20);
         let memory = goals.mark(result.memory_bytes >> 20, result.is_bounded());
         let (probes, operations) = (goals.successes(&result.probes), goals.successes(&result.traffic));

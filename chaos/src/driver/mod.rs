@@ -31,6 +31,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use futures::future::LocalBoxFuture;
 use hearth_workload::Figure;
 
 pub use self::checker::CheckReport;
@@ -115,7 +116,12 @@ impl RunOutcome {
 /// # Errors
 /// The cluster does not start or recover, or a check cannot continue. The message names the fault, and has the end of
 /// the log if a node is the cause. Other violations are part of the outcome.
-pub async fn run(options: &RunOptions) -> anyhow::Result<RunOutcome> {
+pub fn run(options: &RunOptions) -> LocalBoxFuture<'_, anyhow::Result<RunOutcome>> {
+    // Boxed, so that the future is compiled here once, and not again in each program that awaits it.
+    Box::pin(run_schedule(options))
+}
+
+async fn run_schedule(options: &RunOptions) -> anyhow::Result<RunOutcome> {
     let schedule = draw_schedule(options.seed, &options.faults, options.rounds);
     let shape = ClusterShape {
         nodes: options.nodes,

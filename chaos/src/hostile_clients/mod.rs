@@ -14,6 +14,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
+use futures::future::LocalBoxFuture;
 use rustix::process::{Resource, getrlimit, setpriority_process, setrlimit};
 use tokio::runtime::Runtime;
 use tokio::time::{sleep, timeout};
@@ -98,7 +99,15 @@ impl AttackResult {
 ///
 /// # Errors
 /// A process does not start, returns wrong bytes, or does not serve its clients after an attack.
-pub async fn run(options: &HostileOptions, mut report: impl FnMut(AttackResult)) -> anyhow::Result<()> {
+pub fn run<'a>(
+    options: &'a HostileOptions,
+    report: &'a mut dyn FnMut(AttackResult),
+) -> LocalBoxFuture<'a, anyhow::Result<()>> {
+    // Boxed, so that the future is compiled here once, and not again in each program that awaits it.
+    Box::pin(run_attacks(options, report))
+}
+
+async fn run_attacks(options: &HostileOptions, report: &mut dyn FnMut(AttackResult)) -> anyhow::Result<()> {
     let (mut idle_traffic, mut previous) = (HashMap::new(), None);
     for attack in ATTACKS {
         let has_tls = attack.tls != TlsUse::Off;

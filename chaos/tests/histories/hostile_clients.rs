@@ -10,8 +10,9 @@ use crate::MACHINE_LOCK;
 async fn clients_are_served_during_and_after_every_attack() {
     let _machine = MACHINE_LOCK.lock().await;
     let options = HostileOptions { duration: Duration::from_millis(500), only: None, restarts: false };
-    let attacks = run(&options, |result| assert!(result.is_serving, "{result:#?}"));
-    attacks.await.expect("every process is ready and serves its clients after its attack");
+    run(&options, &mut |result| assert!(result.is_serving, "{result:#?}"))
+        .await
+        .expect("every process is ready and serves its clients after its attack");
 }
 
 #[tokio::test(flavor = "multi_thread")]
