@@ -4,7 +4,10 @@
 # Builds and tools are kept outside the clone.
 CACHE_DIR := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/hearth
 export CARGO_TARGET_DIR ?= $(CACHE_DIR)/target
+# Only once, also if make runs make: pyo3 is compiled again whenever PATH changes.
+ifneq ($(firstword $(subst :, ,$(PATH))),$(HOME)/.cargo/bin)
 export PATH := $(HOME)/.cargo/bin:$(PATH)
+endif
 
 JOBS ?= 2
 CARGO_FLAGS := --locked -j$(JOBS)
@@ -91,7 +94,9 @@ test-build: setup
 	cargo build $(CARGO_FLAGS) --workspace --lib --bins --examples --tests
 	cargo build $(CARGO_FLAGS) $(SHUTTLE_TESTS)
 
-# A failed test does not keep the others from running.
+# A failed test does not keep the others from running. Most tests with processes wait for timeouts and elections, so
+# more tests than cores run at once.
+test: export RUST_TEST_THREADS ?= $(shell expr $$(nproc) + 2)
 test: test-build
 	status=0; \
 		cargo test $(CARGO_FLAGS) --no-fail-fast --workspace || status=1; \
@@ -125,14 +130,17 @@ CLIPPY_FLAGS = $(if $(findstring cargo 1.95.,$(shell PATH="$(PATH)" cargo --vers
 .PHONY: lint lint-rust lint-python lint-dependencies
 lint: lint-rust lint-python lint-dependencies
 
+# Cargo locks its target folder. With a folder of their own, the linters can run beside a build or the tests.
+LINT_FLAGS := $(CARGO_FLAGS) --target-dir "$(CARGO_TARGET_DIR)/lint"
+
 lint-rust: setup
 	python3 -m doctest scripts/import_cycles.py
 	python3 scripts/style.py --check
 	scripts/product_features.sh
 	cargo fmt --all --check
-	cargo clippy $(CARGO_FLAGS) --workspace --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
-	cargo clippy $(CARGO_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)
-	RUSTDOCFLAGS="-D warnings" cargo doc $(CARGO_FLAGS) --workspace --no-deps --exclude hearth-python
+	cargo clippy $(LINT_FLAGS) --workspace --all-targets --features hearth-chaos/scale $(CLIPPY_FLAGS)
+	cargo clippy $(LINT_FLAGS) $(SHUTTLE_TESTS) $(CLIPPY_FLAGS)
+	RUSTDOCFLAGS="-D warnings" cargo doc $(LINT_FLAGS) --workspace --no-deps --exclude hearth-python
 	for crate in proto store; do \
 		cargo check $(CARGO_FLAGS) --manifest-path $$crate/fuzz/Cargo.toml --target-dir "$(CARGO_TARGET_DIR)/fuzz" || exit 1; \
 	done
