@@ -13,11 +13,11 @@
 //! - `config`: configuration of a node; identity, format and lock of its data folder
 //! - `raft`: log, snapshots and transport of the groups; the only module that uses openraft and RocksDB
 //! - `error`: one enum per operation
-//! - `discovery`: how nodes find each other through seeds, form a cluster, or join one
-//! - `node`: this node as a member: its groups, registration, proposals, consistent reads, the relay
-//! - `blocks`: lookups, replica assignment, prefill claims, pins, retention and block reports
-//! - `leader`: what a Raft leader does: failure detection, choice of voters, expiry
-//! - `cluster`: [`Cluster`], the public handle
+//! - `node`: what both roles use: the control state, the groups on this node, their leaders, reads and proposals
+//! - `membership`: forming or joining a cluster, introductions, registration and heartbeats, recovery
+//! - `roles`: the directory node and the storage node behind one interface, and the duties of a leader
+//! - `blocks`: lookups, prefill claims, pins, retention, announcements and block reports
+//! - `cluster`: [`Cluster`], the public handle, which connects all parts
 //!
 //! # Types to know first
 //!
@@ -53,33 +53,37 @@
 mod blocks;
 mod cluster;
 mod config;
-mod discovery;
 mod environment;
 mod error;
-mod leader;
+mod membership;
 mod node;
 mod raft;
+mod roles;
 mod state;
 #[cfg(test)]
 mod tests;
 
 pub use blocks::{
-    BlockSource, ChainReplicas, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, LookupResult,
-    OfflineReplica, PinResult, PurgePlan, ReplicaLocation, ReplicaTotals, ReplicationPolicy, RetentionTarget,
-    WatchResult, assignment,
+    BlockSource, ClaimGrant, ClaimResult, ClaimState, DeltaStatus, PinResult, PurgePlan, RetentionTarget,
+    WatchResult,
 };
-pub use cluster::Cluster;
 #[cfg(feature = "sim")]
 pub use cluster::sim;
+pub use cluster::{Cluster, grpc_server};
 pub use config::{ClusterConfig, DATA_FORMAT, DataDir, IdentityError, Member, NodeAddresses, NodeIdentity};
-pub use discovery::{
-    DiscoveryResult, JoinGrant, JoinRequest, JoiningNode, SeedFailure, WaitReason, request_join,
-};
 pub use environment::planted_bugs;
 pub use error::{
     BootstrapError, CommandError, JoinError, MemberError, OperateError, ProposeError, ReadError,
     RecoverError, StartError, UnreachableVoters,
 };
-pub use node::{FormerMember, Freshness, Survivor, grpc_server};
+pub use membership::discovery::{
+    DiscoveryResult, JoinGrant, JoinRequest, JoiningNode, SeedFailure, WaitReason, request_join,
+};
+pub use membership::{FormerMember, Survivor};
+pub use node::Freshness;
+pub use node::replicas::{
+    ChainReplicas, LookupResult, OfflineReplica, ReplicaLocation, ReplicaTotals, ReplicationPolicy,
+    assignment,
+};
 pub use raft::RateLimiter;
 pub use state::deltas::pack_runs;

@@ -225,9 +225,8 @@ impl Faults {
     /// Crashes a machine, and sometimes copies its folder or changes its address while it is down.
     fn take_down(&mut self, sim: &mut Sim<'_>, world: &World, rng: &mut Rng, machine: usize, until: u64) {
         // A copy from before the others joined names no other voter.
-        let has_voters = world.machines[machine]
-            .cluster()
-            .is_some_and(|cluster| cluster.observe().iter().all(|group| group.voters.len() > 1));
+        let groups = world.machines[machine].cluster().map(|cluster| cluster.observe()).unwrap_or_default();
+        let has_voters = !groups.is_empty() && groups.iter().all(|group| group.voters.len() > 1);
         self.crash(sim, world, rng, machine);
         self.active.push((until, Fault::Down(machine)));
         let crashed = &world.machines[machine];

@@ -1,23 +1,23 @@
-//! Operations on blocks: lookups, replica assignment, claims on missing blocks, pins and retentions, and the reports of
-//! this node's blocks.
+//! Operations on blocks: lookups, claims on missing blocks, pins and retentions, purges, and the reports of this node's
+//! blocks. Each has one type that owns its state, and none depends on the role of the node.
 
-pub mod assignment;
+mod announcements;
 mod claims;
-mod copies;
-mod lookup;
-mod offline;
+mod lookups;
 mod purge_plan;
-mod remote;
 mod reports;
 mod retention_sync;
 mod tenancy;
 
+pub(crate) use announcements::Announcer;
+pub(crate) use claims::ClaimCalls;
 pub use claims::{ClaimGrant, ClaimResult, ClaimState, WatchResult};
-pub use copies::{ReplicaTotals, ReplicationPolicy};
-pub use lookup::{ChainReplicas, LookupResult, ReplicaLocation};
-pub(crate) use lookup::{DeadNode, dead_nodes};
-pub use offline::OfflineReplica;
+pub(crate) use lookups::Lookups;
 pub use purge_plan::PurgePlan;
+pub(crate) use purge_plan::Purges;
+pub(crate) use reports::BlockReporter;
 pub use reports::{BlockSource, DeltaStatus};
+pub(crate) use retention_sync::RetentionSync;
 pub use retention_sync::RetentionTarget;
 pub use tenancy::PinResult;
+pub(crate) use tenancy::TenancyCalls;

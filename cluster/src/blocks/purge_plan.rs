@@ -1,11 +1,12 @@
 //! The blocks that a node has to erase, according to its copy of the control state.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_proto::{BlockId, v1};
+use hearth_proto::{BlockId, GroupId, v1};
 
-use crate::node::LocalNode;
+use crate::node::{ControlState, Leaders, NodeParts};
 
 /// Some of the cluster's purges, with everything that selects their blocks.
 #[derive(Clone, Debug, Default)]
@@ -32,16 +33,37 @@ impl PurgePlan {
     }
 }
 
-impl LocalNode {
-    pub(crate) fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
-        self.read_local_control(|control| {
-            let purges = &control.purges()[control.purges().partition_point(|purge| purge.id <= after_id)..];
-            (!purges.is_empty()).then(|| PurgePlan {
-                purges: purges.to_vec(),
-                namespaces: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
-                last_namespace: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
-            })
-        })?
+/// The purges of the cluster, and how far this node's store has executed them.
+#[derive(Debug)]
+pub(crate) struct Purges {
+    control: Arc<ControlState>,
+    leaders: Arc<Leaders>,
+    /// The last purge whose blocks have left this node's store.
+    removed_purge_id: AtomicU64,
+}
+
+impl Purges {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self {
+            control: parts.control.clone(),
+            leaders: parts.leaders.clone(),
+            removed_purge_id: AtomicU64::new(0),
+        }
+    }
+
+    /// The purges after this id; `None` if there are none.
+    pub(crate) fn plan(&self, after_id: u64) -> Option<PurgePlan> {
+        let control = self.control.read();
+        let first = control.purges().partition_point(|purge| purge.id <= after_id);
+        let purges = &control.purges()[first..];
+        if purges.is_empty() {
+            return None;
+        }
+        Some(PurgePlan {
+            purges: purges.to_vec(),
+            namespaces: control.tenancy().namespaces().all().map(|spec| spec.namespace_id).collect(),
+            last_namespace: control.cluster_record().map_or(0, |cluster| cluster.last_namespace_id),
+        })
     }
 
     pub(crate) fn record_removal(&self, purge_id: u64) {
@@ -50,20 +72,22 @@ impl LocalNode {
 
     pub(crate) fn may_copy(&self, id: &BlockId) -> bool {
         // With a leader, the control state is some seconds old at most. Receivers refuse the blocks of a newer purge.
-        self.control.has_leader() && !self.awaits_removal(id)
+        self.leaders.has_leader(GroupId::CONTROL) && !self.awaits_removal(id)
     }
 
     pub(crate) fn awaits_removal(&self, id: &BlockId) -> bool {
-        self.purge_plan(self.removed_purge_id.load(Ordering::Relaxed))
-            .is_some_and(|plan| plan.position_of(id).is_some())
+        let plan = self.plan(self.removed_purge_id.load(Ordering::Relaxed));
+        plan.is_some_and(|plan| plan.position_of(id).is_some())
     }
 
-    pub(crate) fn purges(&self) -> v1::ListPurgesResponse {
-        let mut purges = Vec::new();
-        let pending_nodes = self.list_nodes(|control, _| {
-            purges = control.purges().to_vec();
-            control.nodes_before_purge(purges.last().map_or(0, |last| last.id)).collect()
-        });
-        v1::ListPurgesResponse { purges, pending_nodes }
+    /// All purges, and the nodes that have not finished them.
+    pub(crate) fn list(&self) -> v1::ListPurgesResponse {
+        let control = self.control.read();
+        let purges = control.purges().to_vec();
+        let last_id = purges.last().map_or(0, |last| last.id);
+        v1::ListPurgesResponse {
+            purges,
+            pending_nodes: control.describe_nodes(control.nodes_before_purge(last_id)),
+        }
     }
 }

@@ -4,14 +4,16 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hearth_proto::{BlockId, GroupId, NamespaceId, Priority, Retention, v1};
-use parking_lot::RwLockReadGuard;
+use futures::future::join_all;
+use hearth_proto::{BlockId, NamespaceId, Retention, v1};
 use tokio::sync::Notify;
 
+use super::tenancy::retention_from_wire;
 use crate::environment::spawn_blocking;
-use crate::node::LocalNode;
-use crate::raft::{Group, ReplicatedState, RetentionChanges};
-use crate::state::State;
+use crate::node::ControlState;
+use crate::raft::{Group, RetentionChanges};
+use crate::roles::{DirectoryNode, Role, Roles};
+use crate::state::{Control, State};
 
 /// Time in which a node that has started receives the pins that it has missed.
 const CAPACITY_DELAY: Duration = Duration::from_secs(2);
@@ -43,96 +45,96 @@ enum RetentionUpdate {
     SetRetention(BlockId, Retention),
 }
 
-impl LocalNode {
-    pub(crate) async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
+/// Sends the pins of the control state and the retentions of the directory to the store.
+#[derive(Debug)]
+pub(crate) struct RetentionSync {
+    control: Arc<ControlState>,
+    roles: Arc<Roles>,
+}
+
+impl RetentionSync {
+    pub(crate) fn new(control: Arc<ControlState>, roles: Arc<Roles>) -> Self {
+        Self { control, roles }
+    }
+
+    /// Sends all pins and retentions, then every change. Never returns.
+    pub(crate) async fn run(&self, target: &Arc<dyn RetentionTarget>) {
         let pins_known = Notify::new();
-        let directories = async {
-            let set = self.group_set.wait().await;
-            let groups =
-                set.groups.iter().map(|group| self.sync_group_retention(group, &target, &pins_known));
-            futures::future::join_all(groups).await;
-        };
-        let control = async {
-            // A new node has no pins yet, although its blocks may be pinned.
-            let mut changed = self.control.apply_events().changed.subscribe();
-            while self.read_local_control(|control| control.cluster_id()).flatten().is_none() {
-                changed.changed().await.ok();
-            }
-            self.sync_group_retention(&self.control, &target, &pins_known).await;
-        };
         tokio::join!(
-            control,
-            directories,
-            self.sync_relayed_retention(&target),
-            apply_capacity(&target, &pins_known)
+            self.sync_pins(target, &pins_known),
+            self.roles.while_directory_runs(|node| self.sync_directory(node, target)),
+            self.sync_relayed(target),
+            apply_capacity(target, &pins_known)
         );
     }
 
-    /// A storage node receives the retentions of new blocks from its directory node, once it has reported them.
+    /// Queues the pins and retentions of new blocks. A storage node receives the retentions from its directory node, once
+    /// it has reported the blocks.
     pub(crate) fn blocks_stored(&self, blocks: &[BlockId]) {
-        for group in
-            std::iter::once(&self.control).chain(self.local_directory().iter().flat_map(|set| &set.groups))
-        {
-            let known: Vec<BlockId> = {
-                let replicated = self.state_of(group);
-                blocks.iter().filter(|id| has_retention(&replicated.state, id)).copied().collect()
-            };
-            group.apply_events().retention_queue.push(known);
+        let control = self.control.read();
+        let pins = control.tenancy().pins();
+        let pinned = blocks.iter().filter(|id| pins.pinned_until(id).is_some()).copied().collect();
+        drop(control);
+        self.control.events().retention_queue.push(pinned);
+        let Role::Directory(node) = self.roles.current() else { return };
+        for group in &node.groups().groups {
+            let retained = retentions_of(group, blocks).into_iter().map(|(id, _)| id).collect();
+            group.apply_events().retention_queue.push(retained);
         }
     }
 
-    fn state_of<'a>(&'a self, group: &'a Group) -> RwLockReadGuard<'a, ReplicatedState> {
-        if group.id() == GroupId::CONTROL { self.control_state() } else { group.replicated() }
-    }
-
-    async fn sync_relayed_retention(&self, target: &Arc<dyn RetentionTarget>) {
-        let mut relayed = self.relay.retentions.lock().await;
-        while let Some(retentions) = relayed.recv().await {
-            let update = |set: &v1::SetRetention| {
-                let id =
-                    BlockId { namespace: NamespaceId(set.namespace_id), key: set.keys[..].try_into().ok()? };
-                let priority = Priority::new(u8::try_from(set.priority).ok()?).ok()?;
-                let duration_ms = Some(set.duration_ms).filter(|duration_ms| *duration_ms > 0);
-                Some(RetentionUpdate::SetRetention(id, Retention { priority, duration_ms }))
-            };
-            apply_updates(retentions.iter().filter_map(update).collect(), target).await;
-        }
-    }
-
-    async fn sync_group_retention(
-        &self,
-        group: &Group,
-        target: &Arc<dyn RetentionTarget>,
-        pins_known: &Notify,
-    ) {
-        let is_control = group.id() == GroupId::CONTROL;
+    async fn sync_pins(&self, target: &Arc<dyn RetentionTarget>, pins_known: &Notify) {
+        // A new node has no pins until it has the control state, although its blocks may be pinned.
+        self.control.wait_for_partitioning().await;
         loop {
-            let blocks = match group.apply_events().retention_queue.take().await {
+            let blocks = match self.control.events().retention_queue.take().await {
                 RetentionChanges::Blocks(blocks) => blocks,
                 RetentionChanges::All => {
-                    let current = blocks_with_retention(&self.state_of(group));
+                    let current: BTreeSet<BlockId> =
+                        self.control.read().tenancy().pins().blocks().copied().collect();
                     // Blocks that are pinned in the store but no longer in the cluster are released first, which frees
                     // quota.
-                    let mut blocks = if is_control { target.pinned_blocks() } else { Vec::new() };
+                    let mut blocks = target.pinned_blocks();
                     blocks.retain(|id| !current.contains(id));
                     blocks.extend(current);
                     blocks
                 }
             };
+            for chunk in blocks.chunks(UPDATES_MAX) {
+                let updates = pin_updates(&self.control.read(), chunk);
+                apply_updates(updates, target).await;
+            }
+            pins_known.notify_one();
+        }
+    }
+
+    async fn sync_directory(&self, node: Arc<DirectoryNode>, target: &Arc<dyn RetentionTarget>) {
+        join_all(node.groups().groups.iter().map(|group| self.sync_group(&node, group, target))).await;
+    }
+
+    async fn sync_group(&self, node: &DirectoryNode, group: &Group, target: &Arc<dyn RetentionTarget>) {
+        loop {
+            let blocks = match group.apply_events().retention_queue.take().await {
+                RetentionChanges::Blocks(blocks) => blocks,
+                RetentionChanges::All => retained_blocks(group),
+            };
             // A former directory node may still have a copy, whose retentions are outdated.
-            if !is_control && self.is_storage_node() {
+            if self.control.is_storage_node() {
                 continue;
             }
             for chunk in blocks.chunks(UPDATES_MAX) {
-                if !is_control {
-                    self.relay_retentions(group, chunk);
-                }
-                let updates = pending_updates(&self.state_of(group), chunk);
+                node.relay().queue_retentions(group, chunk);
+                let retentions = retentions_of(group, chunk).into_iter();
+                let updates =
+                    retentions.map(|(id, retention)| RetentionUpdate::SetRetention(id, retention)).collect();
                 apply_updates(updates, target).await;
             }
-            if is_control {
-                pins_known.notify_one();
-            }
+        }
+    }
+
+    async fn sync_relayed(&self, target: &Arc<dyn RetentionTarget>) {
+        while let Some(retentions) = self.roles.storage_node().next_retentions().await {
+            apply_updates(retentions.iter().filter_map(relayed_update).collect(), target).await;
         }
     }
 }
@@ -140,7 +142,11 @@ impl LocalNode {
 async fn apply_updates(updates: Vec<RetentionUpdate>, target: &Arc<dyn RetentionTarget>) {
     let target = Arc::clone(target);
     // The store takes locks that puts hold, which must not block an async thread.
-    let applied = spawn_blocking(move || updates.iter().for_each(|update| update.apply(&*target)));
+    let applied = spawn_blocking(move || {
+        for update in &updates {
+            update.apply(&*target);
+        }
+    });
     if let Err(error) = applied.await {
         tracing::error!(%error, "the store did not receive pins and retentions");
     }
@@ -167,39 +173,44 @@ impl RetentionUpdate {
     }
 }
 
-/// Every block with a pin or a retention in this group.
-fn blocks_with_retention(replicated: &ReplicatedState) -> BTreeSet<BlockId> {
-    match &replicated.state {
-        State::Control(control) => control.tenancy().pins().blocks().copied().collect(),
+/// The current pins of these blocks. They are read now, so the order in which changes were queued does not matter.
+fn pin_updates(control: &Control, blocks: &[BlockId]) -> Vec<RetentionUpdate> {
+    let now_ms = control.time_ms();
+    let pins = control.tenancy().pins();
+    let mut updates = Vec::with_capacity(blocks.len());
+    for id in blocks {
+        let duration =
+            pins.pinned_until(id).map(|until_ms| Duration::from_millis(until_ms.saturating_sub(now_ms)));
+        let quota_bytes =
+            control.tenancy().namespaces().find(id.namespace).map_or(0, |spec| spec.pin_quota_bytes);
+        // Pins that were granted before the quota was lowered stay valid (INV-PIN).
+        let quota_bytes = quota_bytes.max(pins.usage(id.namespace).bytes);
+        updates.push(RetentionUpdate::Pin { id: *id, duration, quota_bytes });
+    }
+    updates
+}
+
+/// Every block with a retention in a directory group, in the order of their ids.
+fn retained_blocks(group: &Group) -> Vec<BlockId> {
+    let mut blocks: Vec<BlockId> = match &group.replicated().state {
         State::Directory(directory) => directory.expiring().retentions().blocks().copied().collect(),
-    }
-}
-
-fn has_retention(state: &State, id: &BlockId) -> bool {
-    match state {
-        State::Control(control) => control.tenancy().pins().pinned_until(id).is_some(),
-        State::Directory(directory) => directory.expiring().retentions().find(id, state.time_ms()).is_some(),
-    }
-}
-
-/// The current pins or retentions of these blocks. They are read now, so the order in which changes were queued does
-/// not matter.
-fn pending_updates(replicated: &ReplicatedState, blocks: &[BlockId]) -> Vec<RetentionUpdate> {
-    let now_ms = replicated.state.time_ms();
-    let update = |id: &BlockId| match &replicated.state {
-        State::Control(control) => {
-            let (pins, spec) = (control.tenancy().pins(), control.tenancy().namespaces().find(id.namespace));
-            let duration =
-                pins.pinned_until(id).map(|until_ms| Duration::from_millis(until_ms.saturating_sub(now_ms)));
-            // Pins that were granted before the quota was lowered stay valid (INV-PIN).
-            let quota_bytes = spec.map_or(0, |spec| spec.pin_quota_bytes).max(pins.usage(id.namespace).bytes);
-            Some(RetentionUpdate::Pin { id: *id, duration, quota_bytes })
-        }
-        State::Directory(directory) => directory
-            .expiring()
-            .retentions()
-            .find(id, now_ms)
-            .map(|retention| RetentionUpdate::SetRetention(*id, retention)),
+        State::Control(_) => Vec::new(),
     };
-    blocks.iter().filter_map(update).collect()
+    blocks.sort_unstable();
+    blocks
+}
+
+/// The current retentions of those blocks that have one in a directory group.
+fn retentions_of(group: &Group, blocks: &[BlockId]) -> Vec<(BlockId, Retention)> {
+    let replicated = group.replicated();
+    let now_ms = replicated.state.time_ms();
+    let State::Directory(directory) = &replicated.state else { return Vec::new() };
+    let retentions = directory.expiring().retentions();
+    blocks.iter().filter_map(|id| Some((*id, retentions.find(id, now_ms)?))).collect()
+}
+
+/// Reads a retention that a directory node has sent. Returns `None` if it is malformed.
+fn relayed_update(set: &v1::SetRetention) -> Option<RetentionUpdate> {
+    let id = BlockId { namespace: NamespaceId(set.namespace_id), key: set.keys[..].try_into().ok()? };
+    Some(RetentionUpdate::SetRetention(id, retention_from_wire(set.priority, set.duration_ms)?))
 }

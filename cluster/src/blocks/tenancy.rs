@@ -1,6 +1,7 @@
-//! Namespaces, policy, pins, retentions and registered engines: commands of callers and operators, and reads.
+//! Namespaces, pins and retentions: commands of callers and operators, and reads.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Instant;
 
 use futures::future::try_join_all;
@@ -10,8 +11,9 @@ use hearth_proto::v1::outcome::Kind;
 use hearth_proto::{BlockId, BlockKey, GroupId, NamespaceId, Priority, Retention, v1};
 
 use crate::error::{CommandError, ProposeError};
-use crate::node::{Freshness, LocalNode};
-use crate::state::{Control, State, command};
+use crate::node::{ControlState, Leaders, NodeParts, Proposer, Reads};
+use crate::roles::Roles;
+use crate::state::{Control, command};
 
 /// The state of a pin that the cluster has granted, such as its expiry time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,101 +35,62 @@ struct PinCharge {
     absent_blocks: usize,
 }
 
-impl LocalNode {
-    pub(crate) async fn put_namespace(
-        &self,
-        spec: v1::NamespaceSpec,
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
-        self.change_control(Body::PutNamespace(v1::PutNamespace { spec: Some(spec) }), deadline).await
-    }
+/// The namespaces of the cluster, and what each of them keeps.
+#[derive(Debug)]
+pub(crate) struct TenancyCalls {
+    control: Arc<ControlState>,
+    leaders: Arc<Leaders>,
+    reads: Arc<Reads>,
+    proposer: Arc<Proposer>,
+    roles: Arc<Roles>,
+}
 
-    pub(crate) async fn put_engine(
-        &self,
-        engine: v1::Engine,
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
-        self.change_control(Body::PutEngine(v1::PutEngine { engine: Some(engine) }), deadline).await
-    }
-
-    pub(crate) async fn remove_engine(
-        &self,
-        engine: v1::Engine,
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
-        self.change_control(Body::RemoveEngine(v1::RemoveEngine { engine: Some(engine) }), deadline).await
-    }
-
-    pub(crate) fn engines(&self, known_revision: u64) -> Option<(u64, Vec<v1::Engine>)> {
-        let list = |control: &Control| {
-            let revision = control.engine_revision();
-            (revision != known_revision).then(|| (revision, control.engines().all().cloned().collect()))
-        };
-        self.read_local_control(list).flatten()
+impl TenancyCalls {
+    pub(crate) fn new(parts: &NodeParts, roles: Arc<Roles>) -> Self {
+        Self {
+            control: parts.control.clone(),
+            leaders: parts.leaders.clone(),
+            reads: parts.reads.clone(),
+            proposer: parts.proposer.clone(),
+            roles,
+        }
     }
 
     pub(crate) fn find_namespace(&self, name: &str) -> Option<NamespaceId> {
-        let find = |control: &Control| {
-            control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
-        };
-        self.read_local_control(find).flatten()
+        let control = self.control.read();
+        control.tenancy().namespaces().find_by_name(name).map(|spec| NamespaceId(spec.namespace_id))
     }
 
     pub(crate) fn default_retention(&self, namespace: NamespaceId) -> Retention {
-        let default = self.read_local_control(|control| {
-            let spec = control.tenancy().namespaces().find(namespace)?;
-            let priority =
-                u8::try_from(spec.default_priority).ok().and_then(|value| Priority::new(value).ok())?;
-            let duration_ms = Some(spec.default_duration_ms).filter(|duration_ms| *duration_ms > 0);
-            Some(Retention { priority, duration_ms })
-        });
-        default.flatten().unwrap_or_default()
+        let control = self.control.read();
+        let Some(spec) = control.tenancy().namespaces().find(namespace) else { return Retention::default() };
+        retention_from_wire(spec.default_priority, spec.default_duration_ms).unwrap_or_default()
     }
 
     pub(crate) async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
         // Without a leader this node may not know a new namespace yet, and would report that it does not exist.
-        if !self.refresh_control(deadline).await {
-            let (group, unreachable) = (GroupId::CONTROL, self.unreachable_voters(&self.control));
-            return Err(ProposeError::NoLeader { group, unreachable }.into());
+        if self.reads.refresh_control(deadline).await.is_err() {
+            let group = GroupId::CONTROL;
+            return Err(ProposeError::NoLeader {
+                group,
+                unreachable: self.leaders.unreachable_voters(group),
+            }
+            .into());
         }
-        let id = self.read_local_control(|control| {
-            control.tenancy().namespaces().find_by_name(name).map(|spec| spec.namespace_id)
-        });
-        let Some(namespace_id) = id.flatten() else { return Ok(false) };
-        self.change_control(Body::DeleteNamespace(v1::DeleteNamespace { namespace_id }), deadline).await
-    }
-
-    pub(crate) async fn refresh_control(&self, deadline: Instant) -> bool {
-        self.read_control(&Freshness::Linearizable, deadline, |_| ()).await.is_ok()
+        let Some(namespace) = self.find_namespace(name) else { return Ok(false) };
+        let delete = v1::DeleteNamespace { namespace_id: namespace.0 };
+        self.proposer.change_control(Body::DeleteNamespace(delete), deadline).await
     }
 
     pub(crate) fn namespaces(&self) -> Vec<v1::NamespaceUse> {
-        let list = |control: &Control| {
-            let tenancy = control.tenancy();
-            let in_use = |spec: &v1::NamespaceSpec| v1::NamespaceUse {
-                pinned_bytes: tenancy.pins().usage(NamespaceId(spec.namespace_id)).bytes,
-                spec: Some(spec.clone()),
-            };
-            tenancy.namespaces().all().map(in_use).collect()
-        };
-        self.read_local_control(list).unwrap_or_default()
-    }
-
-    pub(crate) async fn put_policy(
-        &self,
-        policy: v1::ClusterPolicy,
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
-        self.change_control(Body::PutPolicy(v1::PutPolicy { policy: Some(policy) }), deadline).await
-    }
-
-    pub(crate) fn policy(&self) -> v1::ReadPolicyResponse {
-        let record = self.read_local_control(|control| control.cluster_record().cloned()).flatten();
-        let record = record.unwrap_or_default();
-        v1::ReadPolicyResponse {
-            policy: Some(record.policy.unwrap_or_default()),
-            finalized_version: record.finalized_version,
+        let control = self.control.read();
+        let tenancy = control.tenancy();
+        let mut namespaces = Vec::new();
+        for spec in tenancy.namespaces().all() {
+            let pinned_bytes = tenancy.pins().usage(NamespaceId(spec.namespace_id)).bytes;
+            namespaces.push(v1::NamespaceUse { pinned_bytes, spec: Some(spec.clone()) });
         }
+        namespaces
     }
 
     pub(crate) async fn pin(
@@ -152,47 +115,33 @@ impl LocalNode {
             ttl_ms,
         };
         let (log_index, kind) =
-            self.commit(GroupId::CONTROL, command::new(Body::PinBlocks(pin)), deadline).await?;
+            self.proposer.commit(GroupId::CONTROL, command::new(Body::PinBlocks(pin)), deadline).await?;
         let Kind::Pinned(pinned) = kind else { return Err(CommandError::unexpected(&kind)) };
-        self.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
-        let quota = |control: &Control| {
-            control.tenancy().namespaces().find(namespace).map_or(0, |spec| spec.pin_quota_bytes)
-        };
+        // The pin is committed, even if this node has not applied it in time.
+        self.reads.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
         Ok(PinResult {
             expires_at_ms: pinned.expires_at_ms,
             pinned_bytes: pinned.pinned_bytes,
-            pin_quota_bytes: self.read_local_control(quota).unwrap_or_default(),
+            pin_quota_bytes: pin_quota_bytes(&self.control.read(), namespace),
             absent_blocks: charge.absent_blocks,
         })
     }
 
-    pub(crate) async fn unpin(
-        &self,
-        namespace: NamespaceId,
-        pin_id: [u8; 16],
-        deadline: Instant,
-    ) -> Result<bool, CommandError> {
-        let unpin = v1::UnpinBlocks { pin_id: pin_id.to_vec().into(), namespace_id: namespace.0 };
-        self.change_control(Body::UnpinBlocks(unpin), deadline).await
-    }
-
     pub(crate) fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
-        let list = |control: &Control| {
-            let (pins, namespaces) = (control.tenancy().pins(), control.tenancy().namespaces());
-            let listed = pins.in_namespace(namespace).map(|(id, pin)| v1::Pin {
-                pin_id: id.to_vec().into(),
-                blocks: u32::try_from(pin.keys.len()).unwrap_or(u32::MAX),
-                size_bytes: pin.size_bytes,
-                expires_at_ms: pin.expires_at_ms,
-            });
-            v1::ListPinsResponse {
-                pins: listed.collect(),
-                pinned_bytes: pins.usage(namespace).bytes,
-                pin_quota_bytes: namespaces.find(namespace).map_or(0, |spec| spec.pin_quota_bytes),
-                time_ms: control.time_ms(),
-            }
-        };
-        self.read_local_control(list).unwrap_or_default()
+        let control = self.control.read();
+        let pins = control.tenancy().pins();
+        let listed = pins.in_namespace(namespace).map(|(id, pin)| v1::Pin {
+            pin_id: id.to_vec().into(),
+            blocks: u32::try_from(pin.keys.len()).unwrap_or(u32::MAX),
+            size_bytes: pin.size_bytes,
+            expires_at_ms: pin.expires_at_ms,
+        });
+        v1::ListPinsResponse {
+            pins: listed.collect(),
+            pinned_bytes: pins.usage(namespace).bytes,
+            pin_quota_bytes: pin_quota_bytes(&control, namespace),
+            time_ms: control.time_ms(),
+        }
     }
 
     pub(crate) async fn set_retention(
@@ -202,43 +151,39 @@ impl LocalNode {
         retention: Retention,
         deadline: Instant,
     ) -> Result<(), CommandError> {
-        self.check_namespace(namespace)?;
-        let set = self.wait_for_directory_groups(deadline).await?;
-        let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); set.groups.len()];
+        check_namespace(&self.control.read(), namespace)?;
+        let partitioning = self.proposer.wait_for_partitioning(deadline).await?;
+        let mut shares: Vec<Vec<&BlockKey>> = vec![Vec::new(); partitioning.count() as usize];
         for key in keys {
-            shares[set.partitioning.position_of(key)].push(key);
+            shares[partitioning.position_of(key)].push(key);
         }
-        let shares_by_group = set.partitioning.ids().zip(shares).filter(|(_, share)| !share.is_empty());
-        try_join_all(shares_by_group.map(async |(group, share)| {
+        let mut commits = Vec::new();
+        for (group, share) in partitioning.ids().zip(shares) {
+            if share.is_empty() {
+                continue;
+            }
             let set = v1::SetRetention {
                 namespace_id: namespace.0,
                 keys: command::pack_keys(share),
                 priority: u32::from(retention.priority.value()),
                 duration_ms: retention.duration_ms.unwrap_or(0),
             };
-            match self.commit(group, command::new(Body::SetRetention(set)), deadline).await?.1 {
-                Kind::Done(_) => Ok(()),
-                other => Err(CommandError::unexpected(&other)),
-            }
-        }))
-        .await?;
+            commits.push(self.commit_retention(group, set, deadline));
+        }
+        try_join_all(commits).await?;
         Ok(())
     }
 
-    pub(super) fn check_namespace(&self, namespace: NamespaceId) -> Result<(), CommandError> {
-        let is_known = |control: &Control| control.tenancy().namespaces().find(namespace).is_some();
-        match self.read_local_control(is_known) {
-            Some(true) => Ok(()),
-            _ => Err(CommandError::unknown_namespace(namespace)),
+    async fn commit_retention(
+        &self,
+        group: GroupId,
+        set: v1::SetRetention,
+        deadline: Instant,
+    ) -> Result<(), CommandError> {
+        match self.proposer.commit(group, command::new(Body::SetRetention(set)), deadline).await? {
+            (_, Kind::Done(_)) => Ok(()),
+            (_, other) => Err(CommandError::unexpected(&other)),
         }
-    }
-
-    /// Commits a command to the control group, and waits until this node has applied it.
-    pub(crate) async fn change_control(&self, body: Body, deadline: Instant) -> Result<bool, CommandError> {
-        let (log_index, kind) = self.commit(GroupId::CONTROL, command::new(body), deadline).await?;
-        let Kind::Done(done) = kind else { return Err(CommandError::unexpected(&kind)) };
-        self.wait_applied(GroupId::CONTROL, log_index, deadline).await.ok();
-        Ok(done.changed)
     }
 
     /// Size of the blocks of a pin. Blocks of one pin have the same layout and therefore the same size, so a block that
@@ -257,7 +202,7 @@ impl LocalNode {
         let details = if elsewhere.is_empty() {
             Vec::new()
         } else {
-            self.block_details(namespace, &elsewhere, deadline).await?
+            self.roles.current().block_details(namespace, &elsewhere, deadline).await?
         };
         let lens =
             ids.iter().filter_map(local_len).chain(details.iter().filter_map(|block| block.payload_len));
@@ -268,14 +213,22 @@ impl LocalNode {
         let size_bytes = lens.iter().sum::<u64>() + largest * absent_blocks as u64;
         Ok(PinCharge { size_bytes, absent_blocks })
     }
+}
 
-    /// Reads this node's copy of the control state without waiting for a leader. No log entry is applied while `read`
-    /// runs.
-    pub(crate) fn read_local_control<T>(&self, read: impl FnOnce(&Control) -> T) -> Option<T> {
-        let replicated = self.control_state();
-        match &replicated.state {
-            State::Control(control) => Some(read(control)),
-            State::Directory(_) => None,
-        }
+/// Refuses a namespace that does not exist.
+pub(super) fn check_namespace(control: &Control, namespace: NamespaceId) -> Result<(), CommandError> {
+    match control.tenancy().namespaces().find(namespace) {
+        Some(_) => Ok(()),
+        None => Err(CommandError::unknown_namespace(namespace)),
     }
+}
+
+/// Returns `None` if the priority is out of range. A duration of zero stands for no end.
+pub(super) fn retention_from_wire(priority: u32, duration_ms: u64) -> Option<Retention> {
+    let priority = Priority::new(u8::try_from(priority).ok()?).ok()?;
+    Some(Retention { priority, duration_ms: (duration_ms > 0).then_some(duration_ms) })
+}
+
+fn pin_quota_bytes(control: &Control, namespace: NamespaceId) -> u64 {
+    control.tenancy().namespaces().find(namespace).map_or(0, |spec| spec.pin_quota_bytes)
 }

@@ -2,7 +2,12 @@
 //!
 //! The feature `sim` adds methods for the checkers of the simulation. They are in `sim/view.rs`.
 
+mod bootstrap;
+mod group_status;
+mod member;
+mod readiness;
 mod router_choice;
+mod service;
 #[cfg(feature = "sim")]
 pub mod sim;
 
@@ -11,29 +16,32 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{BlockId, BlockKey, ClusterId, Incarnation, NamespaceId, NodeId, Retention, v1};
+use hearth_proto::{BlockId, BlockKey, ClusterId, GroupId, Incarnation, NamespaceId, NodeId, Retention, v1};
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tonic::transport::Channel;
 
+use self::member::RunningMember;
 use self::router_choice::choose_router;
-use crate::blocks::assignment::{NodeReplica, ReplicaAssignment};
+pub use self::service::grpc_server;
 use crate::blocks::{
-    BlockSource, ClaimGrant, ClaimResult, LookupResult, OfflineReplica, PinResult, PurgePlan, ReplicaTotals,
-    ReplicationPolicy, RetentionTarget, WatchResult,
+    BlockSource, ClaimGrant, ClaimResult, PinResult, PurgePlan, RetentionTarget, WatchResult,
 };
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
-use crate::node::{Freshness, LocalNode};
+use crate::node::Freshness;
+use crate::node::replicas::assignment::{NodeReplica, ReplicaAssignment};
+use crate::node::replicas::{LookupResult, OfflineReplica, ReplicaTotals, ReplicationPolicy, assignment_of};
 use crate::raft::StopReason;
+use crate::roles::Role;
 
 /// A running member of the cluster. Clones are handles to the same member.
 #[derive(Clone, Debug)]
-pub struct Cluster(pub(crate) Arc<LocalNode>);
+pub struct Cluster(pub(crate) Arc<RunningMember>);
 
 impl Cluster {
-    /// Opens the metadata folder and starts the Raft groups.
+    /// Opens the metadata folder and starts the Raft groups if the folder has their logs.
     ///
     /// A restarted node votes once a leader or the other voters have confirmed that its folder is current. Other nodes
     /// can reach it once [`Self::services`] are mounted. It becomes a member once [`Self::run_member`] runs.
@@ -46,10 +54,7 @@ impl Cluster {
     }
 
     pub(crate) async fn start_tuned(config: ClusterConfig, tuning: Tuning) -> Result<Self, StartError> {
-        let node = Arc::new(LocalNode::start(config, tuning).await?);
-        let connected = node.clone();
-        tokio::spawn(async move { connected.stay_connected().await });
-        Ok(Self(node))
+        RunningMember::start(config, tuning).await.map(Self)
     }
 
     /// Bootstraps the cluster: makes this node the only voter of every group, and commits the cluster's identity with
@@ -58,12 +63,12 @@ impl Cluster {
     /// # Errors
     /// [`BootstrapError`]. After `Commit` the caller may repeat the call.
     pub async fn bootstrap(&self, node_uuid: [u8; 16]) -> Result<(), BootstrapError> {
-        self.0.bootstrap(node_uuid).await
+        bootstrap::bootstrap(&self.0.node, &self.0.roles, node_uuid).await
     }
 
     /// Returns the gRPC services that other members call. The caller mounts them on the node's listener.
     pub fn services(&self) -> Routes {
-        self.0.services()
+        service::routes(&self.0)
     }
 
     /// Does the work of a member until `shutdown` is cancelled: registers (again after the node was declared down),
@@ -84,41 +89,7 @@ impl Cluster {
         source: Arc<dyn BlockSource>,
         shutdown: CancellationToken,
     ) -> Result<(), MemberError> {
-        let node = &self.0;
-        loop {
-            let result = match self.work_as_member(&source, &shutdown).await {
-                Err(stopped @ MemberError::Stopped { .. }) => {
-                    tracing::error!(error = %stopped, "this node serves its blocks, and tries to restart the groups");
-                    let restarted = shutdown.run_until_cancelled(node.restart_groups(stopped)).await;
-                    restarted.unwrap_or(Ok(()))
-                }
-                result => {
-                    node.registered.send_replace(None);
-                    return result;
-                }
-            };
-            if result.is_err() || shutdown.is_cancelled() {
-                return result;
-            }
-        }
-    }
-
-    async fn work_as_member(
-        &self,
-        source: &Arc<dyn BlockSource>,
-        shutdown: &CancellationToken,
-    ) -> Result<(), MemberError> {
-        let node = &self.0;
-        tokio::select! {
-            // Polled first: groups that stop during a shutdown are not a failure.
-            biased;
-            () = shutdown.cancelled() => Ok(()),
-            () = node.old_folder.cancelled() => Err(MemberError::OldFolder { node: node.node_id() }),
-            () = node.left_behind.cancelled() => Err(MemberError::LeftBehind { node: node.node_id() }),
-            error = node.stay_registered() => Err(error),
-            error = node.report_blocks(source) => Err(error),
-            error = node.run_leader_duties() => Err(error),
-        }
+        self.0.run(&source, &shutdown).await
     }
 
     /// Sends the pins and retentions of all blocks to `target`, then every change. Never returns.
@@ -128,7 +99,7 @@ impl Cluster {
     /// # Cancel safety
     /// Dropping the future stops the work. Changes that were being sent may be lost until the node restarts.
     pub async fn sync_retention(&self, target: Arc<dyn RetentionTarget>) {
-        self.0.sync_retention(target).await;
+        self.0.retention_sync.run(&target).await;
     }
 
     /// Writes a snapshot of each group, which shortens the next start.
@@ -136,7 +107,7 @@ impl Cluster {
     /// # Errors
     /// [`StartError`] if a group has stopped, or stops during the write. Snapshots of the groups before it are written.
     pub async fn write_snapshots(&self) -> Result<(), StartError> {
-        for group in self.0.all_groups() {
+        for group in self.0.node.groups.all() {
             group.write_snapshot().await?;
         }
         Ok(())
@@ -151,54 +122,54 @@ impl Cluster {
     /// Advances the start counter of a directory node, soon after a restart and then regularly. Each time, earlier copies
     /// of its data folder become outdated. `save` writes the count to the folder durably, and returns whether it has.
     pub async fn advance_start_count(&self, save: impl FnMut(u64) -> bool) -> std::convert::Infallible {
-        self.0.advance_start_count(save).await
+        self.0.registration.advance_start_count(save).await
     }
 
     /// Whether only a restart of the process can make the metadata plane work again.
     pub fn needs_restart(&self) -> bool {
-        self.0.all_groups().any(|group| group.stopped() == Some(StopReason::Panicked))
+        self.0.node.groups.all().iter().any(|group| group.stopped() == Some(StopReason::Panicked))
     }
 
     /// The cluster that this node belongs to.
     pub fn cluster_id(&self) -> ClusterId {
-        self.0.cluster_id()
+        self.0.node.config.cluster_id
     }
 
     /// Returns the id that identifies the local node among the members of the cluster.
     pub fn node_id(&self) -> NodeId {
-        self.0.node_id()
+        self.0.node.config.node_id
     }
 
     /// The name of this node.
     pub fn name(&self) -> &str {
-        &self.0.config.name
+        &self.0.node.config.name
     }
 
     /// The certificates for connections between members, or `None` without TLS.
     pub fn tls(&self) -> Option<&Tls> {
-        self.0.config.tls.as_ref()
+        self.0.node.config.tls.as_ref()
     }
 
     /// Whether this node is a directory node with a copy of every group.
     pub fn holds_directory(&self) -> bool {
-        self.0.local_directory().is_some()
+        matches!(self.0.roles.current(), Role::Directory(_))
     }
 
     /// The leader of the control group, if this node knows one.
     pub fn control_leader(&self) -> Option<NodeId> {
-        self.0.control.leader()
+        self.0.node.leaders.leader(GroupId::CONTROL)
     }
 
     /// The connection to the leader of the control group, which all nodes call regularly. Services share it, because
     /// the leader's connections limit the size of a cluster.
     pub fn control_leader_channel(&self) -> Option<Channel> {
-        self.0.peers.channel(self.control_leader()?, "").ok()
+        self.0.node.peers.channel(self.control_leader()?, "").ok()
     }
 
     /// The incarnation under which this process is registered. `None` before the first registration, and from the
     /// moment the node is declared down until it has registered again.
     pub fn incarnation(&self) -> Option<Incarnation> {
-        self.0.incarnation()
+        self.0.registration.incarnation()
     }
 
     /// Whether this node is registered, runs every group, and knows a leader of each. A new node also waits until every
@@ -209,68 +180,68 @@ impl Cluster {
 
     /// What the node waits for before it is ready, as text for operators. `None` if it is ready.
     pub fn not_ready_reason(&self) -> Option<String> {
-        self.0.not_ready_reason()
+        self.suspension().or_else(|| self.0.readiness.not_ready_reason())
     }
 
     /// Whether this node exchanges no metadata with the others now: it is not registered, has lost its leaders,
     /// or is in a suspended cluster.
     pub fn is_detached(&self) -> bool {
-        let node = &self.0;
-        let serving =
-            node.read_local_control(|control| control.serving_incarnation(node.node_id())).flatten();
-        node.incarnation().and(serving).is_none()
-            || node.suspension().is_some()
-            || node.all_groups().any(|group| !group.has_leader())
+        let node = &self.0.node;
+        let is_listed_up = node.control.read().serving_incarnation(self.node_id()).is_some();
+        !is_listed_up
+            || self.incarnation().is_none()
+            || self.suspension().is_some()
+            || node.leaders.leaderless_group().is_some()
     }
 
     /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
     /// again some seconds after the last contact.
     pub fn suspension(&self) -> Option<String> {
-        self.0.suspension()
+        self.0.other_clusters.suspension()
     }
 
     /// Records that the blocks of all purges up to this one have left the node's store.
     pub fn record_removal(&self, purge_id: u64) {
-        self.0.record_removal(purge_id);
+        self.0.purges.record_removal(purge_id);
     }
 
     /// Whether a purge after [`Self::record_removal`] selects the block.
     pub fn awaits_removal(&self, id: &hearth_proto::BlockId) -> bool {
-        self.0.awaits_removal(id)
+        self.0.purges.awaits_removal(id)
     }
 
     /// Whether this node may send a block to another one. It may not if a purge after [`Self::record_removal`] selects the
     /// block, or if the node may have missed a purge.
     pub fn may_copy(&self, id: &hearth_proto::BlockId) -> bool {
-        self.0.may_copy(id)
+        self.0.purges.may_copy(id)
     }
 
     /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.
     pub fn report_exhaustion(&self) {
-        self.0.own_exhaustion.set(&self.0.config.name);
+        self.0.registration.report_exhaustion();
     }
 
     /// The name of a node that has recently called [`Self::report_exhaustion`].
     pub fn exhausted_node(&self) -> Option<String> {
-        self.0.confirmed_exhaustion.current()
+        self.0.registration.exhausted_node()
     }
 
     /// Describes a member of another cluster that is a seed of this node or has it as a seed, if there is one.
     pub fn foreign_member(&self) -> Option<String> {
-        self.0.other_clusters.met.current()
+        self.0.other_clusters.foreign_member()
     }
 
     /// Why the metadata on this node no longer works, for example after a disk error or a command of a newer version.
     /// `None` while it works. Lookups continue with the last known state, which becomes stale; the node neither leads,
     /// votes nor reports. Only the log contains the full cause, because that may name files.
     pub fn failure(&self) -> Option<String> {
-        self.0.failure()
+        self.0.node.groups.failure()
     }
 
     /// The status of the control group and the directory groups. A storage node knows only their leaders and
     /// members.
     pub fn groups(&self) -> Vec<v1::GroupStatus> {
-        self.0.group_statuses()
+        group_status::group_statuses(&self.0.node)
     }
 
     /// Finds the replicas of blocks in this node's copy of the directory. A storage node has none, so callers that may run
@@ -279,7 +250,7 @@ impl Cluster {
     /// The result may be as old as its `staleness`. It contains only replicas of nodes that are up with the incarnation
     /// that reported the replica (INV-FENCE).
     pub fn lookup(&self, namespace: NamespaceId, keys: &[BlockKey]) -> LookupResult {
-        self.0.lookup(namespace, keys)
+        self.0.lookups.in_local_copy(namespace, keys)
     }
 
     /// Finds the replicas of blocks in a copy of the directory that is as new as `freshness` requires, and among the blocks
@@ -298,7 +269,7 @@ impl Cluster {
         freshness: &Freshness,
         deadline: Instant,
     ) -> Result<LookupResult, ReadError> {
-        self.0.lookup_fresh(namespace, keys, Some(freshness), deadline).await
+        self.0.lookups.with_freshness(namespace, keys, freshness, deadline).await
     }
 
     /// Like [`Self::lookup_fresh`] with [`Freshness::Any`], without announced blocks. On a directory node the future is
@@ -309,14 +280,14 @@ impl Cluster {
         keys: &[BlockKey],
         deadline: Instant,
     ) -> LookupResult {
-        self.0.lookup_fresh(namespace, keys, None, deadline).await.expect("a lookup of any age does not fail")
+        self.0.lookups.listed_or_miss(namespace, keys, deadline).await
     }
 
     /// Announces a new block in this node's arena to the directory nodes. Returns when they have confirmed it, or after
     /// the timeout. Lookups on every node then find the block, before its report is committed. A node that stores many
     /// blocks in a large cluster announces them at intervals of up to 80 ms, and the call then returns at once.
     pub async fn announce(&self, block: BlockId, timeout: Duration) {
-        self.0.announce(block, timeout).await;
+        self.0.announcer.announce(block, timeout).await;
     }
 
     /// The replicas of a block on nodes that are down; none if no directory node answers in time. Replicas in memory are
@@ -327,7 +298,7 @@ impl Cluster {
         key: BlockKey,
         deadline: Instant,
     ) -> Vec<OfflineReplica> {
-        self.0.offline_replicas(namespace, key, deadline).await
+        self.0.lookups.offline_replicas(namespace, key, deadline).await
     }
 
     /// Waits until this node's copies contain everything that was acknowledged before this call. A storage node has only
@@ -336,13 +307,13 @@ impl Cluster {
     /// # Errors
     /// [`ReadError`], at the latest at the deadline. The copies may be stale then.
     pub async fn refresh(&self, deadline: Instant) -> Result<(), ReadError> {
-        self.0.refresh(deadline).await
+        self.0.node.reads.refresh_all(deadline).await
     }
 
     /// Waits until this node's copy of the control state contains everything that was acknowledged before this call.
     /// Returns false if that is impossible by the deadline, for example without a leader. The copy may be stale then.
     pub async fn refresh_control(&self, deadline: Instant) -> bool {
-        self.0.refresh_control(deadline).await
+        self.0.node.reads.refresh_control(deadline).await.is_ok()
     }
 
     /// The valid replicas of each block, one entry per node.
@@ -354,7 +325,7 @@ impl Cluster {
         ids: &[BlockId],
         deadline: Instant,
     ) -> Result<Vec<Vec<NodeReplica>>, ReadError> {
-        self.0.block_copies(ids, deadline).await
+        self.0.lookups.block_copies(ids, deadline).await
     }
 
     /// Scans the directory for missing replicas, and for blocks that only draining nodes have. A directory node
@@ -363,24 +334,25 @@ impl Cluster {
     /// # Errors
     /// [`ReadError`] on a storage node, at the latest at the deadline.
     pub async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
-        self.0.replica_totals(deadline).await
+        self.0.roles.current().replica_totals(deadline).await
     }
 
     /// Whether another node that is up and not draining has a replica of the block that is at least as durable as one of
     /// this node: on its disk, or in its memory if this node has no disk. The call never waits: a storage node returns
     /// `None` until a directory node has answered, and then uses that answer for some seconds.
     pub fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
-        self.0.is_durable_elsewhere(id)
+        self.0.roles.current().is_durable_elsewhere(id)
     }
 
     /// The nodes that serve blocks, prepared for the assignment of replicas.
     pub fn assignment(&self) -> ReplicaAssignment {
-        self.0.assignment()
+        let used_bytes = self.0.roles.current().used_bytes();
+        assignment_of(&self.0.node.control, &used_bytes)
     }
 
     /// How many replicas each block should have, according to this node's copy of the control state.
     pub fn replication_policy(&self) -> ReplicationPolicy {
-        self.0.replication_policy()
+        ReplicationPolicy::of(&self.0.node.control.read())
     }
 
     /// Claims the right to compute a block that a lookup did not find. A claimant that repeats the call gets the same
@@ -402,7 +374,7 @@ impl Cluster {
         ttl_ms: u64,
         deadline: Instant,
     ) -> Result<ClaimResult, CommandError> {
-        self.0.claim(namespace, key, claimant, ttl_ms, deadline).await
+        self.0.claims.claim(namespace, key, claimant, ttl_ms, deadline).await
     }
 
     /// Extends a claim. Returns `None` if the claim has ended.
@@ -417,7 +389,7 @@ impl Cluster {
         ttl_ms: u64,
         deadline: Instant,
     ) -> Result<Option<ClaimGrant>, CommandError> {
-        self.0.renew_claim(namespace, key, token, ttl_ms, deadline).await
+        self.0.claims.renew(namespace, key, token, ttl_ms, deadline).await
     }
 
     /// Releases a claim. Returns false if the claim had ended already.
@@ -431,7 +403,7 @@ impl Cluster {
         token: u64,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0.release_claim(namespace, key, token, deadline).await
+        self.0.claims.release(namespace, key, token, deadline).await
     }
 
     /// Waits until a block is stored or its claim has ended, as observed on this node. `is_stored_here` returns whether
@@ -449,7 +421,7 @@ impl Cluster {
         deadline: Instant,
         is_stored_here: impl Fn() -> bool,
     ) -> Result<WatchResult, CommandError> {
-        self.0.watch_claim(namespace, key, deadline, is_stored_here).await
+        self.0.claims.watch(BlockId { namespace, key }, deadline, is_stored_here).await
     }
 
     /// Protects blocks from eviction on every node that has them, or renews a pin. Without `keys` the pin keeps its
@@ -469,7 +441,7 @@ impl Cluster {
         local_len: impl Fn(&BlockId) -> Option<u32>,
         deadline: Instant,
     ) -> Result<PinResult, CommandError> {
-        self.0.pin(namespace, pin_id, keys, ttl_ms, local_len, deadline).await
+        self.0.tenancy.pin(namespace, pin_id, keys, ttl_ms, local_len, deadline).await
     }
 
     /// Removes a pin. Returns false if the pin does not exist or has ended.
@@ -482,12 +454,13 @@ impl Cluster {
         pin_id: [u8; 16],
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0.unpin(namespace, pin_id, deadline).await
+        let unpin = v1::UnpinBlocks { pin_id: pin_id.to_vec().into(), namespace_id: namespace.0 };
+        self.0.node.proposer.change_control(Body::UnpinBlocks(unpin), deadline).await
     }
 
     /// The pins of a namespace, according to this node's copy of the control state.
     pub fn pins(&self, namespace: NamespaceId) -> v1::ListPinsResponse {
-        self.0.pins(namespace)
+        self.0.tenancy.pins(namespace)
     }
 
     /// Changes the retention of blocks on every node, including nodes that store them later.
@@ -501,18 +474,18 @@ impl Cluster {
         retention: Retention,
         deadline: Instant,
     ) -> Result<(), CommandError> {
-        self.0.set_retention(namespace, keys, retention, deadline).await
+        self.0.tenancy.set_retention(namespace, keys, retention, deadline).await
     }
 
     /// The retention of blocks that are put without one, according to this node's copy of the control state.
     pub fn default_retention(&self, namespace: NamespaceId) -> Retention {
-        self.0.default_retention(namespace)
+        self.0.tenancy.default_retention(namespace)
     }
 
     /// Notifies the cluster of blocks that this node's store has received. Their pins and retentions are then sent to
     /// the target of [`Self::sync_retention`].
     pub fn blocks_stored(&self, blocks: &[BlockId]) {
-        self.0.blocks_stored(blocks);
+        self.0.retention_sync.blocks_stored(blocks);
     }
 
     /// Creates or changes a namespace. Returns false if nothing changed.
@@ -524,7 +497,11 @@ impl Cluster {
         spec: v1::NamespaceSpec,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0.put_namespace(spec, deadline).await
+        self.0
+            .node
+            .proposer
+            .change_control(Body::PutNamespace(v1::PutNamespace { spec: Some(spec) }), deadline)
+            .await
     }
 
     /// Deletes a namespace, and starts the purge of its blocks. Returns false if there is no namespace with this name.
@@ -532,7 +509,7 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. The default namespace and namespaces with pins cannot be deleted.
     pub async fn delete_namespace(&self, name: &str, deadline: Instant) -> Result<bool, CommandError> {
-        self.0.delete_namespace(name, deadline).await
+        self.0.tenancy.delete_namespace(name, deadline).await
     }
 
     /// Orders all nodes to erase the blocks with a tag.
@@ -540,7 +517,7 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. A repeated call also erases the blocks that were put in between.
     pub async fn start_purge(&self, purge: v1::Purge, deadline: Instant) -> Result<(), CommandError> {
-        self.0.change_control(Body::StartPurge(purge), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::StartPurge(purge), deadline).await.map(drop)
     }
 
     /// Reports that this node has finished all purges up to `purge_id`. `removed` has the blocks of each.
@@ -554,33 +531,33 @@ impl Cluster {
         deadline: Instant,
     ) -> Result<(), CommandError> {
         let report = v1::ReportPurges { node_id: self.node_id().0, purge_id, removed };
-        self.0.change_control(Body::ReportPurges(report), deadline).await.map(drop)
+        self.0.node.proposer.change_control(Body::ReportPurges(report), deadline).await.map(drop)
     }
 
     /// The purges after this id, according to this node's copy of the control state; `None` if there are none.
     pub fn purge_plan(&self, after_id: u64) -> Option<PurgePlan> {
-        self.0.purge_plan(after_id)
+        self.0.purges.plan(after_id)
     }
 
     /// All purges and the nodes that have not finished them, according to this node's copy of the control state.
     pub fn purges(&self) -> v1::ListPurgesResponse {
-        self.0.purges()
+        self.0.purges.list()
     }
 
     /// The replicated time as far as this node knows it, in milliseconds since 1970.
     pub fn time_ms(&self) -> u64 {
-        self.0.control.known_time_ms()
+        self.0.node.control.time_ms()
     }
 
     /// The namespace with this name, according to this node's copy of the control state.
     pub fn find_namespace(&self, name: &str) -> Option<NamespaceId> {
-        self.0.find_namespace(name)
+        self.0.tenancy.find_namespace(name)
     }
 
     /// Every namespace with the number of bytes that it pins, ordered by id, according to this node's copy of the
     /// control state.
     pub fn namespaces(&self) -> Vec<v1::NamespaceUse> {
-        self.0.namespaces()
+        self.0.tenancy.namespaces()
     }
 
     /// Registers an engine, whose KV events the router then follows. Registering the same engine again means that it
@@ -589,7 +566,8 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
     pub async fn put_engine(&self, engine: v1::Engine, deadline: Instant) -> Result<(), CommandError> {
-        self.0.put_engine(engine, deadline).await.map(drop)
+        let put = v1::PutEngine { engine: Some(engine) };
+        self.0.node.proposer.change_control(Body::PutEngine(put), deadline).await.map(drop)
     }
 
     /// Unregisters an engine. Returns false if it was not registered.
@@ -597,13 +575,19 @@ impl Cluster {
     /// # Errors
     /// [`CommandError`]. The call may be repeated.
     pub async fn remove_engine(&self, engine: v1::Engine, deadline: Instant) -> Result<bool, CommandError> {
-        self.0.remove_engine(engine, deadline).await
+        let remove = v1::RemoveEngine { engine: Some(engine) };
+        self.0.node.proposer.change_control(Body::RemoveEngine(remove), deadline).await
     }
 
     /// The registered engines and the number of their last change, according to this node's copy of the control state.
     /// `None` if that number is `known_revision`.
     pub fn engines(&self, known_revision: u64) -> Option<(u64, Vec<v1::Engine>)> {
-        self.0.engines(known_revision)
+        let control = self.0.node.control.read();
+        let revision = control.engine_revision();
+        if revision == known_revision {
+            return None;
+        }
+        Some((revision, control.engines().all().cloned().collect()))
     }
 
     /// Replaces the policy of the cluster. Returns false if nothing changed.
@@ -615,48 +599,57 @@ impl Cluster {
         policy: v1::ClusterPolicy,
         deadline: Instant,
     ) -> Result<bool, CommandError> {
-        self.0.put_policy(policy, deadline).await
+        self.0
+            .node
+            .proposer
+            .change_control(Body::PutPolicy(v1::PutPolicy { policy: Some(policy) }), deadline)
+            .await
     }
 
     /// The policy of the cluster and the finalized command version, according to this node's copy of the control state.
     pub fn policy(&self) -> v1::ReadPolicyResponse {
-        self.0.policy()
+        let record = self.0.node.control.read().cluster_record().cloned().unwrap_or_default();
+        v1::ReadPolicyResponse {
+            policy: Some(record.policy.unwrap_or_default()),
+            finalized_version: record.finalized_version,
+        }
     }
 
     /// Every node of the cluster, ordered by id, according to this node's copy of the control state. The cost grows
     /// with the cluster, so periodic callers check [`Self::nodes_revision`] first.
     pub fn nodes(&self) -> Vec<v1::Node> {
-        self.0.list_nodes(|control, _| control.nodes().collect())
+        let control = self.0.node.control.read();
+        control.describe_nodes(control.nodes())
     }
 
     /// A number that changes whenever the result of [`Self::nodes`] may have changed.
     pub fn nodes_revision(&self) -> u64 {
-        self.0.control_state().nodes_revision()
+        self.0.node.control.read().nodes_revision()
     }
 
     /// The last log entry that this node's copy of the control state reflects.
     pub fn control_index(&self) -> u64 {
-        self.0.control_state().applied_index()
+        self.0.node.control.read().applied_index()
     }
 
     /// The interval at which each node may do something, so that all nodes that serve do it `per_second` times together.
     pub fn paced_interval(&self, per_second: u32) -> Duration {
-        self.0.paced_interval(per_second)
+        self.0.node.control.paced_interval(per_second)
     }
 
     /// The node with this id, according to this node's copy of the control state.
     pub fn node(&self, id: NodeId) -> Option<v1::Node> {
-        self.0.list_nodes(|control, _| control.node(id).into_iter().collect()).pop()
+        let control = self.0.node.control.read();
+        control.describe_nodes(control.node(id)).pop()
     }
 
     /// The node that is the router, according to this node's copy of the control state: the voter that has been up
     /// longest. `None` if no voter is up.
     pub fn router(&self) -> Option<v1::Node> {
-        let mut chosen = self.0.list_nodes(|control, members| {
-            let voters = members.voters.iter().filter_map(|id| control.node(*id));
-            choose_router(voters).into_iter().collect()
-        });
-        chosen.pop()
+        let control = self.0.node.control.read();
+        let members = control.members();
+        let voters = members.voters.iter().filter_map(|id| control.node(*id));
+        control.describe_nodes(choose_router(voters)).pop()
     }
 
     /// Whether this process is the [router](Self::router). A restarted node does not inherit the role from its previous
@@ -670,18 +663,20 @@ impl Cluster {
 
     /// The directory nodes, the voters first.
     pub fn directory_nodes(&self) -> Vec<v1::Node> {
-        self.0.list_nodes(|control, members| members.all().filter_map(|id| control.node(id)).collect())
+        let control = self.0.node.control.read();
+        let members = control.members();
+        control.describe_nodes(members.all().filter_map(|id| control.node(id)))
     }
 
     /// The directory nodes and the number of groups, according to this node's copy of the control state.
     pub fn directory_status(&self) -> v1::ReadDirectoryResponse {
         let nodes = self.directory_nodes();
-        let status = self.0.read_local_control(|control| v1::ReadDirectoryResponse {
+        let control = self.0.node.control.read();
+        v1::ReadDirectoryResponse {
             groups: control.directory_groups().map_or(0, u32::from),
             wanted_nodes: control.wanted_directory_nodes(),
             nodes,
-        });
-        status.unwrap_or_default()
+        }
     }
 
     /// Changes the wanted number of directory nodes, and returns whether it differs from the previous one. The leaders
@@ -690,7 +685,7 @@ impl Cluster {
     /// # Errors
     /// [`OperateError`]. The call is refused if the number is out of range, or too few nodes can hold the directory.
     pub async fn resize_directory(&self, nodes: u32, deadline: Instant) -> Result<bool, OperateError> {
-        self.0.resize_directory(nodes, deadline).await
+        self.0.node.proposer.operate(Body::ResizeDirectory(v1::ResizeDirectory { nodes }), deadline).await
     }
 
     /// Drains a node: other nodes copy the blocks that only this node has. With `undo`, ends that. A drained node loses
@@ -704,7 +699,7 @@ impl Cluster {
         undo: bool,
         deadline: Instant,
     ) -> Result<bool, OperateError> {
-        self.0.drain_node(node, undo, deadline).await
+        self.0.node.proposer.operate(Body::DrainNode(v1::DrainNode { node_id: node.0, undo }), deadline).await
     }
 
     /// Removes a node permanently. The node stops serving, leaves all groups and stops. Neither the node nor another
@@ -719,7 +714,11 @@ impl Cluster {
         force: bool,
         deadline: Instant,
     ) -> Result<bool, OperateError> {
-        self.0.remove_node(node, force, deadline).await
+        self.0
+            .node
+            .proposer
+            .operate(Body::RemoveNode(v1::RemoveNode { node_id: node.0, force }), deadline)
+            .await
     }
 
     /// Allows commands up to `version` in the logs. Zero stands for the newest version that this node knows. Returns
@@ -733,6 +732,9 @@ impl Cluster {
         version: u32,
         deadline: Instant,
     ) -> Result<(u32, bool), OperateError> {
-        self.0.finalize_version(version, deadline).await
+        let version = if version == 0 { self.0.node.tuning.command_version } else { version };
+        let finalize = Body::FinalizeVersion(v1::FinalizeVersion { version });
+        let changed = self.0.node.proposer.operate(finalize, deadline).await?;
+        Ok((version, changed))
     }
 }

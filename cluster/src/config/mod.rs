@@ -4,6 +4,7 @@ mod data_dir;
 
 use std::ops::Range;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
 use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
@@ -17,6 +18,8 @@ pub(crate) const PROPOSALS_IN_FLIGHT_MAX: usize = 4;
 /// Nodes that may report their inventories to one group at a time. Their reports keep the group busy, and delay other
 /// commands by some milliseconds at most.
 pub(crate) const RESYNCS_MAX: usize = 8;
+/// Time after which a leader admits the next inventory although a node has not finished its own.
+pub(crate) const RESYNC_LEASE: Duration = Duration::from_secs(10);
 /// Flow-control window of a gRPC connection.
 pub(crate) const GRPC_CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 /// Flow-control window of a gRPC call.
@@ -146,6 +149,17 @@ impl Tuning {
             remove_down_after_ms: config.remove_down_after_ms,
             ..Self::default()
         }
+    }
+
+    /// Longest pause between two messages of a directory node to a storage node.
+    pub(crate) fn relay_interval(&self) -> Duration {
+        Duration::from_millis(self.election_ms.end / 2)
+    }
+
+    /// Silence after which a storage node follows another directory node. It is shorter than an election, so the storage
+    /// node learns of a new leader at once even if it has followed the old one.
+    pub(crate) fn relay_timeout(&self) -> Duration {
+        self.relay_interval() * 5 / 2
     }
 }
 

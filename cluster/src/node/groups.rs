@@ -1,27 +1,58 @@
-//! The Raft groups that run on this node. The directory groups start once the control state has their number.
+//! The Raft groups that run on this node, and the metadata folder that stores them.
 //!
-//! A storage node runs the groups too, without being a member: they are empty and idle until a leader adds the node.
+//! A storage node runs no group. The control group starts if the folder has its log, if this node forms the cluster, or
+//! when a leader sends the first message. The directory groups follow once the control state has their number. After the
+//! node has left all groups, it discards its copy of the directory and stops them.
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
-use hearth_proto::{DirectoryGroups, Fingerprint, GroupId};
-use parking_lot::RwLockReadGuard;
+use futures::future::join_all;
+use hearth_proto::{ClusterEpoch, DirectoryGroups, Fingerprint, GroupId, NodeId, v1};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{LocalNode, identity_of};
-use crate::config::ClusterConfig;
+use super::control::ControlState;
+use crate::config::{ClusterConfig, Tuning};
 use crate::environment::spawn_blocking;
 use crate::error::{MemberError, StartError};
-use crate::raft::{Database, Group, ReplicatedState, WalSync};
-use crate::state::Control;
+use crate::raft::{Database, Group, Identity, LoadedGroup, Peers, RaftService, WalSync};
 
 /// Pauses before the attempts to restart the groups. Each pause is twice as long as the previous one.
 const RESTART_PAUSE_MIN: Duration = Duration::from_millis(500);
 const RESTART_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Interval at which a failed update of the groups is repeated.
-const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// Shortest time for which the groups run. A leader's first message may arrive before the control state lists this node
+/// as a member.
+const RUNNING_TIME_MIN: Duration = Duration::from_secs(5);
+
+/// The Raft groups of this node.
+#[derive(Debug)]
+pub(crate) struct LocalGroups {
+    config: Arc<ClusterConfig>,
+    tuning: Tuning,
+    control: Arc<ControlState>,
+    peers: Peers,
+    /// The control group, then the directory groups. Empty on a storage node.
+    running: watch::Sender<Vec<Arc<Group>>>,
+    /// The directory groups among them.
+    directory: watch::Sender<Option<Arc<GroupSet>>>,
+    /// When the control group has started.
+    started_at: Mutex<Instant>,
+    /// `None` after a failure or a shutdown. Locked while groups start or stop.
+    storage: tokio::sync::Mutex<Option<MetadataStorage>>,
+    /// Notified when a Raft message arrives while no group runs.
+    needed: Arc<Notify>,
+    /// False until the data folder is known to be no older copy (INV-MEMBER).
+    may_vote: AtomicBool,
+    /// The groups that this node has left, each with a committed entry at which it was no member.
+    left_groups: Mutex<Vec<v1::GroupIndex>>,
+    is_directory_full: AtomicBool,
+    /// Cancelled when the node shuts down.
+    stopping: CancellationToken,
+}
 
 /// The Raft groups that together hold the directory.
 #[derive(Debug)]
@@ -30,98 +61,309 @@ pub(crate) struct GroupSet {
     pub(crate) partitioning: DirectoryGroups,
     /// The groups, in the order of their ids.
     pub(crate) groups: Vec<Arc<Group>>,
-    /// Sequence number of the last block report to each group. It only grows, whatever the incarnation.
-    pub(crate) report_sequences: Vec<AtomicU64>,
 }
 
-impl GroupSet {
-    /// The group that holds a block.
-    pub(crate) fn group_of(&self, fingerprint: &Fingerprint) -> &Arc<Group> {
-        &self.groups[self.partitioning.position_of_fingerprint(fingerprint)]
-    }
+/// The metadata folder after it was opened, before any group runs.
+pub(super) struct OpenFolder {
+    storage: MetadataStorage,
+    /// The control state of the folder.
+    pub(super) control: Arc<ControlState>,
+    /// The epoch that began when this node recovered its cluster, if it has.
+    pub(super) epoch: Option<ClusterEpoch>,
 }
 
-/// The open metadata folder.
+/// The database of the metadata folder, and the thread that syncs it.
 #[derive(Clone, Debug)]
-pub(crate) struct MetadataStorage {
-    pub(crate) database: Arc<Database>,
-    pub(crate) sync: WalSync,
+struct MetadataStorage {
+    database: Arc<Database>,
+    sync: WalSync,
 }
 
-impl MetadataStorage {
-    pub(super) async fn open(config: &ClusterConfig) -> Result<Self, StartError> {
-        let (dir, identity) = (config.dir.clone(), identity_of(config));
-        let database = run_blocking(move || Ok(Arc::new(Database::open(&dir, identity)?))).await?;
-        Ok(Self { sync: Group::start_wal_sync(&database).map_err(StartError::Io)?, database })
-    }
-}
-
-/// Runs work that reads the disk, which must not block an async thread.
-pub(super) async fn run_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
-) -> Result<T, StartError> {
-    spawn_blocking(work).await.map_err(|error| StartError::Io(std::io::Error::other(error)))?
-}
-
-impl LocalNode {
-    /// Locks the newest control state of this node for reading. It is always locked before a directory, which prevents a
-    /// deadlock.
-    pub(crate) fn control_state(&self) -> RwLockReadGuard<'_, ReplicatedState> {
-        self.control_copies.read()
-    }
-
-    /// The directory groups, if this node is a member of all of them and so has the whole directory.
-    pub(crate) fn local_directory(&self) -> Option<&Arc<GroupSet>> {
-        let own = self.node_id();
-        let is_member = self.control_state().has_member(own);
-        let set = self.group_set.get()?;
-        (is_member && set.groups.iter().all(|group| group.replicated().has_member(own))).then_some(set)
-    }
-
-    pub(crate) fn group(&self, id: GroupId) -> Option<Arc<Group>> {
-        self.running_groups.borrow().iter().find(|group| group.id() == id).cloned()
-    }
-
-    /// The control group, then the directory groups.
-    pub(crate) fn all_groups(&self) -> impl Iterator<Item = Arc<Group>> + use<> {
-        self.running_groups.borrow().clone().into_iter()
-    }
-
-    /// Updates the groups after each change of the control state. Never returns.
-    pub(super) async fn keep_groups_updated(&self) {
-        let mut changed = self.control.apply_events().changed.subscribe();
-        loop {
-            if let Err(error) = self.update_groups().await {
-                tracing::warn!(
-                    error = &error as &dyn std::error::Error,
-                    "cannot update the directory groups yet"
-                );
-                tokio::time::sleep(UPDATE_INTERVAL).await;
-            }
-            // A timeout leads to the next update too.
-            let _ = tokio::time::timeout(UPDATE_INTERVAL, changed.changed()).await;
+impl LocalGroups {
+    /// Creates the object without starting a group.
+    pub(super) fn new(
+        config: Arc<ClusterConfig>,
+        tuning: Tuning,
+        folder: OpenFolder,
+        peers: Peers,
+        stopping: CancellationToken,
+    ) -> Self {
+        Self {
+            // A restarted node votes once the introductions have verified its folder.
+            may_vote: AtomicBool::new(config.start_count <= 1),
+            config,
+            tuning,
+            control: folder.control,
+            peers,
+            running: watch::Sender::default(),
+            directory: watch::Sender::default(),
+            started_at: Mutex::new(Instant::now()),
+            storage: tokio::sync::Mutex::new(Some(folder.storage)),
+            needed: Arc::default(),
+            left_groups: Mutex::default(),
+            is_directory_full: AtomicBool::new(false),
+            stopping,
         }
     }
 
-    /// Starts the directory groups once their number is known, and adapts all groups to the role of this node.
-    pub(super) async fn update_groups(&self) -> Result<(), StartError> {
+    /// Returns the service that passes the messages of other members to the groups.
+    pub(crate) fn service(&self) -> RaftService {
+        let groups = self.running.subscribe();
+        RaftService::new(
+            self.peers.clone(),
+            self.node_id(),
+            groups,
+            self.needed.clone(),
+            self.stopping.clone(),
+        )
+    }
+
+    /// Returns a group if it runs on this node.
+    pub(crate) fn find(&self, id: GroupId) -> Option<Arc<Group>> {
+        self.running.borrow().iter().find(|group| group.id() == id).cloned()
+    }
+
+    /// Returns the control group if it runs on this node.
+    pub(crate) fn control(&self) -> Option<Arc<Group>> {
+        self.find(GroupId::CONTROL)
+    }
+
+    /// The control group, then the directory groups. Empty on a storage node.
+    pub(crate) fn all(&self) -> Vec<Arc<Group>> {
+        self.running.borrow().clone()
+    }
+
+    /// Returns a receiver of [`Self::all`].
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Vec<Arc<Group>>> {
+        self.running.subscribe()
+    }
+
+    /// Waits until the control group runs on this node, and returns it.
+    pub(crate) async fn wait_for_control(&self) -> Arc<Group> {
+        let mut running = self.subscribe();
+        let groups = running.wait_for(|groups| !groups.is_empty()).await;
+        groups.expect("this object owns the sender")[0].clone()
+    }
+
+    /// The directory groups if they run. A node that joins or leaves them has only a part of the directory.
+    pub(crate) fn directory(&self) -> Option<Arc<GroupSet>> {
+        self.directory.borrow().clone()
+    }
+
+    /// Whether this node is a member of all groups, and so has the whole directory.
+    pub(crate) fn has_whole_directory(&self) -> bool {
+        self.directory().is_some_and(|set| set.is_whole(&self.control))
+    }
+
+    /// How long ago a leader confirmed the state of this node's control group. `None` without such a confirmation.
+    pub(crate) fn control_staleness(&self) -> Option<Duration> {
+        self.control()?.own_staleness()
+    }
+
+    /// Why a group accepts no more commands on this node, with all details. `None` if it works, or runs only elsewhere.
+    pub(crate) fn failure_of(&self, id: GroupId) -> Option<String> {
+        match self.find(id) {
+            Some(group) => group.failure(),
+            None if self.stopping.is_cancelled() => Some("the node is shut down".into()),
+            None => None,
+        }
+    }
+
+    /// Why the groups no longer work, without details such as file names. `None` while they work.
+    pub(crate) fn failure(&self) -> Option<String> {
+        let groups = self.all();
+        let stopped = groups.iter().filter_map(|group| Some((group.id(), group.stopped()?)));
+        // After the failure of one group, the others are shut down. The reason to report is that failure, which sorts
+        // first.
+        let (group, reason) = stopped.min_by_key(|(_, reason)| *reason)?;
+        Some(format!("group {group} {reason}"))
+    }
+
+    /// Lets the groups vote, also those that start later. The caller has verified the data folder.
+    pub(crate) fn allow_votes(&self) {
+        self.may_vote.store(true, Ordering::Relaxed);
+        self.update_votes();
+    }
+
+    /// Records the groups that this node has left according to a directory node. The next update discards their copies.
+    pub(crate) fn record_left_groups(&self, left: Vec<v1::GroupIndex>) {
+        *self.left_groups.lock() = left;
+    }
+
+    /// Whether this node's copy of the directory has reached its memory limit.
+    pub(crate) fn is_directory_full(&self) -> bool {
+        self.is_directory_full.load(Ordering::Relaxed)
+    }
+
+    /// Compares the memory of the directory with its limit.
+    pub(crate) fn check_directory_memory(&self) {
+        let used_bytes: u64 = self.all().iter().map(|group| group.memory_bytes()).sum();
+        let limit_bytes = self.config.directory_memory_bytes;
+        let is_full = used_bytes > limit_bytes;
+        let was_full = self.is_directory_full.swap(is_full, Ordering::Relaxed);
+        if is_full && !was_full {
+            tracing::warn!(
+                used_bytes,
+                limit_bytes,
+                "the directory is full: groups that this node leads list no new blocks; raise --directory-memory"
+            );
+        }
+    }
+
+    /// Saves the relayed control state. Returns false if the folder is closed or groups are starting.
+    pub(crate) async fn save_relayed_control(&self) -> bool {
+        let Ok(Some(storage)) = self.storage.try_lock().map(|storage| storage.clone()) else { return false };
+        let copies = self.control.copies().clone();
+        let saved = spawn_blocking(move || storage.database.save_relayed_control(copies.encode()?.1)).await;
+        if let Ok(Err(error)) = saved {
+            tracing::warn!(%error, "cannot save the control state; after a restart this node may need --join");
+        }
+        true
+    }
+
+    /// Whether the folder has the control group of an earlier process.
+    pub(crate) fn was_member(&self) -> bool {
+        self.control.loaded().was_stored()
+    }
+
+    /// Resolves after a Raft message has arrived while no group ran.
+    pub(crate) async fn needed(&self) {
+        self.needed.notified().await;
+    }
+
+    /// Starts the control group unless it runs. Does nothing while the folder is closed.
+    ///
+    /// # Errors
+    /// [`StartError`] if the log cannot be read. The call may be repeated.
+    pub(crate) async fn start_control(&self) -> Result<(), StartError> {
+        let storage = self.storage.lock().await;
+        let Some(MetadataStorage { database, sync }) = storage.as_ref() else { return Ok(()) };
+        if self.control().is_some() {
+            return Ok(());
+        }
+        let loaded = self.control.loaded().clone();
+        let group =
+            Group::run(loaded, database, sync, self.node_id(), self.peers.clone(), &self.tuning).await?;
+        group.allow_votes(self.may_vote.load(Ordering::Relaxed));
+        *self.started_at.lock() = Instant::now();
+        self.running.send_replace(vec![Arc::new(group)]);
+        Ok(())
+    }
+
+    /// Adapts the groups to the control state: starts the directory groups, or stops all groups on a storage node.
+    ///
+    /// # Errors
+    /// [`StartError`] if a log cannot be read or discarded. The call may be repeated.
+    pub(crate) async fn update(&self) -> Result<(), StartError> {
         let storage = self.storage.lock().await;
         let Some(storage) = storage.as_ref() else { return Ok(()) };
-        if self.group_set.get().is_none()
-            && let Some(partitioning) = self.read_local_control(Control::directory_groups).flatten()
+        let left_groups = std::mem::take(&mut *self.left_groups.lock());
+        if self.control().is_none() {
+            return Ok(());
+        }
+        let partitioning = self.control.read().directory_groups();
+        if let Some(partitioning) = partitioning
+            && self.directory().is_none()
         {
             self.start_directory_groups(storage, partitioning).await?;
         }
-        self.discard_former_copies(storage).await?;
-        let is_storage_node = self.is_storage_node();
-        let may_vote = self.control.may_vote();
-        for group in self.all_groups() {
-            // The timers of idle groups would take most of the processor time of an idle storage node.
-            group.enable_timers(!is_storage_node || group.membership().contains(self.node_id()));
-            if group.may_vote() != may_vote {
-                group.allow_votes(may_vote);
+        if self.control.is_storage_node() {
+            self.discard_former_copies(storage, &left_groups).await?;
+            if self.may_retire() {
+                self.retire().await;
             }
         }
+        self.update_votes();
+        Ok(())
+    }
+
+    /// Stops the groups and closes the folder.
+    pub(crate) async fn stop(&self) {
+        // Without the storage no further groups start.
+        drop(self.storage.lock().await.take());
+        join_all(self.all().iter().map(|group| group.shutdown())).await;
+    }
+
+    /// Restarts the groups after one of them has stopped, once their files can be opened and written again. The groups
+    /// share a disk, so none of them leads on this node until all run again.
+    ///
+    /// # Errors
+    /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
+    /// [`MemberError::Damaged`].
+    pub(crate) async fn restart(&self, stopped: MemberError) -> Result<(), MemberError> {
+        let is_permanent =
+            self.all().iter().filter_map(|group| group.stopped()).any(|reason| !reason.is_transient());
+        self.stop().await;
+        if is_permanent {
+            return Err(stopped);
+        }
+        let mut pause = RESTART_PAUSE_MIN;
+        let mut last_message = String::new();
+        while !self.stopping.is_cancelled() {
+            tokio::time::sleep(pause).await;
+            pause = (pause * 2).min(RESTART_PAUSE_MAX);
+            let error = match self.try_restart().await {
+                Ok(()) => {
+                    tracing::info!("the metadata plane works again");
+                    return Ok(());
+                }
+                Err(StartError::Damaged { detail }) => return Err(MemberError::Damaged { detail }),
+                Err(error) => error,
+            };
+            self.stop().await;
+            // A full disk may last for days, so only a new cause is logged.
+            if error.to_string() != last_message {
+                tracing::warn!(
+                    error = &error as &dyn std::error::Error,
+                    "the metadata plane cannot restart yet"
+                );
+                last_message = error.to_string();
+            }
+        }
+        Err(stopped)
+    }
+
+    async fn try_restart(&self) -> Result<(), StartError> {
+        let storage = MetadataStorage::open(&self.config).await?;
+        for group in self.all() {
+            group
+                .restart(&storage.database, &storage.sync, self.node_id(), self.peers.clone(), &self.tuning)
+                .await?;
+        }
+        *self.storage.lock().await = Some(storage);
+        Ok(())
+    }
+
+    async fn start_directory_groups(
+        &self,
+        storage: &MetadataStorage,
+        partitioning: DirectoryGroups,
+    ) -> Result<(), StartError> {
+        // Each group has a task of its own, because restoring a large directory takes minutes of processor time.
+        let mut tasks = Vec::new();
+        for id in partitioning.ids() {
+            let start =
+                start_group(id, storage.clone(), self.node_id(), self.peers.clone(), self.tuning.clone());
+            tasks.push(AbortOnDropHandle::new(tokio::spawn(start)));
+        }
+        let mut groups = Vec::new();
+        let mut failure = None;
+        for started in join_all(tasks).await {
+            match started {
+                Ok(Ok(group)) => groups.push(Arc::new(group)),
+                Ok(Err(error)) => failure = Some(error),
+                Err(error) => failure = Some(StartError::Io(std::io::Error::other(error))),
+            }
+        }
+        if let Some(error) = failure {
+            join_all(groups.iter().map(|group| group.shutdown())).await;
+            return Err(error);
+        }
+        for group in &groups {
+            group.allow_votes(self.may_vote.load(Ordering::Relaxed));
+        }
+        self.running.send_modify(|running| running.extend(groups.iter().cloned()));
+        self.directory.send_replace(Some(Arc::new(GroupSet { partitioning, groups })));
         Ok(())
     }
 
@@ -129,17 +371,18 @@ impl LocalNode {
     async fn discard_former_copies(
         &self,
         MetadataStorage { database, sync }: &MetadataStorage,
+        left_groups: &[v1::GroupIndex],
     ) -> Result<(), StartError> {
-        let left_groups = std::mem::take(&mut *self.relay.left_groups.lock());
-        let Some(set) = self.group_set.get().filter(|_| self.is_storage_node()) else { return Ok(()) };
-        for group in set.groups.iter().filter(|group| group.stopped().is_none()) {
-            let left = left_groups.iter().find(|left| left.group_id == group.id().0);
-            if let Some(left) = left.filter(|left| group.is_former_copy(left.index)) {
+        let Some(set) = self.directory() else { return Ok(()) };
+        for group in &set.groups {
+            let Some(left) = left_groups.iter().find(|left| left.group_id == group.id().0) else { continue };
+            if group.stopped().is_none() && group.is_former_copy(left.index) {
                 tracing::info!(group = %group.id(), "this node is a storage node now, and discards its copy");
                 group
                     .discard_copy(
                         left.index,
-                        (database, sync),
+                        database,
+                        sync,
                         self.node_id(),
                         self.peers.clone(),
                         &self.tuning,
@@ -150,94 +393,110 @@ impl LocalNode {
         Ok(())
     }
 
-    async fn start_directory_groups(
-        &self,
-        storage: &MetadataStorage,
-        partitioning: DirectoryGroups,
-    ) -> Result<(), StartError> {
-        // Each group has a task of its own, because restoring a large directory takes minutes of processor time.
-        let start = |id| {
-            let MetadataStorage { database, sync } = storage.clone();
-            let (node, peers, tuning) = (self.node_id(), self.peers.clone(), self.tuning.clone());
-            AbortOnDropHandle::new(tokio::spawn(async move {
-                let prepared = run_blocking(move || Ok(Group::prepare(id, &database, &sync)?)).await?;
-                Ok::<_, StartError>(Arc::new(Group::run(prepared, node, peers, &tuning).await?))
-            }))
-        };
-        let (mut groups, mut failure) = (Vec::new(), None);
-        for started in futures::future::join_all(partitioning.ids().map(start)).await {
-            match started.unwrap_or_else(|error| Err(StartError::Io(std::io::Error::other(error)))) {
-                Ok(group) => groups.push(group),
-                Err(error) => failure = Some(error),
+    /// Whether this storage node has no log that could belong to a membership.
+    fn may_retire(&self) -> bool {
+        if self.started_at.lock().elapsed() < RUNNING_TIME_MIN {
+            return false;
+        }
+        let applied_index = self.control.read().applied_index();
+        self.all().iter().all(|group| {
+            // An entry after the control state may add this node again.
+            let last_index_max = if group.id() == GroupId::CONTROL { applied_index } else { 0 };
+            group.stopped().is_none() && group.last_log_index() <= last_index_max
+        })
+    }
+
+    /// Stops the groups of a storage node. To the other members that is like a restart: a message starts them again.
+    async fn retire(&self) {
+        self.directory.send_replace(None);
+        let groups = self.running.send_replace(Vec::new());
+        self.is_directory_full.store(false, Ordering::Relaxed);
+        join_all(groups.iter().map(|group| group.retire())).await;
+        tracing::info!("this storage node has stopped its Raft groups");
+    }
+
+    /// A group whose copy was discarded refuses to vote until it has applied those entries again, so this is repeated.
+    fn update_votes(&self) {
+        if !self.may_vote.load(Ordering::Relaxed) {
+            return;
+        }
+        for group in self.all() {
+            if !group.may_vote() {
+                group.allow_votes(true);
             }
         }
-        if let Some(error) = failure {
-            futures::future::join_all(groups.iter().map(|group| group.shutdown())).await;
-            return Err(error);
-        }
-        for group in &groups {
-            group.allow_votes(self.control.may_vote());
-        }
-        self.running_groups.send_modify(|running| running.extend(groups.iter().cloned()));
-        let report_sequences = groups.iter().map(|_| AtomicU64::new(0)).collect();
-        let set = Arc::new(GroupSet { partitioning, groups, report_sequences });
-        self.group_set.set(set).expect("the caller has found no groups, and holds the lock of the storage");
-        Ok(())
     }
 
-    pub(super) async fn stop_groups(&self) {
-        // Without the storage no further groups start.
-        drop(self.storage.lock().await.take());
-        futures::future::join_all(self.all_groups().map(async |group| group.shutdown().await)).await;
+    fn node_id(&self) -> NodeId {
+        self.config.node_id
+    }
+}
+
+impl GroupSet {
+    /// The group that holds a block.
+    pub(crate) fn group_of(&self, fingerprint: &Fingerprint) -> &Arc<Group> {
+        &self.groups[self.partitioning.position_of_fingerprint(fingerprint)]
     }
 
-    /// Restarts the groups after one of them has stopped, once their files can be opened and written again.
+    /// Whether this node is a member of the control group and of each of these groups.
+    pub(crate) fn is_whole(&self, control: &ControlState) -> bool {
+        let own = control.node_id();
+        let is_directory_node = control.read().has_member(own);
+        is_directory_node && self.groups.iter().all(|group| group.replicated().has_member(own))
+    }
+}
+
+impl OpenFolder {
+    /// Opens the metadata folder, and loads the control state.
     ///
     /// # Errors
-    /// Returns the argument `stopped` if the cause is permanent or the node is being shut down, or
-    /// [`MemberError::Damaged`].
-    ///
-    /// The groups share a disk, so if one has failed, none of them leads on this node until all run again.
-    pub(crate) async fn restart_groups(&self, stopped: MemberError) -> Result<(), MemberError> {
-        self.registered.send_replace(None);
-        let is_permanent =
-            self.all_groups().filter_map(|group| group.stopped()).any(|reason| !reason.is_transient());
-        self.stop_groups().await;
-        if is_permanent {
-            return Err(stopped);
-        }
-        let (mut pause, mut last) = (RESTART_PAUSE_MIN, String::new());
-        while !self.stopping.is_cancelled() {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(RESTART_PAUSE_MAX);
-            match self.try_restart_groups().await {
-                Ok(()) => {
-                    tracing::info!("the metadata plane works again");
-                    return Ok(());
-                }
-                Err(StartError::Damaged { detail }) => return Err(MemberError::Damaged { detail }),
-                Err(error) if error.to_string() == last => self.stop_groups().await,
-                Err(error) => {
-                    self.stop_groups().await;
-                    tracing::warn!(
-                        error = &error as &dyn std::error::Error,
-                        "the metadata plane cannot restart yet"
-                    );
-                    last = error.to_string();
-                }
-            }
-        }
-        Err(stopped)
+    /// [`StartError`]. None of them is transient.
+    pub(super) async fn open(config: &ClusterConfig) -> Result<Self, StartError> {
+        let storage = MetadataStorage::open(config).await?;
+        let node = config.node_id;
+        run_blocking(move || Self::load(node, storage)).await
     }
 
-    async fn try_restart_groups(&self) -> Result<(), StartError> {
-        let storage = MetadataStorage::open(&self.config).await?;
-        for group in self.all_groups() {
-            group
-                .restart(&storage.database, &storage.sync, self.node_id(), self.peers.clone(), &self.tuning)
-                .await?;
+    fn load(node: NodeId, storage: MetadataStorage) -> Result<Self, StartError> {
+        let loaded = LoadedGroup::load(GroupId::CONTROL, node, &storage.database, &storage.sync)?;
+        let control = Arc::new(ControlState::new(node, loaded));
+        let relayed = match storage.database.relayed_control() {
+            Ok(Some(state)) => control.copies().install(&state),
+            Ok(None) => Ok(()),
+            Err(error) => Err(error),
+        };
+        // A directory node sends the state again if it is lost.
+        if let Err(error) = relayed {
+            tracing::warn!(%error, "the saved control state is unreadable");
         }
-        *self.storage.lock().await = Some(storage);
-        Ok(())
+        Ok(Self { epoch: storage.database.epoch()?, storage, control })
     }
+}
+
+impl MetadataStorage {
+    async fn open(config: &ClusterConfig) -> Result<Self, StartError> {
+        let dir = config.dir.clone();
+        let identity = Identity { node: config.node_id, cluster: config.cluster_id };
+        let database = run_blocking(move || Ok(Arc::new(Database::open(&dir, identity)?))).await?;
+        Ok(Self { sync: Group::start_wal_sync(&database).map_err(StartError::Io)?, database })
+    }
+}
+
+async fn start_group(
+    id: GroupId,
+    storage: MetadataStorage,
+    node: NodeId,
+    peers: Peers,
+    tuning: Tuning,
+) -> Result<Group, StartError> {
+    let MetadataStorage { database, sync } = storage.clone();
+    let loaded = run_blocking(move || Ok(LoadedGroup::load(id, node, &database, &sync)?)).await?;
+    Ok(Group::run(loaded, &storage.database, &storage.sync, node, peers, &tuning).await?)
+}
+
+/// Runs work that reads the disk, which must not block an async thread.
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, StartError> + Send + 'static,
+) -> Result<T, StartError> {
+    spawn_blocking(work).await.map_err(|error| StartError::Io(std::io::Error::other(error)))?
 }

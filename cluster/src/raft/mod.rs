@@ -15,8 +15,8 @@ mod tests;
 mod types;
 
 pub(crate) use group::{
-    ApplyWaitResult, Group, GroupError, PendingProposal, ProposalResult, ReadIndexResult, RelayedLeader,
-    StopReason,
+    ApplyWaitResult, Group, GroupError, LoadedGroup, PendingProposal, ProposalResult, QUORUM_LOST_AFTER,
+    ReadIndexResult, StopReason,
 };
 pub(crate) use log::{Database, Identity, OpenError, WalSync};
 #[cfg(feature = "sim")]
@@ -27,7 +27,7 @@ pub(crate) use replicated_state::{Members, ReplicatedState};
 pub(crate) use service::forgeries;
 pub(crate) use service::{RaftService, check_epoch};
 pub use snapshot::RateLimiter;
-pub(crate) use state_machine::{ControlCopies, RetentionChanges, RetentionQueue};
+pub(crate) use state_machine::{ApplyEvents, ControlCopies, RetentionChanges, RetentionQueue};
 pub(crate) use stored_groups::{StoredGroups, StoredGroupsError};
 #[cfg(feature = "sim")]
 pub(crate) use types::{Entry, LogId};

@@ -8,9 +8,9 @@ use hearth_proto::{GroupId, LogIndex, NamespaceId, NodeId, Tier, v1};
 use super::harness::{
     LIMIT, Member, block, electing, eventually, in_time, key, leader_of, sees, start_cluster, steady,
 };
-use crate::blocks::LookupResult;
 use crate::error::{ProposeError, ReadError};
 use crate::node::Freshness;
+use crate::node::replicas::LookupResult;
 use crate::state::command;
 
 fn read(
@@ -119,7 +119,7 @@ fn without_a_quorum_only_stale_reads_succeed() {
     }));
     let proposed = in_time(limit, || {
         left.block_on(async |cluster| {
-            cluster.0.propose(GroupId::DIRECTORY, command.clone(), Instant::now() + limit).await
+            cluster.0.node.proposer.propose(GroupId::DIRECTORY, command.clone(), Instant::now() + limit).await
         })
     });
     let Err(ProposeError::NoLeader { unreachable, .. } | ProposeError::Unknown { unreachable, .. }) =

@@ -51,7 +51,7 @@ fn a_node_with_a_damaged_log_must_join_again() {
     assert!(removed.unwrap());
     let replacement = join(&members[0], 33, |_| ());
     eventually("the new node votes instead", || {
-        let group = replacement.cluster().0.group(GroupId::DIRECTORY);
+        let group = replacement.cluster().0.node.groups.find(GroupId::DIRECTORY);
         group.is_some_and(|group| group.membership().voters == [NodeId(1), NodeId(2), NodeId(4)])
     });
     eventually("the new node has the same blocks", || sees(&replacement, 19, &[(1, Tier::Nvme)]));
@@ -65,7 +65,7 @@ fn a_node_without_a_valid_snapshot_does_not_start() {
         members[0].source.add(block(number), Tier::Nvme);
         eventually("a report", || sees(&members[2], number, &[(1, Tier::Nvme)]));
     }
-    let group = |member: &Member| member.cluster().0.group(GroupId::DIRECTORY).unwrap().purged_index();
+    let group = |member: &Member| member.group(GroupId::DIRECTORY).purged_index();
     eventually("the log is purged", || group(&members[2]).is_some());
     members[2].kill();
     let snapshot =
@@ -93,7 +93,7 @@ fn a_member_whose_state_differs_from_the_others_must_join_again() {
     let leader = leader_of(&members, GroupId::CONTROL);
     // The others must not leave, whether the leader is the member that is wrong or not.
     for wrong in [(leader + 1) % 3, leader] {
-        members[wrong].cluster().0.control.corrupt(&put);
+        members[wrong].group(GroupId::CONTROL).corrupt(&put);
         members[0].source.add(block(wrong as u8), Tier::Nvme);
         let spec = v1::NamespaceSpec { name: format!("after-{wrong}"), ..Default::default() };
         let working = (wrong + 1) % 3;
@@ -110,7 +110,7 @@ fn a_member_whose_state_differs_from_the_others_must_join_again() {
             members[wrong].kill();
             members[wrong] = join(&members[leader], 44, |_| ());
             eventually("the new member votes", || {
-                let voters = members[leader].cluster().0.control.membership();
+                let voters = members[leader].group(GroupId::CONTROL).membership();
                 !voters.joint && voters.voters.len() == 3 && voters.voters.contains(&members[wrong].id)
             });
         }

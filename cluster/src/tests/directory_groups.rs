@@ -1,5 +1,6 @@
 //! A directory that is shared by several groups, changes of its nodes, and storage nodes.
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier};
@@ -9,6 +10,7 @@ use super::harness::{
     start_split_cluster, steady,
 };
 use crate::config::RESYNCS_MAX;
+use crate::raft::Group;
 use crate::{ClaimState, Cluster};
 
 const BLOCKS: u8 = 120;
@@ -38,6 +40,18 @@ fn sees_all(member: &Member, up: &[u64]) -> bool {
         let expected = up.contains(&node).then_some(NodeId(node));
         found.iter().map(|replica| replica.node).eq(expected)
     })
+}
+
+fn runs_groups(member: &Member) -> bool {
+    !member.cluster().0.node.groups.all().is_empty()
+}
+
+fn directory_groups_of(member: &Member) -> Vec<Arc<Group>> {
+    member.cluster().0.node.groups.directory().map(|set| set.groups.clone()).unwrap_or_default()
+}
+
+fn has_no_copy(member: &Member) -> bool {
+    directory_groups_of(member).iter().all(|group| group.last_log_index() == 0 && group.memory_bytes() == 0)
 }
 
 #[test]
@@ -75,7 +89,7 @@ fn a_group_without_a_majority_does_not_block_others() {
         // As if its disk had failed for this group only. The member's work is paused, because it would stop the other
         // groups.
         member.pause();
-        member.block_on(async |cluster| cluster.0.group(broken).unwrap().shutdown().await);
+        member.block_on(async |cluster| cluster.0.node.groups.find(broken).unwrap().shutdown().await);
     }
     let added = BLOCKS..BLOCKS + 60;
     added.clone().for_each(|number| members[2].source.add(block(number), Tier::Host));
@@ -154,7 +168,7 @@ fn a_storage_node_keeps_no_directory_and_restarts_without_seeds() {
     eventually("a block of another node", || {
         storage.cluster().is_ready() && replica_nodes(&storage, 1) == [2]
     });
-    assert!(storage.cluster().0.all_groups().all(|group| group.status().last_log_index == 0));
+    assert!(!runs_groups(&storage));
     eventually("an answer for eviction", || storage.cluster().is_durable_elsewhere(&block(1)) == Some(true));
     storage.kill();
     storage.seeds.clear();
@@ -162,6 +176,7 @@ fn a_storage_node_keeps_no_directory_and_restarts_without_seeds() {
     eventually("a block after the restart", || {
         storage.cluster().is_ready() && replica_nodes(&storage, 2) == [3]
     });
+    assert!(!runs_groups(&storage));
     drop(members);
     let reason = || storage.cluster().not_ready_reason().unwrap_or_default();
     eventually("the reason", || reason().contains("reaches no directory node"));
@@ -175,23 +190,24 @@ fn directory_nodes_become_storage_nodes_and_return() {
     eventually("a fourth directory node", || members[3].cluster().holds_directory());
     members[3].block_on(async |cluster| cluster.write_snapshots().await).unwrap();
     resize(&members[0], 3);
-    let copies = |member: &Member| member.cluster().0.group_set.get().unwrap().groups.clone();
-    let is_empty =
-        |member: &Member| copies(member).iter().all(|group| !group.has_log() && group.memory_bytes() == 0);
-    eventually("the end of the fourth copy", || is_empty(&members[3]));
+    eventually("the end of the fourth copy", || has_no_copy(&members[3]));
     members[3].source.add(block(201), Tier::Host);
     members.iter().for_each(|member| eventually("a new block", || replica_nodes(member, 201) == [4]));
     members[3].crash();
     members[3].start(2, true);
-    assert!(is_empty(&members[3]));
+    assert!(has_no_copy(&members[3]));
     eventually("a ready storage node", || members[3].cluster().is_ready());
-    assert!(copies(&members[3]).iter().all(|group| !group.may_vote()), "INV-MEMBER");
+    assert!(directory_groups_of(&members[3]).iter().all(|group| !group.may_vote()), "INV-MEMBER");
+    eventually("the end of the groups", || !runs_groups(&members[3]));
+    members[3].source.add(block(202), Tier::Host);
+    eventually("a report without groups", || replica_nodes(&members[3], 202) == [4]);
+    assert!(members[3].cluster().is_ready());
     resize(&members[3], 4);
     eventually("four directory nodes", || members.iter().all(|member| member.cluster().holds_directory()));
     eventually("the whole directory", || {
         sees_all(&members[3], &[1, 2, 3]) && sees(&members[3], 201, &[(4, Tier::Host)])
     });
-    eventually("the right to vote", || copies(&members[3]).iter().all(|group| group.may_vote()));
+    eventually("the right to vote", || directory_groups_of(&members[3]).iter().all(|group| group.may_vote()));
 }
 
 #[test]
@@ -228,8 +244,8 @@ fn a_leader_admits_few_inventories_at_a_time() {
     let member = start_alone(steady(), DirectoryGroups::ONE);
     eventually("a leader", || member.cluster().is_ready());
     member.block_on(async |cluster| {
-        let group = cluster.0.group(GroupId::DIRECTORY).unwrap();
-        let request = || cluster.0.request_resync_permit(&group);
+        let group = cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap();
+        let request = || cluster.0.node.proposer.request_resync_permit(group.id());
         let mut permits = futures::future::join_all((0..RESYNCS_MAX).map(|_| request())).await;
         assert!(permits.iter().all(Option::is_some));
         let mut waiting = Box::pin(request());

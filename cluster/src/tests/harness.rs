@@ -26,8 +26,9 @@ use tokio_util::sync::CancellationToken;
 use crate::blocks::{BlockSource, DeltaStatus};
 use crate::cluster::Cluster;
 use crate::config::{ClusterConfig, NodeAddresses, Tuning};
-use crate::discovery::{JoinRequest, request_join};
 use crate::error::{JoinError, MemberError, StartError};
+use crate::membership::discovery::{JoinRequest, request_join};
+use crate::raft::Group;
 use crate::raft::{Database, Identity};
 use crate::state::command;
 
@@ -81,7 +82,7 @@ pub(super) fn in_time<T>(limit: Duration, call: impl Fn() -> T) -> T {
 #[track_caller]
 pub(super) fn leader_of(members: &[Member], group: GroupId) -> usize {
     wait_for("a leader that all members know", || {
-        let groups = || members.iter().map(|member| member.cluster().0.group(group).unwrap());
+        let groups = || members.iter().map(|member| member.group(group));
         let position = groups().position(|group| group.leading_term().is_some())?;
         groups().all(|group| group.leader() == Some(members[position].id)).then_some(position)
     })
@@ -104,7 +105,9 @@ pub(super) fn declare_down(member: &Member, node: NodeId) {
         if !is_down {
             let (group, command) = (GroupId::CONTROL, command::new(Body::NodeDown(down)));
             member
-                .block_on(async |cluster| cluster.0.propose(group, command, Instant::now() + LIMIT).await)
+                .block_on(async |cluster| {
+                    cluster.0.node.proposer.propose(group, command, Instant::now() + LIMIT).await
+                })
                 .unwrap();
         }
         is_down
@@ -247,6 +250,12 @@ impl Member {
 
     pub(super) fn cluster(&self) -> &Cluster {
         &self.process.as_ref().expect("the member runs").cluster
+    }
+
+    /// Returns a Raft group of this member. Waits for it, because a new member starts its groups when a leader adds it.
+    #[track_caller]
+    pub(super) fn group(&self, id: GroupId) -> Arc<Group> {
+        wait_for("the start of a group", || self.cluster().0.node.groups.find(id))
     }
 
     pub(super) fn block_on<T>(&self, run: impl AsyncFnOnce(&Cluster) -> T) -> T {
@@ -410,7 +419,7 @@ pub(super) fn start_split_cluster(tuning: Tuning, groups: DirectoryGroups) -> Ve
             // An unfinished change needs a quorum of the old and of the new voters. If a test stopped one of them now,
             // the change might never finish.
             members.iter().all(|member| {
-                let members = member.cluster().0.group(group).unwrap().membership();
+                let members = member.group(group).membership();
                 members.voters.len() == 3 && !members.joint
             })
         });

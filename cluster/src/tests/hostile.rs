@@ -28,7 +28,7 @@ fn channel(member: &Member) -> Channel {
 }
 
 fn forger(member: &Member, group: GroupId) -> Forger {
-    let (group, sender) = (member.cluster().0.group(group).unwrap(), NodeId(member.id.0 % 3 + 1));
+    let (group, sender) = (member.group(group), NodeId(member.id.0 % 3 + 1));
     Forger { epoch: ClusterEpoch(CLUSTER.0), group, target: member.id, sender }
 }
 
@@ -54,7 +54,7 @@ fn assert_healthy(members: &mut [Member]) {
             for member in members.iter() {
                 eventually("a report", || sees(member, number, &[(reporter.id.0, Tier::Nvme)]));
             }
-            for group in reporter.cluster().0.all_groups() {
+            for group in reporter.cluster().0.node.groups.all() {
                 assert_eq!(group.failure(), None);
                 assert!(
                     group.known_time_ms() < crate::environment::now_ms() + 3_600_000,
@@ -100,7 +100,7 @@ fn a_wrong_digest_or_time_in_a_heartbeat_has_no_effect() {
         let request = wait_for("a digest", || forger(member, GroupId::CONTROL).wrong_digest());
         let mut client = RaftClient::new(channel(member));
         member.block_on(async |_| client.append_entries(request).await).unwrap();
-        assert_eq!(member.cluster().0.control.diverged_at(), None);
+        assert_eq!(member.group(GroupId::CONTROL).diverged_at(), None);
     }
     assert_healthy(&mut members);
 }
@@ -183,14 +183,14 @@ fn a_wrong_address_does_not_last() {
     let caller = v1::Introduction {
         control_address: wrong.into(),
         start_count: u64::MAX,
-        ..members[victim].cluster().0.introduction()
+        ..members[victim].cluster().0.introductions.introduction()
     };
     // Returns whether the member then uses the address.
     let introduce = |member: &Member| {
         let request = v1::IntroduceNodeRequest { caller: Some(caller.clone()), ..Default::default() };
         let mut client = DiscoveryClient::new(channel(member));
         member.block_on(async |_| client.introduce_node(request).await).unwrap();
-        member.cluster().0.peers.known_address(id).as_deref() == Some(wrong)
+        member.cluster().0.node.peers.known_address(id).as_deref() == Some(wrong)
     };
     // A busy machine may delay the confirmations of the leader.
     eventually("the address of a node that is up is ignored", || !introduce(&members[(victim + 2) % 3]));
@@ -259,7 +259,7 @@ fn fake_joins_neither_fill_the_cluster_nor_flood_their_address() {
         assert_eq!(join(4, String::new()).await.unwrap_err().code(), Code::Unavailable, "it may retry");
         assert_eq!(cluster.nodes().len(), 3 + PENDING_NODES_MAX);
     });
-    let peers = &leader.cluster().0.peers;
+    let peers = &leader.cluster().0.node.peers;
     eventually("the calls pause", || connections.load(Ordering::Relaxed) > 0 && peers.is_paused(NodeId(4)));
     assert_healthy(&mut members);
 }

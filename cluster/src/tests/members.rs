@@ -16,18 +16,18 @@ use crate::error::{JoinError, MemberError, OperateError, ProposeError};
 use crate::raft::forgeries::Forger;
 
 fn groups_of(members: &[Member]) -> Vec<GroupId> {
-    members[0].cluster().0.all_groups().map(|group| group.id()).collect()
+    members[0].cluster().0.node.control.group_ids()
 }
 
 fn voters(member: &Member, group: GroupId) -> Vec<u64> {
-    let group = member.cluster().0.group(group);
+    let group = member.cluster().0.node.groups.find(group);
     group.iter().flat_map(|group| group.membership().voters).map(|node| node.0).collect()
 }
 
 /// Waits until `member` knows exactly these voters of every group, and no unfinished change.
 fn await_voters(member: &Member, expected: &[u64]) {
-    eventually("the directory groups", || member.cluster().0.group_set.get().is_some());
-    for group in member.cluster().0.all_groups() {
+    eventually("the directory groups", || member.cluster().0.node.groups.directory().is_some());
+    for group in member.cluster().0.node.groups.all() {
         eventually(&format!("voters {expected:?} of group {}", group.id()), || {
             let members = group.membership();
             !members.joint && members.voters.iter().map(|node| node.0).eq(expected.iter().copied())
@@ -36,7 +36,7 @@ fn await_voters(member: &Member, expected: &[u64]) {
 }
 
 fn is_member(member: &Member, node: u64) -> bool {
-    member.cluster().0.all_groups().any(|group| {
+    member.cluster().0.node.groups.all().into_iter().any(|group| {
         let members = group.membership();
         members.voters.iter().chain(&members.learners).any(|id| id.0 == node)
     })
@@ -93,8 +93,7 @@ fn a_removed_node_leaves_all_groups_and_cannot_rejoin() {
     // Messages from the removed node are refused, while the same message from a member is accepted.
     let send_pre_vote = |from: u64| {
         let address = format!("http://{}", members[0].addresses.control);
-        let (epoch, group) =
-            (ClusterEpoch(CLUSTER.0), members[0].cluster().0.group(GroupId::DIRECTORY).unwrap());
+        let (epoch, group) = (ClusterEpoch(CLUSTER.0), members[0].group(GroupId::DIRECTORY));
         let request = Forger { epoch, group, target: NodeId(1), sender: NodeId(from) }.candidacy();
         members[1]
             .block_on(async |_| RaftClient::connect(address).await.unwrap().request_pre_vote(request).await)
@@ -161,7 +160,7 @@ fn a_lost_voter_is_replaced_in_every_group() {
     let fourth = join(&members[0], 4, |_| ());
     eventually("the fourth is a learner everywhere", || {
         let learns = |group: &GroupId| {
-            let members = fourth.cluster().0.group(*group).unwrap().membership();
+            let members = fourth.group(*group).membership();
             members.learners == [NodeId(4)]
         };
         groups_of(&members).iter().all(learns)
@@ -192,21 +191,27 @@ fn the_next_leader_finishes_a_change_of_voters() {
     let fourth = join(&members[0], 4, |_| ());
     let group = GroupId::DIRECTORY;
     eventually("the fourth is a learner", || {
-        fourth.cluster().0.group(group).is_some_and(|group| group.membership().learners == [NodeId(4)])
+        fourth
+            .cluster()
+            .0
+            .node
+            .groups
+            .find(group)
+            .is_some_and(|group| group.membership().learners == [NodeId(4)])
     });
     let at = leader_of(&members, group);
     let (left, gone) = (members[at].id, members[(at + 1) % 3].id);
     // The leader's duties are paused, so it does not finish the change itself.
     members[at].pause();
     members[at].block_on(async |cluster| {
-        cluster.0.group(group).unwrap().begin_change(NodeId(4), gone).await;
+        cluster.0.node.groups.find(group).unwrap().begin_change(NodeId(4), gone).await;
     });
-    assert!(members[at].cluster().0.group(group).unwrap().membership().joint);
+    assert!(members[at].group(group).membership().joint);
     members[at].kill();
     let expected: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != gone.0).collect();
     for member in members.iter().filter(|member| member.id != left).chain([&fourth]) {
         eventually("the change is finished", || {
-            !member.cluster().0.group(group).unwrap().membership().joint && voters(member, group) == expected
+            !member.group(group).membership().joint && voters(member, group) == expected
         });
     }
 }
@@ -223,7 +228,7 @@ fn a_drained_leader_transfers_leadership() {
     let rest: Vec<u64> = [1, 2, 3, 4].into_iter().filter(|id| *id != leader.0).collect();
     await_voters(&fourth, &rest);
     for group in groups_of(&members) {
-        let leads = || fourth.cluster().0.group(group).unwrap().leader();
+        let leads = || fourth.group(group).leader();
         eventually("another one leads", || leads().is_some_and(|leads| leads != leader));
     }
     assert!(drain(&fourth, leader.0, true).unwrap());
@@ -272,7 +277,7 @@ fn a_removed_node_learns_of_its_removal_from_any_member() {
     eventually("it is not a member", || !is_member(&fourth, 3));
     // The node's last known leader does not lead any more.
     members[0].kill();
-    let leads = || fourth.cluster().0.group(GroupId::CONTROL).unwrap().leader();
+    let leads = || fourth.group(GroupId::CONTROL).leader();
     eventually("another one leads", || leads().is_some_and(|leads| leads != NodeId(1)));
     members[2].start(2, true);
     assert_eq!(members[2].member_result(), Err(MemberError::Removed { node: NodeId(3) }));

@@ -16,8 +16,8 @@ use std::time::{Duration, Instant};
 use hearth_proto::{ClusterId, GroupId, Incarnation, NamespaceId, NodeId, Tier, v1};
 
 use crate::config::Tuning;
-use crate::discovery::{JoinRequest, request_join};
 use crate::error::{JoinError, MemberError, StartError};
+use crate::membership::discovery::{JoinRequest, request_join};
 pub(crate) use harness::copy_dir;
 use harness::{
     CLUSTER, LIMIT, Member, block, declare_down, electing, eventually, in_time, key, leader_of, sees,
@@ -25,7 +25,7 @@ use harness::{
 };
 
 fn voters(member: &Member, group: GroupId) -> usize {
-    member.cluster().0.group(group).unwrap().members().0.len()
+    member.group(group).members().0.len()
 }
 
 #[test]
@@ -130,7 +130,7 @@ fn acknowledged_reports_survive_the_loss_of_the_leader() {
     for member in &left {
         eventually("a new report", || sees(member, 201, &expected));
         assert!(all(member, at), "INV-ACK: an acknowledged report is lost");
-        let leads = || member.cluster().0.group(GroupId::DIRECTORY).unwrap().leader();
+        let leads = || member.group(GroupId::DIRECTORY).leader();
         eventually("another leader", || leads().is_some_and(|leader| leader != dead));
     }
     declare_down(left[0], dead);
@@ -197,7 +197,7 @@ fn acknowledged_reports_survive_a_restart_of_all_nodes() {
         member.start(1, false);
     }
     for member in &members {
-        eventually("a leader", || member.cluster().0.group(GroupId::DIRECTORY).unwrap().leader().is_some());
+        eventually("a leader", || member.group(GroupId::DIRECTORY).leader().is_some());
         eventually("every block", || (0..100).all(|number| sees(member, number, &[(2, Tier::Nvme)])));
         assert_eq!(member.cluster().nodes().len(), 3);
     }
@@ -227,7 +227,7 @@ fn a_node_can_change_its_address() {
     for member in &members[..2] {
         eventually("the new address", || address(member) == moved);
         // A message from before the move arrives late.
-        let peers = &member.cluster().0.peers;
+        let peers = &member.cluster().0.node.peers;
         peers.record_address(members[2].id, before.clone(), 1, false);
         assert_eq!(peers.known_address(members[2].id), Some(moved.clone()));
     }
@@ -251,7 +251,7 @@ fn a_lagging_follower_catches_up_by_snapshot() {
         members[0].source.add(block(number), Tier::Nvme);
         eventually("a report", || sees(&members[0], number, &[(1, Tier::Nvme)]));
     }
-    let purged = |member: &Member| member.cluster().0.group(GroupId::DIRECTORY).unwrap().purged_index();
+    let purged = |member: &Member| member.group(GroupId::DIRECTORY).purged_index();
     eventually("the log is purged", || purged(&members[0]).is_some_and(|purged| purged > behind + 10));
     members[2].start(2, true);
     eventually("it has caught up", || applied(&members[2]) >= applied(&members[0]));
@@ -323,7 +323,7 @@ fn a_member_reports_its_stopped_group() {
     // A command that only a newer build can apply, committed despite the version check.
     let future = v1::Command { version: crate::state::command::VERSION + 1, ..Default::default() };
     members[leading].block_on(async |cluster| {
-        let directory = cluster.0.group(GroupId::DIRECTORY).unwrap();
+        let directory = cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap();
         tokio::time::timeout(LIMIT, directory.propose(&future)).await.expect("an answer in time")
     });
     let stopped = members[leading].member_result();

@@ -20,12 +20,14 @@ fn proposals_in_flight_at_a_stop_are_unknown() {
     // while.
     for (position, member) in members.iter().enumerate() {
         if position != leading {
-            member.block_on(async |cluster| cluster.0.group(GroupId::DIRECTORY).unwrap().shutdown().await);
+            member.block_on(async |cluster| {
+                cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap().shutdown().await
+            });
         }
     }
     let command = command::new(Body::AdvanceTime(v1::AdvanceTime {}));
     let (given, afterwards) = members[leading].block_on(async |cluster| {
-        let group = cluster.0.group(GroupId::DIRECTORY).unwrap();
+        let group = cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap();
         let mut given = Vec::new();
         for _ in 0..COMMANDS {
             given.push(group.begin_propose(command.encode_to_vec().into()).await);

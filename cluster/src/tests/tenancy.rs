@@ -362,7 +362,7 @@ fn tenancy_is_restored_by_snapshot_and_an_idle_log_is_constant() {
         let policy = v1::ClusterPolicy { replicas: 2, ..Default::default() };
         assert_eq!(cluster.put_policy(policy, deadline).await, Ok(true));
     });
-    let purged = || members[0].cluster().0.group(GroupId::CONTROL).unwrap().purged_index();
+    let purged = || members[0].group(GroupId::CONTROL).purged_index();
     eventually("the log is purged", || purged().is_some_and(|purged| purged > behind));
     members[2].start(2, true);
     let target = attach_target(&members[2]);
@@ -380,7 +380,7 @@ fn tenancy_is_restored_by_snapshot_and_an_idle_log_is_constant() {
     eventually("no command is proposed", || {
         let before = last();
         // The window of this measurement: twice the longest pause between checks for expired entries.
-        std::thread::sleep(Duration::from_millis(2 * crate::leader::expiry::EXPIRY_INTERVAL_MS_MAX));
+        std::thread::sleep(Duration::from_millis(2 * crate::roles::leader::expiry::EXPIRY_INTERVAL_MS_MAX));
         last() == before
     });
 }

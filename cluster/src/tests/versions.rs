@@ -27,7 +27,9 @@ fn command_of_version(version: u32) -> v1::Command {
 
 fn propose(member: &Member, version: u32) -> Result<(), ProposeError> {
     let (command, deadline) = (command_of_version(version), Instant::now() + LIMIT);
-    member.block_on(async |cluster| cluster.0.propose(GroupId::CONTROL, command, deadline).await).map(drop)
+    member
+        .block_on(async |cluster| cluster.0.node.proposer.propose(GroupId::CONTROL, command, deadline).await)
+        .map(drop)
 }
 
 fn finalize(member: &Member, version: u32) -> Result<(u32, bool), OperateError> {
@@ -81,7 +83,13 @@ fn a_version_is_finalized_after_all_nodes_are_upgraded() {
     // A member with an outdated log must not refuse a command that is allowed by now.
     members[2].start(3, false);
     let answer = members[2].block_on(async |cluster| {
-        cluster.0.propose_for_peer(&cluster.0.control, command_of_version(2)).await
+        let epoch = cluster.0.node.peers.epoch_bytes();
+        let request = v1::ProposeCommandRequest {
+            epoch,
+            group_id: GroupId::CONTROL.0,
+            command: Some(command_of_version(2)),
+        };
+        cluster.0.peer_proposals.propose(request).await.unwrap()
     });
     assert!(matches!(answer.result, Some(v1::propose_command_response::Result::NotLeader(_))), "{answer:?}");
     members[2].resume();

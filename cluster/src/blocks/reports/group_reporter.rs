@@ -3,23 +3,23 @@
 use std::collections::VecDeque;
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
 use hearth_proto::v1::outcome::Kind;
-use hearth_proto::{BlockDelta, Incarnation, NodeId, v1};
+use hearth_proto::{BlockDelta, DirectoryGroups, GroupId, Incarnation, NodeId, v1};
 use prost::Message;
 use rustc_hash::FxHashSet;
 use tokio::sync::mpsc;
 
 use super::report_queue::ReportQueue;
-use super::{BlockSource, REPORT_DELTAS_MAX};
+use super::{BlockReporter, BlockSource, REPORT_DELTAS_MAX};
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
 use crate::environment::{blocking_send, spawn_blocking};
 use crate::error::{MemberError, ProposeError};
-use crate::node::{GroupSet, LocalNode, ProposalStream, pause_before_retry};
+use crate::node::{ProposalStream, pause_before_retry};
 use crate::raft::ProposalResult;
 use crate::state::deltas::pack_runs;
 use crate::state::{InventoryDigests, State, command};
@@ -32,7 +32,7 @@ const REPORT_LINGER_MAX: Duration = Duration::from_secs(1);
 /// Reports that are not full, which all nodes together may send to all groups per second.
 const REPORTS_PER_SECOND: u32 = 10_000;
 /// Pauses before a node offers a full directory its unlisted blocks again. Each pause is twice as long as the previous one.
-pub(super) const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
+const RELIST_PAUSE_MIN: Duration = Duration::from_secs(5);
 const RELIST_PAUSE_MAX: Duration = Duration::from_secs(600);
 /// Ranges in the first command of a resync, when the node does not know yet how many replicas the group lists for it.
 const RESYNC_RANGES_MIN: usize = 4;
@@ -50,24 +50,54 @@ pub(super) enum ReportOutcome {
 
 /// Reporter of one incarnation for one directory group.
 pub(super) struct GroupReporter<'a> {
-    pub(super) node: &'a LocalNode,
-    pub(super) incarnation: Incarnation,
-    pub(super) set: &'a GroupSet,
-    pub(super) position: usize,
-    pub(super) queue: &'a ReportQueue,
+    reporter: &'a BlockReporter,
+    node: NodeId,
+    incarnation: Incarnation,
+    partitioning: DirectoryGroups,
+    /// The position of the group among the directory groups.
+    position: usize,
+    group: GroupId,
+    queue: &'a ReportQueue,
+    /// Sequence number of the last report to the group, without the skipped ones.
+    sequence: &'a AtomicU64,
     /// When to report the inventory again, because a full directory has not listed some blocks.
     pub(super) relist_at: Option<Instant>,
     /// Pause before the next such report.
-    pub(super) relist_pause: Duration,
+    relist_pause: Duration,
     /// Sequence numbers that were skipped because other nodes had used them.
-    pub(super) skipped_count: u64,
+    skipped_count: u64,
     /// When the last report was sent.
-    pub(super) last_sent: Option<Instant>,
+    last_sent: Option<Instant>,
     /// The stream to the leader, with the leader's id, while it is open.
-    pub(super) stream: Option<(ProposalStream, Option<NodeId>)>,
+    stream: Option<(ProposalStream, Option<NodeId>)>,
 }
 
-impl GroupReporter<'_> {
+impl<'a> GroupReporter<'a> {
+    pub(super) fn new(
+        reporter: &'a BlockReporter,
+        incarnation: Incarnation,
+        partitioning: DirectoryGroups,
+        position: usize,
+        queue: &'a ReportQueue,
+        sequence: &'a AtomicU64,
+    ) -> Self {
+        Self {
+            reporter,
+            node: reporter.control.node_id(),
+            incarnation,
+            partitioning,
+            position,
+            group: partitioning.ids().nth(position).expect("each queue belongs to a group"),
+            queue,
+            sequence,
+            relist_at: None,
+            relist_pause: RELIST_PAUSE_MIN,
+            skipped_count: 0,
+            last_sent: None,
+            stream: None,
+        }
+    }
+
     /// Compares the inventory with the group's replicas, range by range, and reports the blocks that differ.
     pub(super) async fn resync(
         &mut self,
@@ -78,11 +108,11 @@ impl GroupReporter<'_> {
         let digests = digests.coarsened();
         let parts = digests.parts();
         let mut differing = FxHashSet::default();
-        let _permit = self.node.await_resync_permit(&self.set.groups[self.position]).await;
+        let _permit = self.reporter.proposer.await_resync_permit(self.group).await;
         let mut ranges = 0..RESYNC_RANGES_MIN;
         while !ranges.is_empty() {
             let resync = v1::ResyncNode {
-                node_id: self.node.node_id().0,
+                node_id: self.node.0,
                 incarnation: self.incarnation.0,
                 sequence: self.next_sequence(),
                 first_range: ranges.start as u32,
@@ -127,7 +157,7 @@ impl GroupReporter<'_> {
         &mut self,
         source: &Arc<dyn BlockSource>,
     ) -> Result<ReportOutcome, MemberError> {
-        let _permit = self.node.await_resync_permit(&self.set.groups[self.position]).await;
+        let _permit = self.reporter.proposer.await_resync_permit(self.group).await;
         self.relist_at = None;
         self.report_inventory(source, |_| true).await
     }
@@ -139,7 +169,8 @@ impl GroupReporter<'_> {
         is_selected: impl Fn(&BlockDelta) -> bool + Send + 'static,
     ) -> Result<ReportOutcome, MemberError> {
         let (sender, mut batches) = mpsc::channel(1);
-        let (source, groups) = (Arc::clone(source), self.set.partitioning);
+        let source = Arc::clone(source);
+        let groups = self.partitioning;
         let position = self.position;
         let is_wanted =
             move |delta: &BlockDelta| groups.position_of(&delta.id.key) == position && is_selected(delta);
@@ -171,8 +202,9 @@ impl GroupReporter<'_> {
         deltas: Vec<BlockDelta>,
         include_new: bool,
     ) -> Result<ReportOutcome, MemberError> {
-        let group = &self.set.groups[self.position];
-        let linger = self.node.paced_interval(REPORTS_PER_SECOND) * self.set.partitioning.count();
+        let group = self.group;
+        let BlockReporter { control, groups, leaders, proposer, .. } = self.reporter;
+        let linger = control.paced_interval(REPORTS_PER_SECOND) * self.partitioning.count();
         let linger = linger.clamp(REPORT_LINGER_MIN, REPORT_LINGER_MAX);
         let mut deltas = VecDeque::from(deltas);
         // Unanswered reports are sent again, in their order, whenever the stream to the leader ends. Their sequence
@@ -213,12 +245,12 @@ impl GroupReporter<'_> {
             }
             let timeout = Duration::from_millis(PROPOSE_ATTEMPT_MS);
             let Some((stream, leader)) = &mut self.stream else {
-                if let Some(reason) = group.failure() {
+                if let Some(reason) = groups.failure_of(group) {
                     return Err(MemberError::Stopped { detail: reason });
                 }
-                let leader = group.leader();
-                match self.node.open_proposal_stream(group).await {
-                    None => self.node.back_off(group, leader).await,
+                let leader = leaders.leader(group);
+                match proposer.open_stream(group).await {
+                    None => leaders.back_off(group, leader).await,
                     Some(mut stream) => {
                         for report in &unanswered {
                             stream.send(report.clone()).await;
@@ -251,11 +283,11 @@ impl GroupReporter<'_> {
                     Ok(Some(ProposalResult::Stopped(detail))) => return Err(MemberError::Stopped { detail }),
                     Ok(Some(ProposalResult::NotLeader(_) | ProposalResult::Unknown) | None) | Err(_) => {
                         self.stream = None;
-                        self.node.back_off(group, leader).await;
+                        leaders.back_off(group, leader).await;
                     }
                 },
                 // A stopped leader does not answer, but its connection stays open.
-                () = group.leader_changed(leader) => self.stream = None,
+                () = leaders.leader_changed(group, leader) => self.stream = None,
                 more = self.queue.next_changes(), if include_new && deltas.len() < REPORT_DELTAS_MAX => {
                     deltas.extend(more);
                 }
@@ -265,28 +297,30 @@ impl GroupReporter<'_> {
 
     /// Encodes the next report of these changes.
     fn encode(&self, deltas: &mut VecDeque<BlockDelta>) -> Bytes {
+        let groups = &self.reporter.groups;
         let count = deltas.len().min(REPORT_DELTAS_MAX);
         let report = v1::BlockReport {
-            node_id: self.node.node_id().0,
+            node_id: self.node.0,
             incarnation: self.incarnation.0,
             sequence: self.next_sequence(),
             reset: false,
             // Another leader sets the field when it receives the report.
-            skips_added: self.node.is_directory_full()
-                && self.set.groups[self.position].leading_term().is_some(),
+            skips_added: groups.is_directory_full()
+                && groups.find(self.group).is_some_and(|local| local.leading_term().is_some()),
             runs: pack_runs(deltas.drain(..count)),
         };
         command::new(Body::BlockReport(report)).encode_to_vec().into()
     }
 
     fn next_sequence(&self) -> u64 {
-        self.set.report_sequences[self.position].fetch_add(1, Ordering::Relaxed) + 1 + self.skipped_count
+        self.sequence.fetch_add(1, Ordering::Relaxed) + 1 + self.skipped_count
     }
 
     /// Checks whether this node's copy of the directory contains reports that the node has not sent.
     pub(super) fn check_directory(&mut self) -> ReportOutcome {
-        let next = match &self.set.groups[self.position].replicated().state {
-            State::Directory(directory) => directory.next_sequence(self.node.node_id(), self.incarnation),
+        let Some(local) = self.reporter.groups.find(self.group) else { return ReportOutcome::Applied };
+        let next = match &local.replicated().state {
+            State::Directory(directory) => directory.next_sequence(self.node, self.incarnation),
             State::Control(_) => 0,
         };
         self.continue_from(next)
@@ -294,7 +328,7 @@ impl GroupReporter<'_> {
 
     /// Skips the sequence numbers below the one that the directory expects, which would ignore reports with them.
     fn continue_from(&mut self, next: u64) -> ReportOutcome {
-        let last = self.set.report_sequences[self.position].load(Ordering::Relaxed) + self.skipped_count;
+        let last = self.sequence.load(Ordering::Relaxed) + self.skipped_count;
         // No leader accepts numbers near the end of the range, so only a wrong answer contains them.
         if next <= last + 1 || next > u64::MAX / 2 {
             return ReportOutcome::Applied;
@@ -305,7 +339,7 @@ impl GroupReporter<'_> {
     }
 
     fn accepted_kind(&self, outcome: v1::Outcome) -> Result<Kind, MemberError> {
-        let refused = |detail| MemberError::Refused { node: self.node.node_id(), detail };
+        let refused = |detail| MemberError::Refused { node: self.node, detail };
         match outcome.kind {
             Some(Kind::Refused(reason)) => Err(refused(reason.detail)),
             Some(kind) => Ok(kind),
@@ -326,23 +360,22 @@ impl GroupReporter<'_> {
             Kind::Superseded(_) => Ok(ReportOutcome::Fenced),
             _ => {
                 let detail = "the report returned the outcome of another command".into();
-                Err(MemberError::Refused { node: self.node.node_id(), detail })
+                Err(MemberError::Refused { node: self.node, detail })
             }
         }
     }
 
     /// Proposes a command until its outcome is known.
     async fn propose(&mut self, command: v1::Command) -> Result<Kind, MemberError> {
-        let group = self.set.groups[self.position].id();
         loop {
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
-            match self.node.propose(group, command.clone(), deadline).await {
+            match self.reporter.proposer.propose(self.group, command.clone(), deadline).await {
                 Ok((_, kind)) => {
                     self.queue.record_progress();
                     return Ok(kind);
                 }
                 Err(ProposeError::Refused { detail, .. }) => {
-                    return Err(MemberError::Refused { node: self.node.node_id(), detail });
+                    return Err(MemberError::Refused { node: self.node, detail });
                 }
                 Err(ProposeError::Stopped { detail, .. }) => return Err(MemberError::Stopped { detail }),
                 Err(ProposeError::NoLeader { .. } | ProposeError::Unknown { .. }) => {

@@ -8,19 +8,21 @@ mod report_queue;
 mod source;
 
 use std::ops::ControlFlow;
-use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_proto::limits::RAFT_ELECTION_MS_MAX;
-use hearth_proto::{BlockDelta, Incarnation};
+use hearth_proto::{BlockDelta, DirectoryGroups, Incarnation};
 use tokio::sync::Notify;
 
-use self::group_reporter::{GroupReporter, RELIST_PAUSE_MIN, ReportOutcome};
+use self::group_reporter::{GroupReporter, ReportOutcome};
 use self::report_queue::{NextReport, ReportQueue};
 pub use self::source::{BlockSource, DeltaStatus};
 use crate::environment::spawn_blocking;
 use crate::error::MemberError;
-use crate::node::{GroupSet, LocalNode};
+use crate::membership::Registration;
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, Proposer};
 use crate::state::InventoryDigests;
 use crate::state::command::COMMAND_BYTES_MAX;
 
@@ -39,23 +41,35 @@ const _: () = {
     assert!(RAFT_ELECTION_MS_MAX * 2 < REPORT_STALL_MS);
 };
 
+/// Reports the blocks of this node to the directory groups.
+#[derive(Debug)]
+pub(crate) struct BlockReporter {
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
+    proposer: Arc<Proposer>,
+    registration: Arc<Registration>,
+    /// Sequence number of the last report to each directory group. It only grows, whatever the incarnation.
+    sequences: OnceLock<Vec<AtomicU64>>,
+}
+
 /// The queues of one incarnation, one for each directory group.
 struct ReportTarget {
-    set: Arc<GroupSet>,
+    partitioning: DirectoryGroups,
     queues: Vec<ReportQueue>,
     inventory_missing: Notify,
 }
 
 impl ReportTarget {
-    fn new(set: Arc<GroupSet>) -> Self {
-        let count = set.groups.len();
+    fn new(partitioning: DirectoryGroups) -> Self {
+        let count = partitioning.count() as usize;
         let deltas_max = (REPORT_QUEUE_MAX / count).max(REPORT_DELTAS_MAX);
         let queues = (0..count)
             .map(|_| ReportQueue::new(deltas_max, Duration::from_millis(REPORT_STALL_MS)))
             .collect();
         let inventory_missing = Notify::new();
         inventory_missing.notify_one();
-        Self { set, queues, inventory_missing }
+        Self { partitioning, queues, inventory_missing }
     }
 
     fn require_inventory(&self, queue: &ReportQueue) {
@@ -69,7 +83,7 @@ impl ReportTarget {
         }
         let mut shares = vec![Vec::new(); self.queues.len()];
         for delta in deltas {
-            shares[self.set.partitioning.position_of(&delta.id.key)].push(*delta);
+            shares[self.partitioning.position_of(&delta.id.key)].push(*delta);
         }
         for (queue, share) in self.queues.iter().zip(shares) {
             queue.push(share.into_iter());
@@ -77,11 +91,22 @@ impl ReportTarget {
     }
 }
 
-impl LocalNode {
+impl BlockReporter {
+    pub(crate) fn new(parts: &NodeParts, registration: Arc<Registration>) -> Self {
+        Self {
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            leaders: parts.leaders.clone(),
+            proposer: parts.proposer.clone(),
+            registration,
+            sequences: OnceLock::new(),
+        }
+    }
+
     /// Reports this node's blocks, and starts again with the inventory whenever the node registers with a new
     /// incarnation.
-    pub(crate) async fn report_blocks(&self, source: &Arc<dyn BlockSource>) -> MemberError {
-        let mut registered = self.registered.subscribe();
+    pub(crate) async fn run(&self, source: &Arc<dyn BlockSource>) -> MemberError {
+        let mut registered = self.registration.subscribe();
         loop {
             let incarnation = *registered.borrow_and_update();
             let report = async {
@@ -105,7 +130,7 @@ impl LocalNode {
         incarnation: Incarnation,
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
-        let target = ReportTarget::new(Arc::clone(self.group_set.wait().await));
+        let target = ReportTarget::new(self.control.wait_for_partitioning().await);
         let reporters = (0..target.queues.len())
             .map(|position| Box::pin(self.report_to_group(incarnation, position, &target, source)));
         tokio::select! {
@@ -121,7 +146,7 @@ impl LocalNode {
         source: &Arc<dyn BlockSource>,
         target: &ReportTarget,
     ) -> MemberError {
-        let groups = target.set.partitioning;
+        let groups = target.partitioning;
         let queues = &target.queues;
         loop {
             target.inventory_missing.notified().await;
@@ -149,8 +174,11 @@ impl LocalNode {
                     return MemberError::Stopped { detail: format!("the inventory cannot be read: {error}") };
                 }
             };
-            let missing = queues.iter().zip(digests).zip(missing).filter(|(_, is_missing)| *is_missing);
-            missing.for_each(|((queue, digests), _)| queue.set_inventory(digests));
+            for (position, digests) in digests.into_iter().enumerate() {
+                if missing[position] {
+                    queues[position].set_inventory(digests);
+                }
+            }
         }
     }
 
@@ -187,18 +215,10 @@ impl LocalNode {
         source: &Arc<dyn BlockSource>,
     ) -> MemberError {
         let queue = &target.queues[position];
-        let mut reporter = GroupReporter {
-            node: self,
-            incarnation,
-            set: &target.set,
-            position,
-            queue,
-            relist_at: None,
-            relist_pause: RELIST_PAUSE_MIN,
-            skipped_count: 0,
-            last_sent: None,
-            stream: None,
-        };
+        let sequences =
+            self.sequences.get_or_init(|| target.queues.iter().map(|_| AtomicU64::new(0)).collect());
+        let mut reporter =
+            GroupReporter::new(self, incarnation, target.partitioning, position, queue, &sequences[position]);
         loop {
             let next = tokio::time::timeout(DIRECTORY_CHECK_INTERVAL, queue.next()).await;
             let mut outcome = match next {

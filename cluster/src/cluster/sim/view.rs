@@ -105,7 +105,7 @@ impl Cluster {
     }
 
     fn read_expiring<T>(&self, group: GroupId, read: impl FnOnce(&ExpiringState) -> Vec<T>) -> Vec<T> {
-        let Some(group) = self.0.group(group) else { return Vec::new() };
+        let Some(group) = self.0.node.groups.find(group) else { return Vec::new() };
         match &group.replicated().state {
             State::Directory(directory) => read(directory.expiring()),
             State::Control(_) => Vec::new(),
@@ -114,17 +114,17 @@ impl Cluster {
 
     /// The replicated time of a group.
     pub fn replicated_time_ms(&self, group: GroupId) -> u64 {
-        self.0.group(group).map_or(0, |group| group.replicated().state.time_ms())
+        self.0.node.groups.find(group).map_or(0, |group| group.replicated().state.time_ms())
     }
 
     /// Returns the Raft state of every group on this member, as text for a failure report.
     pub fn describe(&self) -> Vec<String> {
         let describe =
             |group: std::sync::Arc<crate::raft::Group>| format!("group {}: {}", group.id(), group.describe());
-        self.0.all_groups().map(describe).collect()
+        self.0.node.groups.all().into_iter().map(describe).collect()
     }
 
-    /// The state of every group on this member.
+    /// The state of every group that runs on this member.
     pub fn observe(&self) -> Vec<GroupView> {
         let view = |group: std::sync::Arc<crate::raft::Group>| GroupView {
             group: group.id(),
@@ -132,19 +132,19 @@ impl Cluster {
             voters: group.members().0,
             applied: group.replicated().applied_id().map(entry_id),
         };
-        self.0.all_groups().map(view).collect()
+        self.0.node.groups.all().into_iter().map(view).collect()
     }
 
     /// The records of a group's state, ordered by key, and the last log entry that they reflect.
     pub fn records(&self, group: GroupId) -> (Option<u64>, Vec<RecordBytes>) {
-        let Some(group) = self.0.group(group) else { return (None, Vec::new()) };
+        let Some(group) = self.0.node.groups.find(group) else { return (None, Vec::new()) };
         let replicated = group.replicated();
         (replicated.applied_id().map(|id| id.index), replicated.state.encode())
     }
 
     /// The last log entry that a group's state reflects.
     pub fn records_applied(&self, group: GroupId) -> Option<u64> {
-        self.0.group(group)?.replicated().applied_id().map(|id| id.index)
+        self.0.node.groups.find(group)?.replicated().applied_id().map(|id| id.index)
     }
 
     /// The nodes with replicas of a block, each with the incarnation that reported them and the tiers. Bit `n` of the
@@ -154,7 +154,7 @@ impl Cluster {
         group: GroupId,
         fingerprint: &Fingerprint,
     ) -> Vec<(NodeId, Incarnation, u8)> {
-        let Some(group) = self.0.group(group) else { return Vec::new() };
+        let Some(group) = self.0.node.groups.find(group) else { return Vec::new() };
         let replicated = group.replicated();
         let State::Directory(directory) = &replicated.state else { return Vec::new() };
         let mut replicas = Vec::new();
@@ -169,8 +169,7 @@ impl Cluster {
 
     /// The incarnation of every node in this member's copy of the control state.
     pub fn incarnations(&self) -> Vec<(NodeId, u64)> {
-        let replicated = self.0.control_state();
-        let State::Control(control) = &replicated.state else { return Vec::new() };
+        let control = self.0.node.control.read();
         control.nodes().map(|node| (NodeId(node.node_id), node.incarnation)).collect()
     }
 }

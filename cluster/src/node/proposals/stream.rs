@@ -5,19 +5,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::stream::{BoxStream, FuturesOrdered};
-use futures::{FutureExt, Stream, StreamExt};
-use hearth_proto::{GroupId, LogIndex, NodeId, v1};
-use prost::Message;
+use futures::stream::FuturesOrdered;
+use futures::{FutureExt, StreamExt};
+use hearth_proto::{GroupId, v1};
 use tokio::sync::mpsc;
-use tonic::{Status, Streaming};
-use v1::propose_command_response::Result as ProposeReply;
+use tonic::Streaming;
 
-use super::peer_response;
+use super::{Proposer, result_from_wire};
 use crate::config::{PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS};
-use crate::node::LocalNode;
-use crate::raft::{Group, PendingProposal, ProposalResult};
-use crate::state::command::COMMAND_BYTES_MAX;
+use crate::raft::{Group, ProposalResult};
 
 type Outcomes = FuturesOrdered<futures::future::BoxFuture<'static, ProposalResult>>;
 
@@ -66,27 +62,23 @@ impl ProposalStream {
     pub(crate) async fn next(&mut self) -> Option<ProposalResult> {
         match self {
             Self::Local { outcomes, .. } => outcomes.next().await,
-            Self::Remote { responses, .. } => match responses.message().await.ok().flatten()?.result? {
-                ProposeReply::Applied(applied) => {
-                    let outcome = applied.outcome.unwrap_or_default();
-                    Some(ProposalResult::Applied(LogIndex(applied.log_index), outcome))
-                }
-                ProposeReply::NotLeader(other) => {
-                    let leader = Some((NodeId(other.leader_id), other.leader_address));
-                    Some(ProposalResult::NotLeader(leader.filter(|(leader, _)| leader.0 != 0)))
-                }
-                ProposeReply::Unknown(_) => Some(ProposalResult::Unknown),
-            },
+            Self::Remote { responses, .. } => {
+                let response = responses.message().await.ok()??;
+                response.result.map(result_from_wire)
+            }
         }
     }
 }
 
-impl LocalNode {
+impl Proposer {
     /// Opens a stream to the leader that this node knows. Returns `None` if there is none, or if it cannot be reached.
-    pub(crate) async fn open_proposal_stream(&self, group: &Arc<Group>) -> Option<ProposalStream> {
-        let (leader, address) = self.known_leader(group)?;
-        if leader == self.node_id() {
-            return Some(ProposalStream::Local { group: group.clone(), outcomes: Outcomes::new() });
+    pub(crate) async fn open_stream(&self, group: GroupId) -> Option<ProposalStream> {
+        let (leader, address) = self.leaders.leader_with_address(group)?;
+        if leader == self.control.node_id() {
+            return Some(ProposalStream::Local {
+                group: self.groups.find(group)?,
+                outcomes: Outcomes::new(),
+            });
         }
         let mut client = self.peers.cluster_client(leader, &address).ok()?;
         let (proposals, queue) = mpsc::channel(PROPOSALS_IN_FLIGHT_MAX);
@@ -96,63 +88,9 @@ impl LocalNode {
         let responses = tokio::select! {
             opened = tokio::time::timeout(limit, opened) => opened.ok()?.ok()?.into_inner(),
             // A stopped leader does not answer, but its connection stays open.
-            () = group.leader_changed(Some(leader)) => return None,
+            () = self.leaders.leader_changed(group, Some(leader)) => return None,
         };
-        let target = ProposalTarget { epoch: self.epoch().0.to_vec().into(), group: group.id() };
+        let target = ProposalTarget { epoch: self.peers.epoch_bytes(), group };
         Some(ProposalStream::Remote { proposals, responses: Box::new(responses), target })
     }
-
-    /// Serves the leader's end of a stream.
-    pub(crate) fn propose_in_order(
-        self: &Arc<Self>,
-        proposals: impl Stream<Item = Result<v1::OrderedProposal, Status>> + Send + 'static,
-    ) -> BoxStream<'static, Result<v1::ProposeCommandResponse, Status>> {
-        let node = self.clone();
-        // Peers hold their streams open as long as they run, so this node ends the streams when it stops.
-        let stopping = self.stopping.clone().cancelled_owned();
-        let start = move |proposal| {
-            let node = node.clone();
-            async move { node.begin_ordered(proposal?).await }
-        };
-        let started = proposals.take_until(stopping).then(start);
-        let responses = started.map(|started: Result<PendingProposal, Status>| async {
-            let outcome = started?.outcome().await;
-            Ok(peer_response(outcome))
-        });
-        responses.buffered(PROPOSALS_IN_FLIGHT_MAX).boxed()
-    }
-
-    async fn begin_ordered(&self, proposal: v1::OrderedProposal) -> Result<PendingProposal, Status> {
-        let group = &self.called_group(&proposal.epoch, proposal.group_id)?;
-        let mut command = read_command(&proposal.command)?;
-        // Streams carry only block reports. Other commands, such as admissions, have limits that are enforced for
-        // single proposals only.
-        if !matches!(command.body, Some(v1::command::Body::BlockReport(_))) {
-            return Err(Status::invalid_argument("a stream of proposals may contain block reports only"));
-        }
-        match self.version_refusal(&command, Duration::from_millis(PROPOSE_ATTEMPT_MS)).await {
-            Ok(None) => {}
-            Ok(Some(refused)) => return Err(Status::failed_precondition(refused.detail)),
-            Err(error) => return Err(Status::unavailable(error.to_string())),
-        }
-        self.check_peer_command(group, &command).await?;
-        if let Some(v1::command::Body::BlockReport(report)) = &mut command.body
-            && self.is_directory_full()
-        {
-            report.skips_added = true;
-            return Ok(group.begin_propose(command.encode_to_vec().into()).await);
-        }
-        Ok(group.begin_propose(proposal.command).await)
-    }
-}
-
-/// Decodes a command, and refuses one that must not enter a log.
-fn read_command(bytes: &Bytes) -> Result<v1::Command, Status> {
-    let size = bytes.len();
-    if size > COMMAND_BYTES_MAX {
-        let detail = format!("a command of {size} bytes is over the limit of {COMMAND_BYTES_MAX}");
-        return Err(Status::invalid_argument(detail));
-    }
-    // The parts of the command share the memory of `bytes`.
-    v1::Command::decode(bytes.clone()).map_err(|_| Status::invalid_argument("an unreadable command"))
 }

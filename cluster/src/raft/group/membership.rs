@@ -14,7 +14,7 @@ use crate::raft::log::{Database, LogStore, WalSync};
 use crate::raft::network::Peers;
 use crate::raft::replicated_state::Members;
 
-/// Progress of [`Group::discard_copy`].
+/// Progress of [`Group::discard_copy`] and [`Group::retire`].
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Discard {
     Idle,
@@ -69,15 +69,21 @@ impl Group {
         self.raft().trigger().transfer_leader(to.0).await.map_err(|error| self.raft_error(&error))
     }
 
-    /// Whether this node has log entries or a snapshot of the group.
-    pub(crate) fn has_log(&self) -> bool {
-        self.log_state().1 > 0
+    /// The index of the last entry in this node's log or snapshot of the group; zero if there is none.
+    pub(crate) fn last_log_index(&self) -> u64 {
+        self.log_state().1
+    }
+
+    /// Stops a group in which this node is no member. That is no failure, so the group does not count as stopped.
+    pub(crate) async fn retire(&self) {
+        *self.discard.write() = Discard::InProgress;
+        self.shutdown().await;
     }
 
     /// Whether this node has a copy that ends by the committed entry `left_at`, at which the node was no member. A
     /// longer log may belong to a later membership.
     pub(crate) fn is_former_copy(&self, left_at: u64) -> bool {
-        (1..=left_at).contains(&self.log_state().1)
+        (1..=left_at).contains(&self.last_log_index())
     }
 
     /// Frees the memory and the files of a [former copy](Self::is_former_copy). The group continues empty, and does not
@@ -88,7 +94,8 @@ impl Group {
     pub(crate) async fn discard_copy(
         &self,
         left_at: u64,
-        (database, sync): (&Arc<Database>, &WalSync),
+        database: &Arc<Database>,
+        sync: &WalSync,
         node: NodeId,
         peers: Peers,
         tuning: &Tuning,

@@ -22,7 +22,7 @@ use openraft::raft::{WriteOption, WriteResult};
 use openraft::{Config, Instant as _, Raft, RaftMetrics, SnapshotPolicy};
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use prost::Message;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
 
 use self::membership::Discard;
 pub(crate) use self::reads::{ApplyWaitResult, ReadIndexResult};
@@ -40,7 +40,7 @@ use crate::environment::spawn_blocking;
 use crate::state::State;
 
 /// How long this node may lack contact with a majority of a group before it is no longer ready.
-const QUORUM_LOST_MS: u64 = 10_000;
+pub(crate) const QUORUM_LOST_AFTER: Duration = Duration::from_secs(10);
 /// Log entries by which a member may lag before openraft treats it as lagging. `VOTER_LAG_ENTRIES_MAX` decides who may
 /// vote.
 const RAFT_LAG_ENTRIES_MAX: u64 = 5_000;
@@ -53,7 +53,7 @@ const VOTER_LAG_ENTRIES_MAX: u64 = 1_000;
 /// Pause before a snapshot is requested again while another one is being written.
 const SNAPSHOT_RETRY_MS: u64 = 100;
 
-const _: () = assert!(RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_MS);
+const _: () = assert!(RAFT_ELECTION_MS_MAX * 4 < QUORUM_LOST_AFTER.as_millis() as u64);
 
 /// Why a group cannot do an operation.
 #[derive(Debug, thiserror::Error)]
@@ -176,31 +176,62 @@ pub(crate) struct Group {
     /// elect a leader that lacks them (INV-MEMBER).
     discarded_index: AtomicU64,
     discard: RwLock<Discard>,
-    /// Replaces what openraft knows about the leader while this node is no member.
-    relayed_leader: watch::Sender<Option<RelayedLeader>>,
     /// One permit for each node that reports its inventory to this leader.
     pub(crate) resync_permits: Arc<Semaphore>,
 }
 
-/// The leader of a group according to a directory node.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct RelayedLeader {
-    pub(crate) leader: Option<NodeId>,
-    /// When that directory node last had contact with a leader.
-    pub(crate) confirmed_at: Option<Instant>,
-}
-
-/// The parts of a group that are loaded before the group runs.
-#[derive(Debug)]
-pub(crate) struct PreparedGroup {
+/// The state of a group as it was loaded from disk, without Raft. It outlives the runs of the group. Clones share it.
+#[derive(Clone, Debug)]
+pub(crate) struct LoadedGroup {
     id: GroupId,
-    log: LogStore,
     machine: StateMachine,
+    time: GroupTime,
+    /// Whether the folder had a vote, a log or a snapshot of the group.
+    was_stored: bool,
 }
 
-impl PreparedGroup {
+impl LoadedGroup {
+    /// Loads the last snapshot of a group, and checks its log. Blocks the thread.
+    ///
+    /// # Errors
+    /// [`GroupError::Store`] if the state cannot be read. The operator restores the data, or lets the node join again.
+    pub(crate) fn load(
+        id: GroupId,
+        node: NodeId,
+        database: &Arc<Database>,
+        sync: &WalSync,
+    ) -> Result<Self, GroupError> {
+        let store_error = |source| GroupError::Store { group: id, source };
+        let machine = StateMachine::open(id, database).map_err(store_error)?;
+        let log = LogStore::new(id, database.clone(), sync.clone());
+        log.check(machine.applied()).map_err(store_error)?;
+        let was_stored = machine.applied().is_some() || !log.is_empty().map_err(store_error)?;
+        Ok(Self { id, machine, time: GroupTime::new(node), was_stored })
+    }
+
+    /// Whether the folder had a vote, a log or a snapshot of the group when it was loaded.
+    pub(crate) fn was_stored(&self) -> bool {
+        self.was_stored
+    }
+
     pub(crate) fn replicated(&self) -> Arc<RwLock<ReplicatedState>> {
         self.machine.replicated()
+    }
+
+    /// The events from entries that are applied on this node.
+    pub(crate) fn apply_events(&self) -> Arc<ApplyEvents> {
+        self.machine.apply_events()
+    }
+
+    /// Records the time of the group that a directory node has sent.
+    pub(crate) fn observe_time(&self, time_ms: u64) {
+        self.time.observe(time_ms, Instant::now());
+    }
+
+    /// The time of the group as this node knows it, whether the group runs or not.
+    pub(crate) fn known_time_ms(&self) -> u64 {
+        let replicated_ms = self.machine.time_ms().load(Ordering::Relaxed);
+        self.time.known_ms(Instant::now()).unwrap_or(0).max(replicated_ms)
     }
 }
 
@@ -210,37 +241,20 @@ impl Group {
         WalSync::start(database.clone())
     }
 
-    /// Loads the group's state from disk.
-    ///
-    /// # Errors
-    /// [`GroupError::Store`] if the state cannot be read. The operator restores the data, or lets the node join again.
-    pub(crate) fn prepare(
-        id: GroupId,
-        database: &Arc<Database>,
-        sync: &WalSync,
-    ) -> Result<PreparedGroup, GroupError> {
-        let machine =
-            StateMachine::open(id, database).map_err(|source| GroupError::Store { group: id, source })?;
-        let log = LogStore::new(id, database.clone(), sync.clone());
-        log.check(machine.applied()).map_err(|source| GroupError::Store { group: id, source })?;
-        Ok(PreparedGroup { id, log, machine })
-    }
-
-    /// Starts the group.
+    /// Starts the group. It does not vote before [`Self::allow_votes`].
     ///
     /// # Errors
     /// [`GroupError::Raft`] if openraft refuses the stored log.
     pub(crate) async fn run(
-        prepared: PreparedGroup,
+        loaded: LoadedGroup,
+        database: &Arc<Database>,
+        sync: &WalSync,
         node: NodeId,
         peers: Peers,
         tuning: &Tuning,
     ) -> Result<Self, GroupError> {
-        let PreparedGroup { id, log, machine } = prepared;
-        let (replicated, snapshots, snapshot_trigger) =
-            (machine.replicated(), machine.snapshots(), machine.snapshot_trigger());
-        let (apply_events, time_ms) = (machine.apply_events(), machine.time_ms());
-        let time = GroupTime::new(node);
+        let LoadedGroup { id, machine, time, .. } = loaded;
+        let log = LogStore::new(id, database.clone(), sync.clone());
         let state_check = machine.state_check();
         let network =
             Network { group: id, node, peers, time: time.clone(), state_check: state_check.clone() };
@@ -250,21 +264,20 @@ impl Group {
         Ok(Self {
             id,
             raft: RwLock::new(raft),
-            machine,
-            replicated,
-            apply_events,
-            snapshot_trigger,
-            time_ms,
+            replicated: machine.replicated(),
+            apply_events: machine.apply_events(),
+            snapshot_trigger: machine.snapshot_trigger(),
+            time_ms: machine.time_ms(),
             time,
             state_check,
             snapshot_receiver: tokio::sync::Mutex::new(SnapshotReceiver::new(
-                snapshots.unfinished_path("arrival"),
+                machine.snapshots().unfinished_path("arrival"),
             )),
             staleness: Mutex::default(),
-            may_vote: AtomicBool::new(true),
+            machine,
+            may_vote: AtomicBool::new(false),
             discarded_index: AtomicU64::new(discarded_index),
             discard: RwLock::new(Discard::Idle),
-            relayed_leader: watch::Sender::new(None),
             resync_permits: Arc::new(Semaphore::new(RESYNCS_MAX)),
         })
     }
@@ -277,7 +290,7 @@ impl Group {
     /// state in memory remains, unless the log on disk ends before it.
     ///
     /// # Errors
-    /// As for [`Self::prepare`] and [`Self::run`]. The call may be repeated.
+    /// As for [`LoadedGroup::load`] and [`Self::run`]. The call may be repeated.
     pub(crate) async fn restart(
         &self,
         database: &Arc<Database>,
@@ -321,11 +334,6 @@ impl Group {
             allowed && self.replicated().applied_index() >= self.discarded_index.load(Ordering::Relaxed);
         self.raft().runtime_config().elect(allowed);
         self.may_vote.store(allowed, Ordering::Relaxed);
-    }
-
-    /// Starts or stops the timers for elections and heartbeats. Without them the group only answers messages.
-    pub(crate) fn enable_timers(&self, is_enabled: bool) {
-        self.raft().runtime_config().tick(is_enabled);
     }
 
     /// Compares the states of the members, if this node leads. Returns the log index at which the state of this node
@@ -411,26 +419,9 @@ impl Group {
         self.staleness(applied)
     }
 
-    /// Sets the leader that a directory node has named. `None` makes this node rely on its own Raft messages.
-    pub(crate) fn set_relayed_leader(&self, relayed: Option<RelayedLeader>) {
-        self.relayed_leader.send_if_modified(|known| {
-            let leader = |relayed: Option<RelayedLeader>| relayed.map(|relayed| relayed.leader);
-            leader(std::mem::replace(known, relayed)) != leader(relayed)
-        });
-    }
-
-    /// Records the time of the group that a directory node has sent.
-    pub(crate) fn observe_time(&self, time_ms: u64) {
-        self.time.observe(time_ms, Instant::now());
-    }
-
     /// The leader that this node knows. `None` after the group has stopped here, because its metrics then keep their
     /// last values.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        if let Some(relayed) = *self.relayed_leader.borrow() {
-            let is_recent = |at: Instant| at.elapsed() < Duration::from_millis(QUORUM_LOST_MS);
-            return relayed.leader.filter(|_| relayed.confirmed_at.is_some_and(is_recent));
-        }
         let receiver = self.raft().metrics();
         let metrics = receiver.borrow_watched();
         metrics.current_leader.filter(|_| metrics.running_state.is_ok()).map(NodeId)
@@ -439,25 +430,17 @@ impl Group {
     /// Whether a leader, or a quorum if this node leads, has confirmed the state recently. After a restart a leader is
     /// known from the stored vote although it may be gone.
     pub(crate) fn has_leader(&self) -> bool {
-        let relayed = *self.relayed_leader.borrow();
-        let staleness = match relayed {
-            Some(relayed) => relayed.confirmed_at.map(|at| at.elapsed()),
-            None => self.own_staleness(),
-        };
-        self.leader().is_some() && staleness.is_some_and(|age| age < Duration::from_millis(QUORUM_LOST_MS))
+        self.leader().is_some() && self.own_staleness().is_some_and(|age| age < QUORUM_LOST_AFTER)
     }
 
     /// Resolves once the leader that this node knows is no longer `leader`.
     pub(crate) async fn leader_changed(&self, leader: Option<NodeId>) {
-        let (mut metrics, mut relayed) = (self.raft().metrics(), self.relayed_leader.subscribe());
+        let mut metrics = self.raft().metrics();
         while self.leader() == leader {
-            tokio::select! {
-                _ = relayed.changed() => {}
-                changed = metrics.changed() => if changed.is_err() {
-                    // The group has stopped, and may be restarted with other metrics.
-                    tokio::time::sleep(Duration::from_millis(RAFT_ELECTION_MS_MAX)).await;
-                    metrics = self.raft().metrics();
-                },
+            if metrics.changed().await.is_err() {
+                // The group has stopped, and may be restarted with other metrics.
+                tokio::time::sleep(Duration::from_millis(RAFT_ELECTION_MS_MAX)).await;
+                metrics = self.raft().metrics();
             }
         }
     }
@@ -598,7 +581,7 @@ impl Group {
         }
     }
 
-    /// The status of the group, for operators.
+    /// The log, the members and the size of this node's copy, for operators.
     pub(crate) fn status(&self) -> v1::GroupStatus {
         let metrics = self.metrics();
         let replicated = self.replicated();
@@ -608,7 +591,6 @@ impl Group {
         };
         v1::GroupStatus {
             group_id: self.id.0,
-            leader: self.leader().map_or(0, |leader| leader.0),
             term: metrics.current_term,
             last_log_index: metrics.last_log_index.unwrap_or(0),
             applied_index: replicated.applied_index(),
@@ -616,8 +598,7 @@ impl Group {
             learners: metrics.membership_config.membership().non_write_voter_ids().collect(),
             blocks,
             memory_bytes,
-            is_full: false,
-            stopped: self.stopped().map_or_else(String::new, |reason| reason.to_string()),
+            ..Default::default()
         }
     }
 

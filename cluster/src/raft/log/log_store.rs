@@ -182,6 +182,14 @@ impl LogStore {
         Ok(())
     }
 
+    /// Whether this node has neither voted in the group nor received an entry of it.
+    ///
+    /// # Errors
+    /// The vote or the end of the log cannot be read.
+    pub(in crate::raft) fn is_empty(&self) -> io::Result<bool> {
+        Ok(self.read_pointer::<Vote>(VOTE)?.is_none() && self.last_entry_id()?.is_none())
+    }
+
     /// Calls `visit` for each entry after `last`.
     ///
     /// # Errors

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, NODE_TEXT_BYTES_MAX, NODES_MAX, RAFT_ELECTION_MS_MAX};
 use hearth_proto::v1::announce_client::AnnounceClient;
 use hearth_proto::v1::cluster_client::ClusterClient;
@@ -106,6 +107,11 @@ impl Peers {
 
     pub(crate) fn epoch(&self) -> ClusterEpoch {
         self.0.epoch
+    }
+
+    /// The epoch, as requests to other members contain it.
+    pub(crate) fn epoch_bytes(&self) -> Bytes {
+        Bytes::copy_from_slice(&self.0.epoch.0)
     }
 
     pub(in crate::raft) fn own_folder(&self) -> v1::DataFolder {

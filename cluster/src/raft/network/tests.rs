@@ -22,8 +22,9 @@ async fn an_abandoned_stream_takes_no_further_entries() {
     let (group, node, timeout) = (GroupId::CONTROL, NodeId(1), Duration::from_secs(60));
     let control = Arc::new(ControlCopies::new(Arc::new(RwLock::new(ReplicatedState::new(group)))));
     let peers = Peers::new(ClusterEpoch([7; 16]), v1::DataFolder::default(), control, None, timeout);
+    let (_, no_groups) = watch::channel(Vec::new());
     let service =
-        RaftService::new(peers.clone(), NodeId(2), watch::channel(Vec::new()).1, CancellationToken::new());
+        RaftService::new(peers.clone(), NodeId(2), no_groups, Arc::default(), CancellationToken::new());
     let listener = TcpIncoming::bind(([127, 0, 0, 1], 0).into()).unwrap();
     let member = BasicNode::new(listener.local_addr().unwrap());
     tokio::spawn(Server::builder().serve_with_incoming(RaftServer::new(service), listener));

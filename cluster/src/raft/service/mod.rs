@@ -16,9 +16,9 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Code, Request, Response, Status, Streaming};
 
 use crate::environment::now_ms;
 use crate::raft::group::{CommitReport, Group, SNAPSHOT_SEND_MS};
@@ -29,14 +29,19 @@ use crate::raft::state_machine::verify;
 use crate::raft::types::{AppendAnswer, SnapshotMeta, TypeConfig, Vote, decode, decode_shared, encode};
 use crate::state::State;
 
+/// How long an append waits for the start of the groups on a new member.
+const GROUP_START_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Serves the Raft calls of every group of this node.
 #[derive(Clone, Debug)]
 pub(crate) struct RaftService {
     epoch: ClusterEpoch,
     node: NodeId,
     peers: Peers,
-    /// All groups of this node, beginning with the control group.
+    /// All groups of this node, beginning with the control group. A storage node has none.
     groups: watch::Receiver<Vec<Arc<Group>>>,
+    /// Notified when a message arrives at a node that runs no group. A leader has made the node a member then.
+    groups_needed: Arc<Notify>,
     stopping: CancellationToken,
 }
 
@@ -47,9 +52,10 @@ impl RaftService {
         peers: Peers,
         node: NodeId,
         groups: watch::Receiver<Vec<Arc<Group>>>,
+        groups_needed: Arc<Notify>,
         stopping: CancellationToken,
     ) -> Self {
-        Self { epoch: peers.epoch(), node, peers, groups, stopping }
+        Self { epoch: peers.epoch(), node, peers, groups, groups_needed, stopping }
     }
 
     /// Checks that a message is for this node and its cluster before the payload is decoded.
@@ -63,8 +69,24 @@ impl RaftService {
             let node = self.node;
             return Err(Status::failed_precondition(format!("this is node {node}, not node {target}")));
         }
-        let group = self.groups.borrow().iter().find(|group| group.id() == GroupId(group_id)).cloned();
+        let groups = self.groups.borrow();
+        if groups.is_empty() {
+            self.groups_needed.notify_one();
+        }
+        let group = groups.iter().find(|group| group.id() == GroupId(group_id)).cloned();
         group.ok_or_else(|| Status::not_found(format!("this node has no group {group_id}")))
+    }
+
+    /// Waits for the start of the groups if this append is the first one for a new member. After a refusal, the leader
+    /// would pause much longer than the start takes.
+    async fn wait_for_groups(&self, request: &v1::RaftRequest) {
+        let found = self.group(&request.epoch, request.group_id, request.target, request.payload_version);
+        if found.is_err_and(|status| status.code() == Code::NotFound) {
+            let mut groups = self.groups.clone();
+            let started = groups.wait_for(|groups| !groups.is_empty());
+            // After a timeout the append is refused, and the leader repeats it.
+            let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
+        }
     }
 
     /// Answers an append. The answer includes this member's digest, with which the leader compares the states of the
@@ -198,6 +220,7 @@ impl Raft for RaftService {
         &self,
         request: Request<v1::RaftRequest>,
     ) -> Result<Response<v1::RaftResponse>, Status> {
+        self.wait_for_groups(request.get_ref()).await;
         let (group, message) = self.decode_request::<AppendEntriesRequest<TypeConfig>>(request.get_ref())?;
         let report = CommitReport::new(&message, request.get_ref());
         let answer = AppendAnswer::from(group.raft().append_entries(message).await.map_err(stopped)?);
@@ -218,6 +241,7 @@ impl Raft for RaftService {
         let responses = futures::stream::once(async move {
             let first =
                 requests.try_next().await?.ok_or_else(|| Status::invalid_argument("an empty stream"))?;
+            service.wait_for_groups(&first).await;
             let (group, message) = service.decode_request::<AppendEntriesRequest<TypeConfig>>(&first)?;
             let raft = group.raft().clone();
             // Commit indexes of the appends without an answer. Each append is answered, in the order of the appends.

@@ -1,0 +1,92 @@
+//! The first node's part in the formation of a cluster: it becomes the only voter of every group.
+
+use std::time::{Duration, Instant};
+
+use hearth_proto::v1::command::Body;
+use hearth_proto::{GroupId, NodeId, v1};
+
+use crate::error::{BootstrapError, ProposeError};
+use crate::node::NodeParts;
+use crate::raft::Group;
+use crate::roles::Roles;
+use crate::state::command;
+
+/// Timeout of bootstrapping, which needs an election with one voter and one commit.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Implements [`Cluster::bootstrap`](super::Cluster::bootstrap).
+pub(super) async fn bootstrap(
+    node: &NodeParts,
+    roles: &Roles,
+    node_uuid: [u8; 16],
+) -> Result<(), BootstrapError> {
+    if node.config.node_id != NodeId(1) {
+        return Err(BootstrapError::NotFirst(node.config.node_id));
+    }
+    // The first node calls this function at every start. After its first registration the cluster exists, and the
+    // call must not wait for a leader.
+    if has_registered(node) {
+        return Ok(());
+    }
+    roles.start_groups().await.map_err(raft_error)?;
+    let control_group = node.groups.control().ok_or_else(|| raft_error("the groups have stopped"))?;
+    initialize(node, &control_group).await?;
+
+    let group = GroupId::CONTROL;
+    let deadline = Instant::now() + BOOTSTRAP_TIMEOUT;
+    let index = match node.proposer.propose(group, bootstrap_command(node, node_uuid), deadline).await {
+        Ok((index, _)) => index,
+        // The cluster exists and has removed its first node. Registration reports that, together with the fix.
+        Err(ProposeError::Refused { reason: v1::RefusalReason::NodeRemoved, .. }) => return Ok(()),
+        Err(error) => return Err(error.into()),
+    };
+    if node.reads.wait_applied(group, index, deadline).await.is_err() {
+        return Err(
+            ProposeError::Unknown { group, unreachable: node.leaders.unreachable_voters(group) }.into()
+        );
+    }
+    // After a crash, the log may have a registration that this node had not applied at its start.
+    if has_registered(node) {
+        return Ok(());
+    }
+
+    // The number of groups comes from the control state, because an earlier start may have had another setting.
+    roles.start_groups().await.map_err(raft_error)?;
+    let set = node.groups.directory().ok_or_else(|| raft_error("the groups have stopped"))?;
+    for group in &set.groups {
+        initialize(node, group).await?;
+    }
+    Ok(())
+}
+
+fn has_registered(node: &NodeParts) -> bool {
+    node.control.read().node(node.config.node_id).is_some_and(|own| own.incarnation > 0)
+}
+
+/// Makes this node the only voter of a group that has no members yet.
+async fn initialize(node: &NodeParts, group: &Group) -> Result<(), BootstrapError> {
+    group.initialize(node.config.node_id, &node.config.addresses.control).await.map_err(raft_error)
+}
+
+fn bootstrap_command(node: &NodeParts, node_uuid: [u8; 16]) -> v1::Command {
+    let config = &node.config;
+    let first_node = v1::AdmitNode {
+        node_uuid: node_uuid.to_vec().into(),
+        name: config.name.clone(),
+        control_address: config.addresses.control.clone(),
+        data_address: config.addresses.data.clone(),
+        ..Default::default()
+    };
+    let bootstrap = v1::BootstrapCluster {
+        cluster_id: config.cluster_id.0.to_vec().into(),
+        first_node: Some(first_node),
+        directory_groups: config.directory_groups.count(),
+        // A new cluster has no older nodes, so it needs no `hearth upgrade finalize`.
+        finalized_version: node.tuning.command_version,
+    };
+    command::new(Body::BootstrapCluster(bootstrap))
+}
+
+fn raft_error(cause: impl ToString) -> BootstrapError {
+    BootstrapError::Raft(cause.to_string())
+}

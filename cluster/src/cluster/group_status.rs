@@ -1,0 +1,42 @@
+//! The status of the groups, for operators.
+
+use hearth_proto::{GroupId, v1};
+
+use crate::node::NodeParts;
+
+/// The status of the control group and the directory groups. A storage node knows only their leaders and the directory
+/// nodes.
+pub(super) fn group_statuses(node: &NodeParts) -> Vec<v1::GroupStatus> {
+    let is_storage_node = node.control.is_storage_node();
+    let mut statuses = Vec::new();
+    for group in node.control.group_ids() {
+        let local = node.groups.find(group);
+        let mut status = match &local {
+            Some(local) if !is_storage_node => local.status(),
+            _ => relayed_status(node, group),
+        };
+        status.leader = node.leaders.leader(group).map_or(0, |leader| leader.0);
+        status.is_full = group != GroupId::CONTROL && !is_storage_node && node.groups.is_directory_full();
+        if let Some(reason) = local.and_then(|local| local.stopped()) {
+            status.stopped = reason.to_string();
+        }
+        statuses.push(status);
+    }
+    statuses
+}
+
+/// What the control state shows about a group.
+fn relayed_status(node: &NodeParts, group: GroupId) -> v1::GroupStatus {
+    let control = node.control.read();
+    let mut status = v1::GroupStatus { group_id: group.0, ..Default::default() };
+    if group == GroupId::CONTROL {
+        status.applied_index = control.applied_index();
+    }
+    // A new directory node must not report the members of a group that it has not started yet.
+    if !control.has_member(node.config.node_id) {
+        let members = control.members();
+        status.voters = members.voters.iter().map(|node| node.0).collect();
+        status.learners = members.learners.iter().map(|node| node.0).collect();
+    }
+    status
+}

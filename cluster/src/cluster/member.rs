@@ -1,0 +1,152 @@
+//! The parts of a running member, and the tasks that drive them.
+
+use std::sync::Arc;
+
+use hearth_proto::GroupId;
+use tokio_util::sync::CancellationToken;
+
+use super::readiness::Readiness;
+use crate::blocks::{
+    Announcer, BlockReporter, BlockSource, ClaimCalls, Lookups, Purges, RetentionSync, TenancyCalls,
+};
+use crate::config::{ClusterConfig, Tuning};
+use crate::error::{MemberError, StartError};
+use crate::membership::{FailureDetector, HeartbeatReceiver, Introductions, OtherClusters, Registration};
+use crate::node::NodeParts;
+use crate::roles::leader::{LeaderDuties, PeerProposals};
+use crate::roles::{Follower, Roles};
+
+/// Everything that a member consists of. Only [`Cluster`](super::Cluster) and the gRPC services see the whole; each part
+/// knows just the parts that it was constructed with.
+#[derive(Debug)]
+pub(crate) struct RunningMember {
+    pub(crate) node: Arc<NodeParts>,
+    pub(crate) introductions: Arc<Introductions>,
+    pub(super) other_clusters: Arc<OtherClusters>,
+    pub(super) heartbeats: Arc<HeartbeatReceiver>,
+    pub(super) registration: Arc<Registration>,
+    pub(super) roles: Arc<Roles>,
+    pub(super) readiness: Readiness,
+    duties: LeaderDuties,
+    pub(crate) peer_proposals: Arc<PeerProposals>,
+    pub(super) lookups: Lookups,
+    pub(super) claims: ClaimCalls,
+    pub(super) tenancy: TenancyCalls,
+    pub(super) purges: Purges,
+    pub(super) retention_sync: RetentionSync,
+    pub(super) announcer: Announcer,
+    reporter: BlockReporter,
+}
+
+impl RunningMember {
+    /// Opens the metadata folder, starts the groups that it contains, and begins the work that needs no registration.
+    pub(super) async fn start(config: ClusterConfig, tuning: Tuning) -> Result<Arc<Self>, StartError> {
+        let node = NodeParts::open(config, tuning).await?;
+        let (member, follower) = Self::assemble(Arc::new(node));
+        if member.node.groups.was_member()
+            && let Err(error) = member.roles.start_groups().await
+        {
+            member.shutdown().await;
+            return Err(error);
+        }
+        let member = Arc::new(member);
+        tokio::spawn(member.clone().stay_connected(follower));
+        Ok(member)
+    }
+
+    fn assemble(node: Arc<NodeParts>) -> (Self, Follower) {
+        let failure_detector = Arc::new(FailureDetector::default());
+        let introductions = Arc::new(Introductions::new(&node));
+        let other_clusters = Arc::new(OtherClusters::new(node.config.clone(), introductions.clone()));
+        let heartbeats = Arc::new(HeartbeatReceiver::new(&node, failure_detector.clone()));
+        let registration = Arc::new(Registration::new(
+            &node,
+            introductions.clone(),
+            other_clusters.clone(),
+            heartbeats.clone(),
+        ));
+        let (roles, follower) = Roles::new(node.clone(), introductions.clone());
+        let roles = Arc::new(roles);
+        let member = Self {
+            readiness: Readiness::new(&node, introductions.clone(), registration.clone(), roles.clone()),
+            duties: LeaderDuties::new(&node, failure_detector.clone()),
+            peer_proposals: Arc::new(PeerProposals::new(&node, introductions.clone(), failure_detector)),
+            lookups: Lookups::new(node.control.clone(), roles.clone()),
+            claims: ClaimCalls::new(&node, roles.clone()),
+            tenancy: TenancyCalls::new(&node, roles.clone()),
+            purges: Purges::new(&node),
+            retention_sync: RetentionSync::new(node.control.clone(), roles.clone()),
+            announcer: Announcer::new(&node, registration.clone(), roles.clone()),
+            reporter: BlockReporter::new(&node, registration.clone()),
+            node,
+            introductions,
+            other_clusters,
+            heartbeats,
+            registration,
+            roles,
+        };
+        (member, follower)
+    }
+
+    /// Does the work that needs no registration, until the node is shut down.
+    async fn stay_connected(self: Arc<Self>, follower: Follower) {
+        let work = async {
+            tokio::join!(
+                self.introductions.find_members(),
+                self.other_clusters.call_seeds(|| self.follows_directory_node()),
+                self.roles.keep_updated(),
+                follower.run(),
+                self.roles.while_directory_runs(|node| async move { node.relay().watch_leaders().await }),
+                self.announcer.send_queued(),
+                self.lookups.fetch_hints()
+            )
+        };
+        self.node.stopping.run_until_cancelled(work).await;
+    }
+
+    /// Whether this is a storage node whose directory node has a leader.
+    fn follows_directory_node(&self) -> bool {
+        self.node.control.is_storage_node()
+            && !self.roles.storage_node().is_cut_off()
+            && self.node.leaders.has_leader(GroupId::CONTROL)
+    }
+
+    /// Implements [`Cluster::run_member`](super::Cluster::run_member).
+    pub(super) async fn run(
+        &self,
+        source: &Arc<dyn BlockSource>,
+        shutdown: &CancellationToken,
+    ) -> Result<(), MemberError> {
+        loop {
+            let result = self.work_until_error(source, shutdown).await;
+            self.registration.clear();
+            let Err(stopped @ MemberError::Stopped { .. }) = result else { return result };
+            tracing::error!(error = %stopped, "this node serves its blocks, and tries to restart the groups");
+            match shutdown.run_until_cancelled(self.node.groups.restart(stopped)).await {
+                Some(restarted) => restarted?,
+                None => return Ok(()),
+            }
+        }
+    }
+
+    async fn work_until_error(
+        &self,
+        source: &Arc<dyn BlockSource>,
+        shutdown: &CancellationToken,
+    ) -> Result<(), MemberError> {
+        tokio::select! {
+            // Polled first: groups that stop during a shutdown are not a failure.
+            biased;
+            () = shutdown.cancelled() => Ok(()),
+            error = self.introductions.exclusion() => Err(error),
+            error = self.registration.stay_registered() => Err(error),
+            error = self.reporter.run(source) => Err(error),
+            error = self.duties.run() => Err(error),
+        }
+    }
+
+    pub(super) async fn shutdown(&self) {
+        self.node.stopping.cancel();
+        self.node.groups.stop().await;
+    }
+}

@@ -1,0 +1,212 @@
+//! gRPC services for other nodes: joining, proposals, read indexes, heartbeats, and the calls of storage nodes.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::stream::BoxStream;
+use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::v1::announce_server::{Announce, AnnounceServer};
+use hearth_proto::v1::cluster_server::{Cluster as ClusterRpc, ClusterServer};
+use hearth_proto::v1::command::Body;
+use hearth_proto::v1::discovery_server::{Discovery, DiscoveryServer};
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::v1::raft_server::RaftServer;
+use hearth_proto::{GroupId, v1};
+use tonic::service::Routes;
+use tonic::{Request, Response, Status, Streaming};
+use v1::join_cluster_response::Result as JoinReply;
+
+use super::member::RunningMember;
+use crate::config::{GRPC_CONNECTION_WINDOW_BYTES, GRPC_STREAM_WINDOW_BYTES, PROPOSE_ATTEMPT_MS};
+use crate::error::ProposeError;
+use crate::node::outdated_build;
+use crate::raft::check_epoch;
+use crate::roles::Role;
+use crate::state::command;
+
+/// Largest frame of a gRPC connection.
+const GRPC_FRAME_BYTES_MAX: u32 = 1 << 20;
+/// gRPC calls that one connection may have open.
+const GRPC_STREAMS_MAX: u32 = 1_024;
+
+/// Passes each call of another node to the part of the member that answers it.
+#[derive(Clone, Debug)]
+struct ClusterService(Arc<RunningMember>);
+
+/// Returns the gRPC services that other members call.
+pub(super) fn routes(member: &Arc<RunningMember>) -> Routes {
+    let raft = RaftServer::new(member.node.groups.service())
+        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+    let service = ClusterService(member.clone());
+    Routes::new(raft)
+        .add_service(ClusterServer::new(service.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
+        .add_service(AnnounceServer::new(service.clone()))
+        .add_service(DiscoveryServer::new(service))
+}
+
+impl ClusterService {
+    /// Lets the control leader admit a new node.
+    async fn admit(&self, request: v1::JoinClusterRequest) -> Result<JoinReply, Status> {
+        let node = &self.0.node;
+        if let Some(reason) = self.0.other_clusters.suspension() {
+            return Err(Status::unavailable(reason));
+        }
+        let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
+        let finalized = node.gate.newest_finalized_version(deadline).await;
+        let finalized = finalized.map_err(|error| Status::unavailable(error.to_string()))?;
+        if let Some(detail) = outdated_build(request.command_version, finalized) {
+            return Ok(JoinReply::Refused(v1::CommandRefused { reason: 0, detail }));
+        }
+        let admit = command::new(Body::AdmitNode(v1::AdmitNode {
+            node_uuid: request.node_uuid,
+            name: request.name,
+            control_address: request.control_address,
+            data_address: request.data_address,
+            zone: request.zone,
+            storage_only: request.storage_only,
+        }));
+        match node.proposer.propose(GroupId::CONTROL, admit, deadline).await {
+            Ok((_, Kind::Admitted(admitted))) => Ok(JoinReply::NodeId(admitted.node_id)),
+            Ok(_) => Err(Status::internal("the admission returned the outcome of another command")),
+            Err(ProposeError::Refused { reason: v1::RefusalReason::Limit, detail }) => {
+                Err(Status::unavailable(detail))
+            }
+            Err(ProposeError::Refused { reason, detail }) => {
+                Ok(JoinReply::Refused(v1::CommandRefused { reason: reason.into(), detail }))
+            }
+            Err(error) => Err(Status::unavailable(error.to_string())),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl ClusterRpc for ClusterService {
+    async fn join_cluster(
+        &self,
+        request: Request<v1::JoinClusterRequest>,
+    ) -> Result<Response<v1::JoinClusterResponse>, Status> {
+        let request = request.into_inner();
+        let node = &self.0.node;
+        let own = node.config.cluster_id;
+        let mut response = v1::JoinClusterResponse {
+            cluster_id: own.0.to_vec().into(),
+            epoch: node.peers.epoch_bytes(),
+            result: None,
+        };
+        // A node that expects another cluster receives only the cluster id. It compares the id with its own and reports both.
+        if request.expected_cluster_id.is_empty() || request.expected_cluster_id[..] == own.0 {
+            response.result = Some(self.admit(request).await?);
+        }
+        Ok(Response::new(response))
+    }
+
+    async fn propose_command(
+        &self,
+        request: Request<v1::ProposeCommandRequest>,
+    ) -> Result<Response<v1::ProposeCommandResponse>, Status> {
+        self.0.peer_proposals.propose(request.into_inner()).await.map(Response::new)
+    }
+
+    type ProposeCommandsInOrderStream = BoxStream<'static, Result<v1::ProposeCommandResponse, Status>>;
+
+    async fn propose_commands_in_order(
+        &self,
+        request: Request<Streaming<v1::OrderedProposal>>,
+    ) -> Result<Response<Self::ProposeCommandsInOrderStream>, Status> {
+        Ok(Response::new(self.0.peer_proposals.propose_in_order(request.into_inner())))
+    }
+
+    async fn read_index(
+        &self,
+        request: Request<v1::ReadIndexRequest>,
+    ) -> Result<Response<v1::ReadIndexResponse>, Status> {
+        let result = self.0.peer_proposals.read_index(request.get_ref()).await?;
+        Ok(Response::new(v1::ReadIndexResponse { result: Some(result) }))
+    }
+
+    type FollowControlStream = BoxStream<'static, Result<v1::ControlUpdate, Status>>;
+
+    async fn follow_control(
+        &self,
+        request: Request<v1::FollowControlRequest>,
+    ) -> Result<Response<Self::FollowControlStream>, Status> {
+        check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
+        let Role::Directory(node) = self.0.roles.current() else {
+            return Err(Status::failed_precondition("this node is no working directory node"));
+        };
+        node.relay().open_stream(request.get_ref()).map(Response::new)
+    }
+
+    async fn query_directory(
+        &self,
+        request: Request<v1::QueryDirectoryRequest>,
+    ) -> Result<Response<v1::QueryDirectoryResponse>, Status> {
+        check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
+        let Role::Directory(node) = self.0.roles.current() else {
+            return Err(Status::unavailable("this node is no directory node"));
+        };
+        // Boxed, because the future is large and most queries do not wait.
+        let answer = Box::pin(node.answer_query(request.into_inner()));
+        match self.0.node.stopping.run_until_cancelled(answer).await {
+            Some(answer) => answer.map(Response::new),
+            None => Err(Status::unavailable("the node is stopping")),
+        }
+    }
+
+    type AdmitResyncStream = BoxStream<'static, Result<v1::AdmitResyncResponse, Status>>;
+
+    async fn admit_resync(
+        &self,
+        request: Request<v1::AdmitResyncRequest>,
+    ) -> Result<Response<Self::AdmitResyncStream>, Status> {
+        self.0.peer_proposals.admit_resync(request.get_ref()).map(Response::new)
+    }
+
+    async fn send_heartbeat(
+        &self,
+        request: Request<v1::SendHeartbeatRequest>,
+    ) -> Result<Response<v1::SendHeartbeatResponse>, Status> {
+        check_epoch(self.0.node.config.epoch, &request.get_ref().epoch)?;
+        let result = self.0.heartbeats.receive(request.get_ref());
+        Ok(Response::new(v1::SendHeartbeatResponse { result: Some(result) }))
+    }
+}
+
+#[tonic::async_trait]
+impl Discovery for ClusterService {
+    async fn introduce_node(
+        &self,
+        request: Request<v1::IntroduceNodeRequest>,
+    ) -> Result<Response<v1::IntroduceNodeResponse>, Status> {
+        let request = request.into_inner();
+        let caller = request.caller.unwrap_or_default();
+        if request.is_seed {
+            self.0.other_clusters.compare(&caller);
+        }
+        Ok(Response::new(self.0.introductions.answer(&caller).await))
+    }
+}
+
+#[tonic::async_trait]
+impl Announce for ClusterService {
+    async fn announce_blocks(
+        &self,
+        request: Request<v1::AnnounceBlocksRequest>,
+    ) -> Result<Response<v1::AnnounceBlocksResponse>, Status> {
+        self.0.announcer.receive(request.get_ref())?;
+        Ok(Response::new(v1::AnnounceBlocksResponse {}))
+    }
+}
+
+/// Returns a gRPC server for [`Cluster::services`](crate::Cluster::services) and the other services of the node. Its
+/// windows and frames are large enough for log entries, and its keep-alive closes connections that a partition has cut.
+pub fn grpc_server() -> tonic::transport::Server {
+    tonic::transport::Server::builder()
+        .http2_keepalive_interval(Some(Duration::from_secs(5)))
+        .http2_keepalive_timeout(Some(Duration::from_secs(5)))
+        .max_concurrent_streams(Some(GRPC_STREAMS_MAX))
+        .initial_connection_window_size(Some(GRPC_CONNECTION_WINDOW_BYTES))
+        .initial_stream_window_size(Some(GRPC_STREAM_WINDOW_BYTES))
+        .max_frame_size(Some(GRPC_FRAME_BYTES_MAX))
+}

@@ -1,0 +1,79 @@
+//! The control leader's end of the heartbeats.
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+use v1::send_heartbeat_response::Result as HeartbeatReply;
+
+use super::failure_detector::FailureDetector;
+use super::other_clusters::RecentMember;
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, not_leader};
+
+/// How far the incarnation of a node may be ahead of the state that this leader has applied.
+const INCARNATION_LEAD_MAX: u64 = 1_000;
+
+/// Answers heartbeats, and passes on to all nodes what one of them has reported.
+#[derive(Debug)]
+pub(crate) struct HeartbeatReceiver {
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
+    failure_detector: Arc<FailureDetector>,
+    /// The last reported member of another cluster that takes precedence.
+    preceding_member: RecentMember,
+    /// The name of the last node that has reported a lack of file descriptors.
+    exhausted_node: RecentMember,
+}
+
+impl HeartbeatReceiver {
+    pub(crate) fn new(parts: &NodeParts, failure_detector: Arc<FailureDetector>) -> Self {
+        Self {
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            leaders: parts.leaders.clone(),
+            failure_detector,
+            preceding_member: RecentMember::default(),
+            exhausted_node: RecentMember::default(),
+        }
+    }
+
+    /// Records a heartbeat if this node is the control leader. Otherwise returns the leader that it knows.
+    pub(crate) fn receive(&self, heartbeat: &v1::SendHeartbeatRequest) -> HeartbeatReply {
+        let Some(term) = self.groups.control().and_then(|group| group.leading_term()) else {
+            return HeartbeatReply::NotLeader(not_leader(self.leaders.leader_with_address(GroupId::CONTROL)));
+        };
+        let id = NodeId(heartbeat.node_id);
+        let incarnation = Incarnation(heartbeat.incarnation);
+        let register_again = HeartbeatReply::RegisterAgain(v1::RegisterAgain {});
+        let control = self.control.read();
+        let Some(known) = control.node(id) else { return register_again };
+        if known.state() == v1::NodeState::Removed {
+            // A removed node is notified only after it has lost all its votes, because until then a group may need it.
+            if self.groups.all().iter().any(|group| group.membership().voters.contains(&id)) {
+                return register_again;
+            }
+            return HeartbeatReply::Removed(v1::NodeRemoved {});
+        }
+        let registered = known.incarnation;
+        if registered > incarnation.0 && known.boot_id != heartbeat.boot_id {
+            return HeartbeatReply::Superseded(v1::NodeSuperseded { incarnation: registered });
+        }
+        // A slightly newer incarnation than the registered one was committed, and this leader will apply it.
+        let is_ahead = (1..=INCARNATION_LEAD_MAX).contains(&incarnation.0.saturating_sub(registered));
+        if !is_ahead && control.serving_incarnation(id) != Some(incarnation) {
+            return register_again;
+        }
+        self.failure_detector.record_heartbeat(term, id, incarnation, Instant::now());
+        if !heartbeat.preceding_member.is_empty() {
+            self.preceding_member.set(&heartbeat.preceding_member);
+        }
+        if heartbeat.lacks_descriptors {
+            self.exhausted_node.set(&known.name);
+        }
+        HeartbeatReply::Ack(v1::HeartbeatAck {
+            preceding_member: self.preceding_member.current().unwrap_or_default(),
+            exhausted_node: self.exhausted_node.current().unwrap_or_default(),
+        })
+    }
+}

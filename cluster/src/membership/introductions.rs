@@ -1,0 +1,251 @@
+//! Introductions between members, through which they find each other after their addresses have changed.
+//!
+//! The answers also show whether this node may still act as a member: its data folder may be an older copy, or the
+//! cluster may have been recovered without it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
+
+use hearth_proto::{GroupId, NodeId, v1};
+use tokio_util::sync::CancellationToken;
+
+use crate::config::ClusterConfig;
+use crate::error::MemberError;
+use crate::membership::discovery::{Answer, introduce_to};
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts};
+use crate::raft::Peers;
+
+/// Pause between two rounds of introductions.
+const INTRODUCTION_PAUSE: Duration = Duration::from_secs(1);
+/// Number of rounds without a leader after which the node logs that it has none. An election ends sooner.
+const REPORTED_ROUNDS: u32 = 3;
+/// How long a restarted node waits for the other voters before it votes.
+const VERIFICATION_TIMEOUT: Duration = Duration::from_secs(3);
+/// Pause between two rounds of introductions while the node verifies its folder.
+const VERIFICATION_PAUSE: Duration = Duration::from_millis(50);
+
+/// Introduces this node to other members, and answers their introductions.
+#[derive(Debug)]
+pub(crate) struct Introductions {
+    config: Arc<ClusterConfig>,
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
+    peers: Peers,
+    /// The start counter of the data folder, which also advances while the node runs.
+    start_count: AtomicU64,
+    /// Whether another member of this cluster has answered the last round of introductions.
+    has_contact: AtomicBool,
+    /// Cancelled once another member has found that the data folder is an old copy.
+    old_folder: CancellationToken,
+    /// Cancelled once a member has answered that the cluster was recovered and continues without this node.
+    left_behind: CancellationToken,
+}
+
+impl Introductions {
+    pub(crate) fn new(parts: &NodeParts) -> Self {
+        Self {
+            config: parts.config.clone(),
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            leaders: parts.leaders.clone(),
+            peers: parts.peers.clone(),
+            start_count: AtomicU64::new(parts.config.start_count),
+            has_contact: AtomicBool::new(false),
+            old_folder: CancellationToken::new(),
+            left_behind: CancellationToken::new(),
+        }
+    }
+
+    /// Verifies the data folder, and then introduces this node to its seeds and to the directory nodes whenever it
+    /// has no leader. Never returns.
+    pub(crate) async fn find_members(&self) {
+        self.verify_folder().await;
+        let mut leaderless_rounds = 0;
+        loop {
+            tokio::time::sleep(INTRODUCTION_PAUSE).await;
+            let Some(group) = self.leaders.leaderless_group() else {
+                if leaderless_rounds >= REPORTED_ROUNDS {
+                    tracing::info!("every group has a leader again");
+                }
+                leaderless_rounds = 0;
+                self.has_contact.store(!self.is_alone(), Ordering::Relaxed);
+                continue;
+            };
+            leaderless_rounds += 1;
+            if leaderless_rounds == REPORTED_ROUNDS {
+                let unreachable = self.leaders.unreachable_voters(group);
+                tracing::warn!(%group, "waiting for a majority of the voters{unreachable}");
+            }
+            self.introduce_to_all().await;
+        }
+    }
+
+    /// Resolves once other members have answered that this node must stop.
+    pub(crate) async fn exclusion(&self) -> MemberError {
+        let node = self.config.node_id;
+        tokio::select! {
+            biased;
+            () = self.old_folder.cancelled() => MemberError::OldFolder { node },
+            () = self.left_behind.cancelled() => MemberError::LeftBehind { node },
+        }
+    }
+
+    /// Introduces this node to its seeds and to the directory nodes. Returns the members that answered.
+    pub(crate) async fn introduce_to_all(&self) -> Vec<NodeId> {
+        let own = self.config.node_id;
+        let mut addresses = self.config.seeds.clone();
+        let members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter(), true);
+        addresses.extend(members.into_iter().map(|member| member.control_address));
+        let request = v1::IntroduceNodeRequest { caller: Some(self.introduction()), ..Default::default() };
+
+        let mut answered = Vec::new();
+        let mut named = Vec::new();
+        let mut was_left_behind = false;
+        let mut has_leader = false;
+        for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
+            let Answer::Node(response) = answer else { continue };
+            let node = response.node.unwrap_or_default();
+            was_left_behind |= response.was_left_behind;
+            if !self.is_in_own_cluster(&node) {
+                continue;
+            }
+            has_leader |= response.has_leader;
+            if response.has_old_folder {
+                self.old_folder.cancel();
+            }
+            answered.push(NodeId(node.node_id));
+            self.record_address(&node);
+            for v1::MemberAddress { node_id, control_address, start_count } in response.members {
+                if node_id != own.0 {
+                    self.peers.record_address(NodeId(node_id), control_address, start_count, true);
+                    named.push(NodeId(node_id));
+                }
+            }
+        }
+        self.has_contact.store(answered.iter().any(|node| *node != own), Ordering::Relaxed);
+        self.leaders.set_named_members(named);
+        // A node that has a leader stays in its cluster: the recovery may have been a mistake, and the other nodes have
+        // continued without the node that ran it.
+        if was_left_behind && !has_leader {
+            self.left_behind.cancel();
+        }
+        answered
+    }
+
+    /// Answers the introduction of another node, which may be a stranger.
+    pub(crate) async fn answer(&self, caller: &v1::Introduction) -> v1::IntroduceNodeResponse {
+        let caller_id = NodeId(caller.node_id);
+        if !self.is_known_to_serve(caller_id) {
+            self.record_address(caller);
+        }
+        let mut response =
+            v1::IntroduceNodeResponse { node: Some(self.introduction()), ..Default::default() };
+        let is_member = self.is_in_own_cluster(caller);
+        // Only members of this cluster receive the addresses of the other members.
+        if is_member {
+            response.members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter(), false);
+            response.has_leader = self.leaders.leaderless_group().is_none();
+            if let Some(group) = self.groups.control() {
+                (response.last_log_term, response.last_log_index) = group.last_entry().await;
+            }
+        }
+        let control = self.control.read();
+        response.has_old_folder =
+            is_member && control.has_old_folder(caller_id, &caller.boot_id, caller.start_count);
+        response.was_left_behind = control.had_epoch(&caller.epoch);
+        response
+    }
+
+    /// Returns the message with which this node introduces itself to other nodes.
+    pub(crate) fn introduction(&self) -> v1::Introduction {
+        let config = &self.config;
+        let node_uuid = self.control.read().node(config.node_id).map(|own| own.node_uuid.clone());
+        v1::Introduction {
+            node_uuid: node_uuid.unwrap_or_default(),
+            name: config.name.clone(),
+            control_address: config.addresses.control.clone(),
+            cluster_id: config.cluster_id.0.to_vec().into(),
+            epoch: self.peers.epoch_bytes(),
+            node_id: config.node_id.0,
+            expected_nodes: config.expected_nodes,
+            start_count: self.start_count(),
+            boot_id: config.boot_id.to_vec().into(),
+            is_candidate: false,
+            is_alone: self.is_alone(),
+        }
+    }
+
+    /// Whether this node has no contact with another member of its cluster.
+    pub(crate) fn is_alone(&self) -> bool {
+        if self.leaders.has_leader(GroupId::CONTROL) {
+            return self.control.read().serving_count() <= 1;
+        }
+        !self.has_contact.load(Ordering::Relaxed)
+    }
+
+    /// The start counter of the data folder.
+    pub(crate) fn start_count(&self) -> u64 {
+        self.start_count.load(Ordering::Relaxed)
+    }
+
+    /// Records a start counter that is saved in the data folder.
+    pub(super) fn set_start_count(&self, count: u64) {
+        self.start_count.store(count, Ordering::Relaxed);
+    }
+
+    /// Returns once this node may vote: its data folder contains all votes and entries that it has acknowledged. If the
+    /// folder was replaced by an older copy, the other members know of a later start, and the node never votes.
+    ///
+    /// The node waits for a leader, or for the answers of all other voters. Some voters may stay down for a long time,
+    /// so the node votes without their answers after [`VERIFICATION_TIMEOUT`].
+    async fn verify_folder(&self) {
+        let is_restarted = self.config.start_count > 1;
+        let deadline = Instant::now() + VERIFICATION_TIMEOUT;
+        while is_restarted && self.leaders.leaderless_group().is_some() {
+            let mut silent: BTreeSet<NodeId> =
+                self.groups.all().iter().flat_map(|group| group.membership().voters).collect();
+            silent.remove(&self.config.node_id);
+            // The seeds are asked even if the folder lists no other voters, because an old copy may date from before
+            // they joined.
+            for node in self.introduce_to_all().await {
+                silent.remove(&node);
+            }
+            if self.old_folder.is_cancelled() || self.left_behind.is_cancelled() {
+                return;
+            }
+            if silent.is_empty() || Instant::now() > deadline {
+                break;
+            }
+            tokio::time::sleep(VERIFICATION_PAUSE).await;
+        }
+        self.groups.allow_votes();
+    }
+
+    fn record_address(&self, node: &v1::Introduction) {
+        // The address is empty if the introduction comes from the recovery command, which runs while its node is
+        // stopped.
+        let has_address = !node.control_address.is_empty();
+        if has_address && self.is_in_own_cluster(node) && node.node_id != self.config.node_id.0 {
+            self.peers.record_address(
+                NodeId(node.node_id),
+                node.control_address.clone(),
+                node.start_count,
+                false,
+            );
+        }
+    }
+
+    fn is_in_own_cluster(&self, node: &v1::Introduction) -> bool {
+        node.epoch == self.config.epoch.0[..]
+    }
+
+    /// Whether the current control state lists a node as up. Its registered address is right then: a node that has moved
+    /// registers again, or is soon declared down.
+    fn is_known_to_serve(&self, node: NodeId) -> bool {
+        let is_current = self.groups.control_staleness().is_some_and(|age| age < INTRODUCTION_PAUSE);
+        is_current && self.control.read().serving_incarnation(node).is_some()
+    }
+}

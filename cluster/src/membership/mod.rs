@@ -1,0 +1,23 @@
+//! This node as a member of its cluster (INV-MEMBER).
+//!
+//! - [`discovery`]: how a new node finds the others through seeds, and forms a cluster or joins one
+//! - [`Introductions`]: finds the other members after addresses have changed, and verifies the data folder
+//! - [`OtherClusters`]: detects a second cluster among the seeds
+//! - [`Registration`]: registers this process with the control leader, and sends its heartbeats
+//! - [`HeartbeatReceiver`]: the control leader's end of the heartbeats
+//! - [`Survivor`]: continues a cluster that has lost its majority
+
+pub(crate) mod discovery;
+mod failure_detector;
+mod heartbeats;
+mod introductions;
+mod other_clusters;
+mod recovery;
+mod registration;
+
+pub(crate) use self::failure_detector::{DownNodes, FailureDetector};
+pub(crate) use self::heartbeats::HeartbeatReceiver;
+pub(crate) use self::introductions::Introductions;
+pub(crate) use self::other_clusters::OtherClusters;
+pub use self::recovery::{FormerMember, Survivor};
+pub(crate) use self::registration::Registration;

@@ -1,0 +1,198 @@
+//! Recovery of a cluster that has lost the majority of its voters for good: one remaining node continues it.
+//!
+//! The node begins a new epoch, in which it is the only voter. All other nodes are removed. Those that still run, or
+//! return later, learn that from any member and join again as new nodes, with the blocks that they have.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use hearth_proto::v1::command::Body;
+use hearth_proto::{ClusterEpoch, ClusterId, NodeId, v1};
+use hearth_tls::Tls;
+use tokio::net::TcpStream;
+
+use crate::config::{DataDir, Member};
+use crate::environment::spawn_blocking;
+use crate::error::{RecoverError, StartError};
+use crate::membership::discovery::{Answer, introduce_to};
+use crate::raft::{Identity, StoredGroups};
+use crate::state::{Control, command};
+
+/// Timeout of connecting to a node that does not answer.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A node that can continue its cluster without the others. It does not run, and its data folder is locked.
+#[derive(Debug)]
+pub struct Survivor {
+    data_dir: DataDir,
+    groups: StoredGroups,
+    member: Member,
+    epoch: ClusterEpoch,
+    control_address: String,
+    others: Vec<FormerMember>,
+}
+
+/// A node that the cluster loses when it is recovered.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FormerMember {
+    /// The node's id before the recovery.
+    pub node: NodeId,
+    /// The node's name, as in `hearth status`.
+    pub name: String,
+    /// The node's last known address, as `host:port`.
+    pub address: String,
+    /// Whether the node answers. A running node joins the recovered cluster again by itself.
+    pub is_running: bool,
+}
+
+impl Survivor {
+    /// Reads the metadata of a node that does not run, and asks all other nodes for theirs. `seeds` are further addresses of
+    /// the form `host:port`, for nodes whose address has changed. Changes nothing.
+    ///
+    /// # Errors
+    /// [`RecoverError`] if the cluster must not be recovered with this node: it has a quorum, it was already recovered,
+    /// or another node has later metadata.
+    pub async fn open(data_dir: DataDir, seeds: &[String], tls: Option<&Tls>) -> Result<Self, RecoverError> {
+        data_dir.check_metadata()?;
+        let Some(member) = data_dir.identity().member else {
+            return Err(RecoverError::NoCluster { path: data_dir.path("") });
+        };
+        let identity = Identity { node: member.node_id, cluster: member.cluster_id };
+        let dir = data_dir.path("meta");
+        let opening = spawn_blocking(move || StoredGroups::open(&dir, identity));
+        let opened = opening.await.map_err(|error| StartError::Io(std::io::Error::other(error)))?;
+        let groups = opened.map_err(StartError::from)?;
+        let (own, others) = groups.with_control(|control| {
+            let own = control.node(member.node_id).cloned().unwrap_or_default();
+            let others = control
+                .nodes()
+                .filter(|node| node.node_id != member.node_id.0 && node.state() != v1::NodeState::Removed);
+            let others = others.map(|node| FormerMember {
+                node: NodeId(node.node_id),
+                name: node.name.clone(),
+                address: node.control_address.clone(),
+                is_running: false,
+            });
+            (own, others.collect())
+        });
+        if own.node_id == 0 || own.state() == v1::NodeState::Removed {
+            return Err(RecoverError::NoMember { node: member.node_id });
+        }
+        let control_address = own.control_address.clone();
+        let epoch = groups.epoch().map_err(StartError::from)?.unwrap_or(member.epoch);
+        let mut survivor = Self { data_dir, groups, member, epoch, control_address, others };
+        survivor.ask_others(&own, seeds, tls).await?;
+        Ok(survivor)
+    }
+
+    /// Checks with the other nodes that only a recovery helps, and notes which of them run.
+    async fn ask_others(
+        &mut self,
+        own: &v1::NodeRecord,
+        seeds: &[String],
+        tls: Option<&Tls>,
+    ) -> Result<(), RecoverError> {
+        let identity = self.data_dir.identity();
+        let caller = v1::Introduction {
+            node_uuid: own.node_uuid.clone(),
+            name: identity.name.clone(),
+            cluster_id: self.member.cluster_id.0.to_vec().into(),
+            epoch: self.epoch.0.to_vec().into(),
+            node_id: self.member.node_id.0,
+            // The count that the next start would have. It exceeds the count of the last registration, unless the
+            // folder is an old copy.
+            start_count: identity.start_count + 1,
+            ..Default::default()
+        };
+        let request = v1::IntroduceNodeRequest { caller: Some(caller), ..Default::default() };
+        let mut addresses: Vec<String> = self.others.iter().map(|other| other.address.clone()).collect();
+        addresses.extend_from_slice(seeds);
+        let mut running = BTreeSet::from([self.member.node_id]);
+        let mut newer = None;
+        for (address, answer) in introduce_to(&addresses, &request, tls).await {
+            let response = match answer {
+                Answer::Node(response) => *response,
+                Answer::Failure(failure) if accepts_connections(&address).await => {
+                    return Err(RecoverError::Unclear { address, detail: failure.detail });
+                }
+                Answer::Failure(_) => continue,
+            };
+            if response.was_left_behind {
+                return Err(RecoverError::AlreadyRecovered { address });
+            }
+            let node = response.node.unwrap_or_default();
+            if node.epoch != self.epoch.0[..] {
+                continue;
+            }
+            if response.has_leader {
+                return Err(RecoverError::HasLeader { address });
+            }
+            if response.has_old_folder {
+                return Err(RecoverError::OldFolder);
+            }
+            running.insert(NodeId(node.node_id));
+            if (response.last_log_term, response.last_log_index) > self.groups.last_control_entry() {
+                newer = Some(RecoverError::NewerNode { name: node.name, address });
+            }
+        }
+        if self.groups.have_quorum(&running) {
+            let voters = self.groups.voters();
+            let answering = voters.intersection(&running).count();
+            return Err(RecoverError::HasQuorum { answering, voters: voters.len() });
+        }
+        for other in &mut self.others {
+            other.is_running = running.contains(&other.node);
+        }
+        newer.map_or(Ok(()), Err)
+    }
+
+    /// Makes this node the only member of the cluster. It then has to be started.
+    ///
+    /// # Errors
+    /// [`RecoverError::Metadata`] if the disk fails. Nothing has changed then.
+    pub fn recover(self) -> Result<(), RecoverError> {
+        let former_epochs = self.groups.with_control(|control| {
+            let record = control.cluster_record();
+            let mut epochs = record.map_or(Vec::new(), |record| record.former_epochs.clone());
+            epochs.push(self.epoch.0.to_vec().into());
+            epochs
+        });
+        let recover = v1::RecoverCluster { node_id: self.member.node_id.0, former_epochs };
+        let command = command::new(Body::RecoverCluster(recover));
+        let epoch = ClusterEpoch::new(self.epoch.formed_at_ms(), *uuid::Uuid::new_v4().as_bytes());
+        let rewritten =
+            self.groups.make_only_voter(epoch, self.member.node_id, &self.control_address, &command);
+        rewritten.map_err(|error| StartError::Io(error).into())
+    }
+
+    /// The id of the cluster that is recovered.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.member.cluster_id
+    }
+
+    /// The node that remains.
+    pub fn node_id(&self) -> NodeId {
+        self.member.node_id
+    }
+
+    /// The name of the node that remains.
+    pub fn name(&self) -> &str {
+        &self.data_dir.identity().name
+    }
+
+    /// The nodes that the cluster loses.
+    pub fn others(&self) -> &[FormerMember] {
+        &self.others
+    }
+
+    /// The replicated time of the last change of the metadata that this node has, in milliseconds since 1970. Later
+    /// changes are lost.
+    pub fn last_change_ms(&self) -> u64 {
+        self.groups.with_control(Control::time_ms)
+    }
+}
+
+/// Whether a process listens at an address, although it cannot be asked.
+async fn accepts_connections(address: &str) -> bool {
+    matches!(tokio::time::timeout(CONNECT_TIMEOUT, TcpStream::connect(address)).await, Ok(Ok(_)))
+}

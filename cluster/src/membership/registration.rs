@@ -1,0 +1,358 @@
+//! Registration of this node with the control leader, and its heartbeats.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::v1::command::Body;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+use tokio::sync::watch;
+use v1::RefusalReason;
+use v1::send_heartbeat_response::Result as HeartbeatReply;
+
+use super::heartbeats::HeartbeatReceiver;
+use super::introductions::Introductions;
+use super::other_clusters::{OtherClusters, RecentMember};
+use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, Tuning};
+use crate::error::{MemberError, ProposeError};
+use crate::node::{ControlState, Leaders, NodeParts, Proposer, leader_from_wire};
+use crate::raft::Peers;
+use crate::state::command;
+
+/// Interval at which a directory node advances the start counter in its folder.
+const START_COUNT_INTERVAL: Duration = Duration::from_secs(300);
+/// A registered node adds this to its start counter, and a start adds one. An older copy of the folder therefore does
+/// not catch up, even if it restarts every second for months (INV-MEMBER).
+const START_COUNT_STEP: u64 = 1 << 24;
+
+/// Keeps this process registered with the control leader.
+#[derive(Debug)]
+pub(crate) struct Registration {
+    config: Arc<ClusterConfig>,
+    tuning: Tuning,
+    control: Arc<ControlState>,
+    leaders: Arc<Leaders>,
+    proposer: Arc<Proposer>,
+    peers: Peers,
+    introductions: Arc<Introductions>,
+    other_clusters: Arc<OtherClusters>,
+    /// Receives the heartbeats of this node while the node leads.
+    receiver: Arc<HeartbeatReceiver>,
+    /// The incarnation under which this process is registered.
+    registered: watch::Sender<Option<Incarnation>>,
+    /// The name of this node while it lacks file descriptors. It accepts no connection then, so only its heartbeats can
+    /// report that.
+    own_exhaustion: RecentMember,
+    /// The node without file descriptors in the leader's last answer to a heartbeat.
+    confirmed_exhaustion: RecentMember,
+}
+
+impl Registration {
+    pub(crate) fn new(
+        parts: &NodeParts,
+        introductions: Arc<Introductions>,
+        other_clusters: Arc<OtherClusters>,
+        receiver: Arc<HeartbeatReceiver>,
+    ) -> Self {
+        Self {
+            config: parts.config.clone(),
+            tuning: parts.tuning.clone(),
+            control: parts.control.clone(),
+            leaders: parts.leaders.clone(),
+            proposer: parts.proposer.clone(),
+            peers: parts.peers.clone(),
+            introductions,
+            other_clusters,
+            receiver,
+            registered: watch::Sender::new(None),
+            own_exhaustion: RecentMember::default(),
+            confirmed_exhaustion: RecentMember::default(),
+        }
+    }
+
+    /// The incarnation under which this process is registered.
+    pub(crate) fn incarnation(&self) -> Option<Incarnation> {
+        *self.registered.borrow()
+    }
+
+    /// Returns a receiver of [`Self::incarnation`].
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Option<Incarnation>> {
+        self.registered.subscribe()
+    }
+
+    /// Records that this process is no longer registered.
+    pub(crate) fn clear(&self) {
+        self.registered.send_replace(None);
+    }
+
+    /// Reports to the other nodes, for some seconds, that this node has no file descriptors for new connections.
+    pub(crate) fn report_exhaustion(&self) {
+        self.own_exhaustion.set(&self.config.name);
+    }
+
+    /// The name of a node that has recently called [`Self::report_exhaustion`].
+    pub(crate) fn exhausted_node(&self) -> Option<String> {
+        self.confirmed_exhaustion.current()
+    }
+
+    /// Registers this node and sends heartbeats until the node must stop. Registers again after the node was declared
+    /// down.
+    pub(crate) async fn stay_registered(&self) -> MemberError {
+        let mut outdated = None;
+        loop {
+            let registration = tokio::select! {
+                biased;
+                registration = self.register() => registration,
+                never = self.stay_up(outdated.take()) => match never {},
+            };
+            let incarnation = match registration {
+                Ok(incarnation) => incarnation,
+                Err(error) => return error,
+            };
+            tracing::info!(node = %self.config.node_id, %incarnation, "registered");
+            self.peers.set_registered();
+            // A notification would restart the reports of all blocks.
+            self.registered.send_if_modified(|known| known.replace(incarnation) != Some(incarnation));
+            match self.send_heartbeats(incarnation).await {
+                HeartbeatEnd::Superseded(newer) => {
+                    return MemberError::Superseded { node: self.config.node_id, newer };
+                }
+                HeartbeatEnd::Removed => return MemberError::Removed { node: self.config.node_id },
+                HeartbeatEnd::Outdated => {
+                    outdated = Some(incarnation);
+                    continue;
+                }
+                HeartbeatEnd::Down => {}
+            }
+            tracing::warn!(node = %self.config.node_id, %incarnation, "was declared down, registers again");
+            self.clear();
+        }
+    }
+
+    /// Implements [`Cluster::advance_start_count`](crate::Cluster::advance_start_count).
+    pub(crate) async fn advance_start_count(&self, mut save: impl FnMut(u64) -> bool) -> Infallible {
+        let mut registered = self.registered.subscribe();
+        if self.config.start_count <= 1 {
+            tokio::time::sleep(START_COUNT_INTERVAL).await;
+        }
+        loop {
+            // An older copy is never registered, so it never takes this step.
+            let is_registered = registered.wait_for(Option::is_some).await.is_ok();
+            // A storage node has no votes to protect, and each new count is a log entry that all nodes receive.
+            let has_votes = !self.control.is_storage_node() && !self.config.storage_only;
+            let count = self.introductions.start_count().saturating_add(START_COUNT_STEP);
+            if is_registered && has_votes && save(count) {
+                self.introductions.set_start_count(count);
+            }
+            tokio::time::sleep(START_COUNT_INTERVAL).await;
+        }
+    }
+
+    /// Keeps sending the heartbeats of an incarnation while it registers again. The registration takes long if the
+    /// leader cannot open a new connection to this node, and the node must not be declared down meanwhile, because it
+    /// still serves on its existing connections.
+    async fn stay_up(&self, incarnation: Option<Incarnation>) -> Infallible {
+        let Some(incarnation) = incarnation else { return std::future::pending().await };
+        let mut interval = heartbeat_interval();
+        let mut member_position = 0;
+        loop {
+            interval.tick().await;
+            self.send_heartbeat(&self.heartbeat_request(incarnation), &mut member_position).await;
+        }
+    }
+
+    async fn register(&self) -> Result<Incarnation, MemberError> {
+        let config = &self.config;
+        let register = v1::RegisterNode {
+            node_id: config.node_id.0,
+            boot_id: config.boot_id.to_vec().into(),
+            name: config.name.clone(),
+            control_address: config.addresses.control.clone(),
+            data_address: config.addresses.data.clone(),
+            host_capacity_bytes: config.host_capacity_bytes,
+            nvme_capacity_bytes: config.nvme_capacity_bytes,
+            zone: config.zone.clone(),
+            command_version: self.tuning.command_version,
+            storage_only: config.storage_only,
+            rdma_address: config.addresses.rdma.clone().unwrap_or_default(),
+            start_count: self.introductions.start_count(),
+        };
+        let command = command::new(Body::RegisterNode(register));
+        let node = config.node_id;
+        loop {
+            let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
+            match self.proposer.propose(GroupId::CONTROL, command.clone(), deadline).await {
+                Ok((_, Kind::Registered(registered))) => return Ok(Incarnation(registered.incarnation)),
+                Ok((_, Kind::Superseded(by))) => {
+                    return Err(MemberError::Superseded { node, newer: Incarnation(by.incarnation) });
+                }
+                Ok(_) => {
+                    let detail = "the registration returned the outcome of another command".into();
+                    return Err(MemberError::Refused { node, detail });
+                }
+                Err(ProposeError::Refused { reason: RefusalReason::NodeRemoved, .. }) => {
+                    self.await_release().await;
+                    return Err(MemberError::Removed { node });
+                }
+                Err(ProposeError::Refused { reason: RefusalReason::OldFolder, .. }) => {
+                    return Err(MemberError::OldFolder { node });
+                }
+                Err(ProposeError::Refused { detail, .. }) => {
+                    return Err(MemberError::Refused { node, detail });
+                }
+                Err(ProposeError::Stopped { detail, .. }) => return Err(MemberError::Stopped { detail }),
+                Err(error) => tracing::debug!(%node, %error, "not registered yet"),
+            }
+        }
+    }
+
+    /// Sends heartbeats until the cluster no longer considers this incarnation up, or the registration is outdated.
+    async fn send_heartbeats(&self, incarnation: Incarnation) -> HeartbeatEnd {
+        let mut interval = heartbeat_interval();
+        let mut member_position = 0;
+        loop {
+            interval.tick().await;
+            match self.send_heartbeat(&self.heartbeat_request(incarnation), &mut member_position).await {
+                Some(HeartbeatReply::Superseded(by)) => {
+                    return HeartbeatEnd::Superseded(Incarnation(by.incarnation));
+                }
+                Some(HeartbeatReply::RegisterAgain(_)) => return HeartbeatEnd::Down,
+                Some(HeartbeatReply::Removed(_)) => return HeartbeatEnd::Removed,
+                Some(HeartbeatReply::Ack(ack)) => {
+                    self.other_clusters.record_confirmed(&ack.preceding_member);
+                    self.confirmed_exhaustion.set(&ack.exhausted_node);
+                }
+                Some(HeartbeatReply::NotLeader(_)) | None => {}
+            }
+            if self.is_registration_outdated(incarnation) {
+                return HeartbeatEnd::Outdated;
+            }
+        }
+    }
+
+    /// Whether the record of this node differs from its properties: its start counter has advanced, or another node
+    /// has registered wrong properties in its name.
+    fn is_registration_outdated(&self, incarnation: Incarnation) -> bool {
+        let config = &self.config;
+        let control = self.control.read();
+        let Some(known) = control.node(config.node_id) else { return false };
+        let is_wrong = known.name != config.name
+            || known.control_address != config.addresses.control
+            || known.data_address != config.addresses.data
+            || known.rdma_address != config.addresses.rdma.as_deref().unwrap_or_default()
+            || known.host_capacity_bytes != config.host_capacity_bytes
+            || known.nvme_capacity_bytes != config.nvme_capacity_bytes
+            || known.zone != config.zone
+            || known.storage_only != config.storage_only
+            || known.command_version != self.tuning.command_version
+            || known.start_count < self.introductions.start_count();
+        is_wrong && control.serving_incarnation(self.config.node_id) == Some(incarnation)
+    }
+
+    /// Waits until the groups of a removed node no longer need it. The node votes until then, because its groups may
+    /// need its vote to remove it.
+    async fn await_release(&self) {
+        self.clear();
+        tracing::warn!(node = %self.config.node_id, "was removed; waiting until no group needs its vote");
+        let mut interval = heartbeat_interval();
+        let heartbeat = self.heartbeat_request(Incarnation(0));
+        let mut member_position = 0;
+        loop {
+            interval.tick().await;
+            if let Some(HeartbeatReply::Removed(_)) =
+                self.send_heartbeat(&heartbeat, &mut member_position).await
+            {
+                return;
+            }
+        }
+    }
+
+    fn heartbeat_request(&self, incarnation: Incarnation) -> v1::SendHeartbeatRequest {
+        v1::SendHeartbeatRequest {
+            epoch: self.peers.epoch_bytes(),
+            node_id: self.config.node_id.0,
+            incarnation: incarnation.0,
+            boot_id: self.config.boot_id.to_vec().into(),
+            preceding_member: self.other_clusters.member_to_report().unwrap_or_default(),
+            lacks_descriptors: self.own_exhaustion.current().is_some(),
+        }
+    }
+
+    /// Sends one heartbeat to the control leader. If that node no longer leads, the heartbeat goes to the leader that
+    /// it names. Without an answer, it goes to the next known member, which is a different one each time.
+    async fn send_heartbeat(
+        &self,
+        heartbeat: &v1::SendHeartbeatRequest,
+        member_position: &mut usize,
+    ) -> Option<HeartbeatReply> {
+        let known = self.leaders.leader_with_address(GroupId::CONTROL);
+        match self.send_heartbeat_to(known, heartbeat).await {
+            None => self.send_heartbeat_to(self.leaders.next_member(member_position), heartbeat).await,
+            answered => answered,
+        }
+    }
+
+    async fn send_heartbeat_to(
+        &self,
+        mut leader: Option<(NodeId, String)>,
+        heartbeat: &v1::SendHeartbeatRequest,
+    ) -> Option<HeartbeatReply> {
+        let mut answer = None;
+        for _ in 0..2 {
+            let (id, address) = leader.take()?;
+            let result = if id == self.config.node_id {
+                self.receiver.receive(heartbeat)
+            } else {
+                self.call_heartbeat(id, &address, heartbeat.clone()).await?
+            };
+            if let HeartbeatReply::NotLeader(other) = &result {
+                leader = leader_from_wire(other.clone());
+            }
+            answer = Some(result);
+            if leader.is_none() {
+                break;
+            }
+        }
+        answer
+    }
+
+    async fn call_heartbeat(
+        &self,
+        leader: NodeId,
+        address: &str,
+        heartbeat: v1::SendHeartbeatRequest,
+    ) -> Option<HeartbeatReply> {
+        let mut client = self.peers.cluster_client(leader, address).ok()?;
+        // A busy leader may never see a call that is cancelled, so the timeout is longer than the interval.
+        let limit = Duration::from_millis((self.tuning.node_down_after_ms / 3).min(PROPOSE_ATTEMPT_MS));
+        let answer = tokio::select! {
+            answer = tokio::time::timeout(limit, client.send_heartbeat(heartbeat)) => answer,
+            () = self.leaders.leader_lost(GroupId::CONTROL, leader) => return None,
+        };
+        match answer {
+            Ok(Ok(response)) => response.into_inner().result,
+            Ok(Err(status)) => {
+                tracing::debug!(%leader, %status, "a heartbeat failed");
+                None
+            }
+            Err(_) => None,
+        }
+    }
+}
+
+/// Why a node stops sending the heartbeats of an incarnation.
+enum HeartbeatEnd {
+    /// Declared down. The node registers again.
+    Down,
+    /// The record of the node differs from its properties. It registers again with the same incarnation.
+    Outdated,
+    Superseded(Incarnation),
+    Removed,
+}
+
+fn heartbeat_interval() -> tokio::time::Interval {
+    let mut interval = tokio::time::interval(Duration::from_millis(HEARTBEAT_MS));
+    interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    interval
+}

@@ -1,0 +1,209 @@
+//! What this node knows about the leaders of the groups, and about the directory nodes that it can ask for them.
+//!
+//! A member of a group knows the leader from its Raft messages. For every other group, a directory node relays the leader.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::OptionFuture;
+use hearth_proto::{GroupId, NodeId, v1};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::control::ControlState;
+use super::groups::LocalGroups;
+use crate::config::PROPOSE_RETRY_MS;
+use crate::error::UnreachableVoters;
+use crate::raft::{Peers, QUORUM_LOST_AFTER};
+
+/// Nodes that are known only from introductions, and that a storage node tries as directory nodes.
+const INTRODUCED_NODES_MAX: usize = 16;
+/// Failed calls that all nodes together repeat per second, for each task that waits for a leader.
+const RETRIES_PER_SECOND: u32 = 5_000;
+
+/// The leaders of all groups, as this node knows them.
+#[derive(Debug)]
+pub(crate) struct Leaders {
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    peers: Peers,
+    /// The leaders of the groups in which this node is no member. Receivers are notified only of another leader.
+    relayed: watch::Sender<BTreeMap<GroupId, RelayedLeader>>,
+    /// The directory nodes that other nodes have named in the last round of introductions.
+    named_members: Mutex<BTreeSet<NodeId>>,
+}
+
+/// The leader of a group according to a directory node.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct RelayedLeader {
+    pub(crate) leader: Option<NodeId>,
+    /// When that directory node last had contact with a leader.
+    pub(crate) confirmed_at: Option<Instant>,
+}
+
+impl Leaders {
+    pub(super) fn new(control: Arc<ControlState>, groups: Arc<LocalGroups>, peers: Peers) -> Self {
+        Self { control, groups, peers, relayed: watch::Sender::default(), named_members: Mutex::default() }
+    }
+
+    /// The leader of a group.
+    pub(crate) fn leader(&self, group: GroupId) -> Option<NodeId> {
+        match self.relayed_leader(group) {
+            Some(relayed) => relayed.recent_leader(),
+            None => self.groups.find(group)?.leader(),
+        }
+    }
+
+    /// The leader of a group and its address. The address is empty if it is unknown.
+    pub(crate) fn leader_with_address(&self, group: GroupId) -> Option<(NodeId, String)> {
+        let leader = self.leader(group)?;
+        let address =
+            self.peers.known_address(leader).or_else(|| self.groups.find(group)?.member_address(leader));
+        Some((leader, address.unwrap_or_default()))
+    }
+
+    /// Whether a leader has confirmed the state of a group recently.
+    pub(crate) fn has_leader(&self, group: GroupId) -> bool {
+        match self.relayed_leader(group) {
+            Some(relayed) => relayed.recent_leader().is_some(),
+            None => self.groups.find(group).is_some_and(|group| group.has_leader()),
+        }
+    }
+
+    /// The first group without a leader; `None` if all groups have one.
+    pub(crate) fn leaderless_group(&self) -> Option<GroupId> {
+        self.control.group_ids().into_iter().find(|group| !self.has_leader(*group))
+    }
+
+    /// Resolves once the leader of a group is no longer `known`.
+    pub(crate) async fn leader_changed(&self, group: GroupId, known: Option<NodeId>) {
+        let mut relayed = self.relayed.subscribe();
+        let mut running = self.groups.subscribe();
+        loop {
+            // Raft's leader is read before the comparison, so that a change after it ends the wait below.
+            let local = self.groups.find(group);
+            let local_change = local.as_ref().map(|local| local.leader_changed(local.leader()));
+            if self.leader(group) != known {
+                return;
+            }
+            tokio::select! {
+                _ = relayed.changed() => {}
+                _ = running.changed() => {}
+                Some(()) = OptionFuture::from(local_change) => {}
+            }
+        }
+    }
+
+    /// Resolves once this node knows that `leader` no longer leads. If only another node named that leader, this node
+    /// cannot observe it, and the future never resolves.
+    pub(crate) async fn leader_lost(&self, group: GroupId, leader: NodeId) {
+        if self.leader(group) == Some(leader) {
+            self.leader_changed(group, Some(leader)).await;
+        } else {
+            std::future::pending::<()>().await;
+        }
+    }
+
+    /// Waits before a call to the leader of a group is repeated. The wait grows with the cluster, and ends early once
+    /// `tried` no longer leads.
+    pub(crate) async fn back_off(&self, group: GroupId, tried: Option<NodeId>) {
+        let shortest = Duration::from_millis(PROPOSE_RETRY_MS);
+        tokio::time::sleep(shortest).await;
+        if let Some(rest) = self.control.paced_interval(RETRIES_PER_SECOND).checked_sub(shortest) {
+            tokio::time::timeout(rest, self.leader_changed(group, tried)).await.ok();
+        }
+    }
+
+    /// Replaces the leaders that a directory node has named. For the other groups, this node relies on its Raft messages.
+    pub(crate) fn set_relayed(&self, leaders: BTreeMap<GroupId, RelayedLeader>) {
+        self.relayed.send_if_modified(|known| {
+            let before = known.iter().map(|(group, relayed)| (group, relayed.leader));
+            let after = leaders.iter().map(|(group, relayed)| (group, relayed.leader));
+            let has_changed = !before.eq(after);
+            *known = leaders;
+            has_changed
+        });
+    }
+
+    /// The voters of a group whose last call from this node failed recently.
+    pub(crate) fn unreachable_voters(&self, group: GroupId) -> UnreachableVoters {
+        let mut voters = self.groups.find(group).map(|group| group.membership().voters).unwrap_or_default();
+        if voters.is_empty() {
+            voters = self.control.read().members().voters;
+        }
+        let mut unreachable = Vec::new();
+        for voter in voters {
+            if self.peers.is_unreachable(voter) {
+                let address = self.peers.known_address(voter).unwrap_or_else(|| "an unknown address".into());
+                unreachable.push((voter, address));
+            }
+        }
+        UnreachableVoters(unreachable)
+    }
+
+    /// Records the directory nodes that other nodes have named in a round of introductions.
+    pub(crate) fn set_named_members(&self, named: impl IntoIterator<Item = NodeId>) {
+        let mut members = BTreeSet::new();
+        for node in named {
+            if members.len() < INTRODUCED_NODES_MAX {
+                members.insert(node);
+            }
+        }
+        *self.named_members.lock() = members;
+    }
+
+    /// Returns the other directory nodes. A new node knows them only from introductions.
+    pub(crate) fn other_directory_nodes(&self) -> BTreeSet<NodeId> {
+        let own = self.control.node_id();
+        let mut nodes: BTreeSet<NodeId> = self.control.read().members().all().collect();
+        if let Some(group) = self.groups.control()
+            && (nodes.is_empty() || nodes.contains(&own))
+        {
+            // The log may contain members that were not applied yet.
+            nodes.extend(group.membership().all());
+        }
+        // All directory nodes may have been replaced while this node was offline.
+        if !self.has_leader(GroupId::CONTROL) && !nodes.contains(&own) {
+            nodes.extend(self.peers.introduced_nodes().into_iter().take(INTRODUCED_NODES_MAX));
+            nodes.extend(&*self.named_members.lock());
+        }
+        nodes.remove(&own);
+        nodes
+    }
+
+    /// Returns the next of the other directory nodes, to ask it for the current leader.
+    pub(crate) fn next_member(&self, member_position: &mut usize) -> Option<(NodeId, String)> {
+        let members = self.peers.addresses(self.other_directory_nodes().into_iter(), true);
+        let member = members.get(*member_position % members.len().max(1))?;
+        *member_position += 1;
+        Some((NodeId(member.node_id), member.control_address.clone()))
+    }
+
+    fn relayed_leader(&self, group: GroupId) -> Option<RelayedLeader> {
+        self.relayed.borrow().get(&group).copied()
+    }
+}
+
+impl RelayedLeader {
+    fn recent_leader(&self) -> Option<NodeId> {
+        if self.confirmed_at?.elapsed() >= QUORUM_LOST_AFTER {
+            return None;
+        }
+        self.leader
+    }
+}
+
+/// Converts a known leader to its wire format.
+pub(crate) fn not_leader(leader: Option<(NodeId, String)>) -> v1::NotLeader {
+    let (leader_id, leader_address) = leader.unwrap_or_default();
+    v1::NotLeader { leader_id: leader_id.0, leader_address }
+}
+
+/// Returns the leader that another node has named, if it knows one.
+pub(crate) fn leader_from_wire(answer: v1::NotLeader) -> Option<(NodeId, String)> {
+    if answer.leader_id == 0 {
+        return None;
+    }
+    Some((NodeId(answer.leader_id), answer.leader_address))
+}

@@ -1,0 +1,121 @@
+//! The checks that a leader makes before a command enters the log, whichever node has proposed it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::v1::command::Body;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::{LogIndex, NodeId, v1};
+use tokio::sync::Semaphore;
+use v1::RefusalReason;
+
+use super::removal::removal_risk;
+use super::versions::VersionCheck;
+use crate::error::ReadError;
+use crate::node::control::ControlState;
+use crate::node::groups::LocalGroups;
+use crate::node::reads::Reads;
+use crate::raft::{Group, ProposalResult};
+
+/// Passes commands to the groups that this node leads, or refuses them.
+#[derive(Debug)]
+pub(crate) struct ProposalGate {
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    reads: Arc<Reads>,
+    /// The newest command version that this node knows.
+    command_version: u32,
+    /// Held while this leader admits a node, so that concurrent admissions do not exceed their limit.
+    admission: Semaphore,
+}
+
+impl ProposalGate {
+    pub(in crate::node) fn new(
+        control: Arc<ControlState>,
+        groups: Arc<LocalGroups>,
+        reads: Arc<Reads>,
+        command_version: u32,
+    ) -> Self {
+        Self { control, groups, reads, command_version, admission: Semaphore::new(1) }
+    }
+
+    /// Proposes a command to a group on this node. The command is never forwarded, so that it cannot circulate between
+    /// nodes. A refusal is returned as an outcome with the log index zero.
+    pub(crate) async fn propose(
+        &self,
+        group: &Group,
+        command: &v1::Command,
+        limit: Duration,
+    ) -> ProposalResult {
+        match self.version_refusal(command, limit).await {
+            Ok(None) => {}
+            Ok(Some(refused)) => return refusal(refused),
+            Err(_) => return ProposalResult::NotLeader(None),
+        }
+        if let Some(refused) = self.removal_refusal(group, command) {
+            return refusal(refused);
+        }
+        let proposed = tokio::time::timeout(limit, self.propose_within_limits(group, command)).await;
+        proposed.unwrap_or(ProposalResult::Unknown)
+    }
+
+    /// Returns why the version of a command forbids proposing it, if it does. The proposer gives up after a refusal, so a
+    /// refusal must reflect everything that was committed: this leader may not have applied yet what allows the
+    /// command.
+    ///
+    /// # Errors
+    /// [`ReadError`] within `limit`. The answer is unknown, and the caller may retry.
+    pub(crate) async fn version_refusal(
+        &self,
+        command: &v1::Command,
+        limit: Duration,
+    ) -> Result<Option<v1::CommandRefused>, ReadError> {
+        if self.check_version(command).is_none() {
+            return Ok(None);
+        }
+        self.reads.refresh_control(Instant::now() + limit).await?;
+        Ok(self.check_version(command))
+    }
+
+    /// The finalized version of the cluster, also if this node's copy of the control state is outdated.
+    ///
+    /// # Errors
+    /// [`ReadError`], at the latest at the deadline.
+    pub(crate) async fn newest_finalized_version(&self, deadline: Instant) -> Result<u32, ReadError> {
+        // No version after this node's own can be finalized while the node is a member.
+        if self.control.read().finalized_version() < self.command_version {
+            self.reads.refresh_control(deadline).await?;
+        }
+        Ok(self.control.read().finalized_version())
+    }
+
+    fn check_version(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
+        let control = self.control.read();
+        VersionCheck { control: &control, node: self.control.node_id(), own_version: self.command_version }
+            .refusal(command)
+    }
+
+    /// Returns the refusal of a command that removes a node which a group cannot lose. Only the leader checks this,
+    /// because it knows the members of the groups.
+    fn removal_refusal(&self, group: &Group, command: &v1::Command) -> Option<v1::CommandRefused> {
+        let Some(Body::RemoveNode(remove)) = &command.body else { return None };
+        group.leading_term()?;
+        let groups = self.groups.all();
+        let detail = removal_risk(&self.control.read(), &groups, NodeId(remove.node_id))?;
+        Some(v1::CommandRefused { reason: RefusalReason::LastVoter.into(), detail })
+    }
+
+    async fn propose_within_limits(&self, group: &Group, command: &v1::Command) -> ProposalResult {
+        let Some(Body::AdmitNode(admit)) = &command.body else { return group.propose(command).await };
+        let _permit = self.admission.acquire().await;
+        if !self.control.read().may_admit(admit) {
+            let detail = "too many nodes have joined without registering; retry in a minute".into();
+            return refusal(v1::CommandRefused { reason: RefusalReason::Limit.into(), detail });
+        }
+        group.propose(command).await
+    }
+}
+
+fn refusal(refused: v1::CommandRefused) -> ProposalResult {
+    ProposalResult::Applied(LogIndex(0), v1::Outcome { kind: Some(Kind::Refused(refused)) })
+}

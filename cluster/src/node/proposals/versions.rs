@@ -1,0 +1,88 @@
+//! Version check for commands: none is proposed that a node of the cluster may not know.
+//!
+//! Builds differ in the newest command version that they can apply. A cluster runs at a *finalized* version, at first
+//! that of the node that formed it. A newer command is refused until an operator finalizes its version, which the leader
+//! allows once every node that is not removed has registered with that version (INV-WIRE). The finalized version is never
+//! lowered: an older build stops at the first command that it does not know.
+
+use hearth_proto::v1::command::Body;
+use hearth_proto::{NodeId, v1};
+use v1::RefusalReason;
+
+use crate::state::{Control, command};
+
+/// What a leader knows when it checks the version of a command.
+pub(super) struct VersionCheck<'a> {
+    pub(super) control: &'a Control,
+    /// The leader.
+    pub(super) node: NodeId,
+    /// The newest command version that the leader knows.
+    pub(super) own_version: u32,
+}
+
+impl VersionCheck<'_> {
+    /// Returns why the leader must not propose a command, if it must not.
+    pub(super) fn refusal(&self, command: &v1::Command) -> Option<v1::CommandRefused> {
+        if let Some(Body::RecoverCluster(_)) = &command.body {
+            let detail = "only `hearth recover` may append this command, while the node does not run".into();
+            return refused(RefusalReason::NotAllowed, detail);
+        }
+        let finalized = self.control.finalized_version();
+        if let Some(Body::FinalizeVersion(v1::FinalizeVersion { version })) = command.body
+            && version > finalized
+            && let Some(nodes) = self.nodes_below_version(version)
+        {
+            let detail =
+                format!("not every node knows version {version}: {nodes}; upgrade them, or remove them");
+            return refused(RefusalReason::Version, detail);
+        }
+        // In the log, a later version would stop every replica that does not know it.
+        if command.version <= finalized.clamp(command::FIRST_VERSION, self.own_version) {
+            return None;
+        }
+        if self.control.cluster_record().is_none() {
+            return refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet".into());
+        }
+        if let Some(detail) = outdated_build(self.own_version, finalized) {
+            return refused(RefusalReason::Version, detail);
+        }
+        let next = match self.nodes_below_version(command.version) {
+            None => "run `hearth upgrade finalize` first".to_owned(),
+            Some(nodes) => format!("upgrade these nodes, then run `hearth upgrade finalize`: {nodes}"),
+        };
+        let detail =
+            format!("this needs version {} and the cluster is at {finalized}: {next}", command.version);
+        refused(RefusalReason::Version, detail)
+    }
+
+    /// Lists the nodes that do not know a version; `None` if all do. Removed nodes do not count.
+    fn nodes_below_version(&self, wanted: u32) -> Option<String> {
+        let mut outdated = Vec::new();
+        for node in self.control.nodes() {
+            let known = self.version_of(node);
+            if node.state() != v1::NodeState::Removed && known < wanted {
+                outdated.push(format!("node {} {} (knows {known})", node.node_id, node.name));
+            }
+        }
+        (!outdated.is_empty()).then(|| outdated.join(", "))
+    }
+
+    fn version_of(&self, node: &v1::NodeRecord) -> u32 {
+        if NodeId(node.node_id) == self.node {
+            return self.own_version;
+        }
+        // A node that has not registered yet was admitted because it knows the finalized version.
+        node.command_version.max(self.control.finalized_version())
+    }
+}
+
+fn refused(reason: RefusalReason, detail: String) -> Option<v1::CommandRefused> {
+    Some(v1::CommandRefused { reason: reason.into(), detail })
+}
+
+/// Returns why a build that knows only version `known` cannot join a cluster at version `finalized`, if it cannot.
+pub(crate) fn outdated_build(known: u32, finalized: u32) -> Option<String> {
+    (known < finalized).then(|| {
+        format!("the cluster is at version {finalized} and this node knows {known}: start a newer build")
+    })
+}

@@ -1,0 +1,269 @@
+//! Reads with a required freshness and a deadline.
+//!
+//! `any` needs no other node and always succeeds. A read that cannot become new enough in time returns an error with
+//! the reason, never an older answer (INV-LINEAR, INV-DEADLINE).
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::{BoxFuture, try_join_all};
+use hearth_proto::{GroupId, LogIndex, NodeId, v1};
+use tonic::Request;
+use v1::freshness::Kind;
+use v1::read_index_response::Result as ReadIndexReply;
+
+use super::control::ControlState;
+use super::groups::LocalGroups;
+use super::leaders::{Leaders, leader_from_wire};
+use crate::config::{HEARTBEAT_MS, PROPOSE_ATTEMPT_MS, QUERY_LEADER_AFTER_MS};
+use crate::error::ReadError;
+use crate::planted_bugs::PlantedBug;
+use crate::raft::{ApplyWaitResult, Peers, ReadIndexResult};
+
+/// How new the result of a read must be.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum Freshness {
+    /// The state of this node, however old. Needs no other node.
+    #[default]
+    Any,
+    /// The state after at least these log indexes. A client that knows the index of its own write reads that write.
+    AtLeast(Vec<(GroupId, LogIndex)>),
+    /// The state after everything that was acknowledged before the read began.
+    Linearizable,
+}
+
+impl Freshness {
+    pub(crate) fn to_wire(&self) -> Option<v1::Freshness> {
+        let index =
+            |(group, index): &(GroupId, LogIndex)| v1::GroupIndex { group_id: group.0, index: index.0 };
+        let kind = match self {
+            Self::Any => return None,
+            Self::AtLeast(indexes) => {
+                Kind::AtLeast(v1::AtLeast { indexes: indexes.iter().map(index).collect() })
+            }
+            Self::Linearizable => Kind::Linearizable(v1::Linearizable {}),
+        };
+        Some(v1::Freshness { kind: Some(kind) })
+    }
+
+    /// The freshness that a request asks for: `any` if it names none, and `None` if only a newer build knows it.
+    pub fn from_wire(message: Option<v1::Freshness>) -> Option<Self> {
+        let Some(message) = message else { return Some(Self::Any) };
+        Some(match message.kind? {
+            Kind::Linearizable(_) => Self::Linearizable,
+            Kind::AtLeast(minimum) => Self::AtLeast(
+                minimum
+                    .indexes
+                    .iter()
+                    .map(|entry| (GroupId(entry.group_id), LogIndex(entry.index)))
+                    .collect(),
+            ),
+        })
+    }
+}
+
+/// Result of one attempt to confirm a read.
+enum ReadIndexAttempt {
+    Index(LogIndex),
+    NotLeader(Option<(NodeId, String)>),
+    NoAnswer,
+    Stopped,
+}
+
+/// Waits until the copies of this node are as new as a read requires.
+#[derive(Debug)]
+pub(crate) struct Reads {
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
+    peers: Peers,
+}
+
+impl Reads {
+    pub(super) fn new(
+        control: Arc<ControlState>,
+        groups: Arc<LocalGroups>,
+        leaders: Arc<Leaders>,
+        peers: Peers,
+    ) -> Self {
+        Self { control, groups, leaders, peers }
+    }
+
+    /// Waits until this node's control state contains everything that was acknowledged before this call.
+    pub(crate) fn refresh_control(&self, deadline: Instant) -> BoxFuture<'_, Result<(), ReadError>> {
+        // Boxed, because the future is large and most of its callers seldom need it.
+        Box::pin(self.confirm(GroupId::CONTROL, deadline))
+    }
+
+    /// Like [`Self::refresh_control`], and also for the directory if this node has all of it.
+    pub(crate) async fn refresh_all(&self, deadline: Instant) -> Result<(), ReadError> {
+        if !self.groups.has_whole_directory() {
+            return self.refresh_control(deadline).await;
+        }
+        self.wait_until_fresh(&self.control.group_ids(), &Freshness::Linearizable, deadline).await
+    }
+
+    /// Waits until this node's copies of `groups` are as new as required.
+    pub(crate) async fn wait_until_fresh(
+        &self,
+        groups: &[GroupId],
+        freshness: &Freshness,
+        deadline: Instant,
+    ) -> Result<(), ReadError> {
+        match freshness {
+            Freshness::Any => {}
+            Freshness::AtLeast(indexes) => {
+                try_join_all(
+                    indexes.iter().map(|(group, index)| self.wait_applied(*group, *index, deadline)),
+                )
+                .await?;
+            }
+            Freshness::Linearizable => {
+                try_join_all(groups.iter().map(|group| self.confirm(*group, deadline))).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Waits until this node has applied the log of a group up to an index.
+    pub(crate) async fn wait_applied(
+        &self,
+        group: GroupId,
+        wanted: LogIndex,
+        deadline: Instant,
+    ) -> Result<(), ReadError> {
+        let result = if group == GroupId::CONTROL {
+            self.wait_for_control(wanted, deadline).await
+        } else {
+            let local = self.groups.find(group).ok_or(ReadError::UnknownGroup { group })?;
+            local.wait_applied(wanted, deadline).await
+        };
+        match result {
+            ApplyWaitResult::Reached => Ok(()),
+            ApplyWaitResult::Behind(applied) => Err(ReadError::Behind { group, applied, wanted }),
+            ApplyWaitResult::Stopped => Err(ReadError::Stopped { group }),
+        }
+    }
+
+    async fn wait_for_control(&self, wanted: LogIndex, deadline: Instant) -> ApplyWaitResult {
+        // The entry may arrive through Raft or through the relay. Only the group can end the wait by stopping.
+        let local = self.groups.control();
+        if let Some(local) = local
+            && !self.control.is_storage_node()
+        {
+            tokio::select! {
+                biased;
+                true = self.control.wait_applied(wanted, deadline) => return ApplyWaitResult::Reached,
+                result = local.wait_applied(wanted, deadline) => return result,
+            }
+        }
+        if self.control.wait_applied(wanted, deadline).await {
+            return ApplyWaitResult::Reached;
+        }
+        ApplyWaitResult::Behind(LogIndex(self.control.read().applied_index()))
+    }
+
+    /// Waits until this node has applied everything that a group had committed when the call began.
+    async fn confirm(&self, group: GroupId, deadline: Instant) -> Result<(), ReadError> {
+        let index = self.read_index(group, deadline).await?;
+        if PlantedBug::ReadNotAwaited.is_on() {
+            return Ok(());
+        }
+        self.wait_applied(group, index, deadline).await
+    }
+
+    /// Asks one leader after the other until one of them confirms the end of its log with a quorum.
+    async fn read_index(&self, group: GroupId, deadline: Instant) -> Result<LogIndex, ReadError> {
+        let started = Instant::now();
+        let mut hint: Option<(NodeId, String)> = None;
+        let mut member_position = 0;
+        loop {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(ReadError::NotConfirmed {
+                    group,
+                    unreachable: self.leaders.unreachable_voters(group),
+                });
+            }
+            let limit = remaining.min(Duration::from_millis(PROPOSE_ATTEMPT_MS));
+            let known = self.leaders.leader(group);
+            let attempt = match hint.take().or_else(|| self.leaders.leader_with_address(group)) {
+                Some((leader, _)) if leader == self.control.node_id() => {
+                    self.read_index_locally(group, limit).await
+                }
+                Some((leader, address)) => tokio::select! {
+                    attempt = self.read_index_from(group, leader, &address, limit) => attempt,
+                    // A stopped leader does not answer, but its connection stays open.
+                    () = self.leaders.leader_lost(group, leader) => ReadIndexAttempt::NoAnswer,
+                },
+                None if self.groups.failure_of(group).is_some() => ReadIndexAttempt::Stopped,
+                None => ReadIndexAttempt::NoAnswer,
+            };
+            match attempt {
+                ReadIndexAttempt::Index(index) => return Ok(index),
+                ReadIndexAttempt::NotLeader(leader) => hint = leader,
+                ReadIndexAttempt::NoAnswer => {}
+                ReadIndexAttempt::Stopped => return Err(ReadError::Stopped { group }),
+            }
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if hint.is_none() && started.elapsed() > Duration::from_millis(QUERY_LEADER_AFTER_MS) {
+                hint = self.query_leader(group, &mut member_position, remaining).await;
+            }
+            tokio::time::timeout_at(deadline.into(), self.leaders.back_off(group, known)).await.ok();
+        }
+    }
+
+    async fn read_index_locally(&self, group: GroupId, limit: Duration) -> ReadIndexAttempt {
+        let Some(local) = self.groups.find(group) else { return ReadIndexAttempt::NoAnswer };
+        match local.read_index(limit).await {
+            ReadIndexResult::Index(index) => ReadIndexAttempt::Index(index),
+            ReadIndexResult::NotLeader(leader) => ReadIndexAttempt::NotLeader(leader),
+            ReadIndexResult::NoQuorum => ReadIndexAttempt::NoAnswer,
+            ReadIndexResult::Stopped => ReadIndexAttempt::Stopped,
+        }
+    }
+
+    /// Asks the next known member which node leads a group. The call changes nothing on that member.
+    pub(super) async fn query_leader(
+        &self,
+        group: GroupId,
+        member_position: &mut usize,
+        limit: Duration,
+    ) -> Option<(NodeId, String)> {
+        let (member, address) = self.leaders.next_member(member_position)?;
+        let limit = limit.min(Duration::from_millis(HEARTBEAT_MS));
+        match self.read_index_from(group, member, &address, limit).await {
+            ReadIndexAttempt::Index(_) => Some((member, address)),
+            ReadIndexAttempt::NotLeader(leader) => leader,
+            ReadIndexAttempt::NoAnswer | ReadIndexAttempt::Stopped => None,
+        }
+    }
+
+    async fn read_index_from(
+        &self,
+        group: GroupId,
+        leader: NodeId,
+        address: &str,
+        limit: Duration,
+    ) -> ReadIndexAttempt {
+        let Ok(mut client) = self.peers.cluster_client(leader, address) else {
+            return ReadIndexAttempt::NoAnswer;
+        };
+        let mut request =
+            Request::new(v1::ReadIndexRequest { epoch: self.peers.epoch_bytes(), group_id: group.0 });
+        request.set_timeout(limit);
+        let response = match tokio::time::timeout(limit, client.read_index(request)).await {
+            Ok(Ok(response)) => response.into_inner(),
+            Ok(Err(status)) => {
+                tracing::debug!(%leader, %group, %status, "a read was not confirmed");
+                return ReadIndexAttempt::NoAnswer;
+            }
+            Err(_) => return ReadIndexAttempt::NoAnswer,
+        };
+        match response.result {
+            Some(ReadIndexReply::LogIndex(index)) => ReadIndexAttempt::Index(LogIndex(index)),
+            Some(ReadIndexReply::NotLeader(other)) => ReadIndexAttempt::NotLeader(leader_from_wire(other)),
+            None => ReadIndexAttempt::NoAnswer,
+        }
+    }
+}

@@ -1,0 +1,276 @@
+//! Assignment of replicas. Pure: the state of the cluster is an argument.
+//!
+//! The module answers two questions: which nodes should store a block ([`ReplicaAssignment::choose`]), and which
+//! replicas are missing, with the one node that creates them ([`ReplicaAssignment::find_shortage`]). It neither reads
+//! the directory nor copies blocks nor stores its decisions. A new replica appears in the directory once it exists.
+
+#[cfg(test)]
+mod tests;
+
+use hearth_proto::{Fingerprint, NodeId};
+use rustc_hash::FxHashMap;
+use smallvec::SmallVec;
+
+/// How long a new or returned node is ramped in, unless the policy defines it.
+const RAMP_MS_DEFAULT: u64 = 300_000;
+/// Weight of a node that has just started, as a fraction of its full weight.
+const RAMP_WEIGHT_MIN: f64 = 1.0 / 16.0;
+/// Number of steps to which a node's free capacity is rounded, so that its weight does not change with every block.
+const FREE_STEPS: u64 = 16;
+/// The free capacity, in steps, with which a full node is weighted. It is above zero, because a full node can store a
+/// block by evicting others.
+const FULL_STEP: f64 = 0.25;
+
+/// A node that serves blocks, with the properties that assignment uses.
+#[derive(Clone, Debug)]
+pub struct CandidateNode {
+    /// The node's id in the cluster.
+    pub node: NodeId,
+    /// Failure domain of the node.
+    pub zone: String,
+    /// False while the node is drained: it provides blocks but accepts none.
+    pub accepts_blocks: bool,
+    /// True if the node has a durable tier.
+    pub durable: bool,
+    /// Capacity of the node's durable tier, or of its memory if it has no durable tier.
+    pub capacity_bytes: u64,
+    /// The used part of that capacity.
+    pub used_bytes: u64,
+    /// How long the node has been up, in milliseconds.
+    pub up_ms: u64,
+}
+
+/// The replicas of a block on one node.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct NodeReplica {
+    /// The node that stores the block.
+    pub node: NodeId,
+    /// Whether the block is in the node's memory.
+    pub host: bool,
+    /// Whether the block is on the node's NVMe.
+    pub nvme: bool,
+}
+
+/// Nodes in the order in which they should store a block.
+pub type NodeList = SmallVec<[NodeId; 4]>;
+
+/// Missing replicas of a block.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReplicaShortage {
+    /// The node that creates the missing replicas.
+    pub responsible: NodeId,
+    /// The nodes whose replicas count towards the required number.
+    pub settled: NodeList,
+    /// Number of missing replicas, limited by the number of nodes that can store them.
+    pub missing: usize,
+    /// Whether new replicas must be durable, as the existing one is.
+    pub durable: bool,
+}
+
+/// The nodes that serve blocks, with their weights.
+#[derive(Clone, Debug, Default)]
+pub struct ReplicaAssignment {
+    nodes: Vec<WeightedNode>,
+    by_id: FxHashMap<NodeId, usize>,
+    /// Number of nodes that accept durable replicas, or any replicas if no node is durable.
+    accepting_count: usize,
+}
+
+#[derive(Clone, Debug)]
+struct WeightedNode {
+    node: NodeId,
+    zone: usize,
+    /// Whether the node's replicas remain, because it is not being drained.
+    keeps_blocks: bool,
+    accepts_blocks: bool,
+    /// Whether replicas in memory count as durable, because no node has NVMe.
+    memory_is_durable: bool,
+    weight: f64,
+}
+
+impl WeightedNode {
+    fn is_durable(&self, copy: &NodeReplica) -> bool {
+        copy.nvme || (self.memory_is_durable && copy.host)
+    }
+}
+
+impl ReplicaAssignment {
+    /// Computes the weight of each node that serves blocks. A new node starts with a small weight and reaches its full
+    /// weight after `ramp_ms`; zero is the default.
+    pub fn new(storage_nodes: &[CandidateNode], ramp_ms: u64) -> Self {
+        let mut zones: Vec<&str> = storage_nodes.iter().map(|candidate| candidate.zone.as_str()).collect();
+        zones.sort_unstable();
+        zones.dedup();
+        // If there are nodes with NVMe, a node with memory only does not count as durable.
+        let any_durable = storage_nodes.iter().any(|candidate| candidate.accepts_blocks && candidate.durable);
+        let weigh = |candidate: &CandidateNode| WeightedNode {
+            node: candidate.node,
+            zone: zones.binary_search(&candidate.zone.as_str()).expect("every zone is in the list"),
+            keeps_blocks: candidate.accepts_blocks,
+            memory_is_durable: !any_durable,
+            accepts_blocks: candidate.accepts_blocks
+                && candidate.capacity_bytes > 0
+                && (candidate.durable || !any_durable),
+            weight: weight(candidate, ramp_ms),
+        };
+        let mut nodes: Vec<WeightedNode> = storage_nodes.iter().map(weigh).collect();
+        nodes.sort_unstable_by_key(|candidate| candidate.node);
+        nodes.dedup_by_key(|candidate| candidate.node);
+        let by_id = nodes.iter().enumerate().map(|(index, candidate)| (candidate.node, index)).collect();
+        let accepting_count = nodes.iter().filter(|candidate| candidate.accepts_blocks).count();
+        Self { nodes, by_id, accepting_count }
+    }
+
+    /// Returns the nodes that should store a block. The list begins with those of `current_nodes` that can keep the
+    /// block, in their order, which begins with the writer's own node. The best other nodes follow, up to `replicas`,
+    /// in different zones if possible. Nodes in `avoid` are not chosen.
+    ///
+    /// *Source*: rendezvous hashing (Thaler, Ravishankar 1996), weighted by exponential races. Adding or removing a
+    /// node moves only the replicas that this node gains or loses.
+    pub fn choose(
+        &self,
+        fingerprint: &Fingerprint,
+        current_nodes: &[NodeId],
+        replicas: usize,
+        avoid: &[NodeId],
+    ) -> NodeList {
+        let mut uses: SmallVec<[(usize, usize); 4]> = SmallVec::new();
+        let mut chosen = NodeList::new();
+        for node in current_nodes {
+            if let Some(candidate) =
+                self.find(*node).filter(|candidate| candidate.keeps_blocks && !chosen.contains(node))
+            {
+                chosen.push(*node);
+                count_use(&mut uses, candidate.zone);
+            }
+        }
+        if chosen.len() >= replicas {
+            return chosen;
+        }
+        let is_open = |candidate: &&WeightedNode| {
+            candidate.accepts_blocks && !chosen.contains(&candidate.node) && !avoid.contains(&candidate.node)
+        };
+        let mut open: Vec<(f64, &WeightedNode)> = self
+            .nodes
+            .iter()
+            .filter(is_open)
+            .map(|candidate| (race_time(fingerprint, candidate), candidate))
+            .collect();
+        // The earliest time wins. The id decides between equal times.
+        open.sort_unstable_by(|(a, x), (b, y)| a.total_cmp(b).then(x.node.cmp(&y.node)));
+        while chosen.len() < replicas && !open.is_empty() {
+            let used = |candidate: &WeightedNode| {
+                uses.iter().find(|(zone, _)| *zone == candidate.zone).map_or(0, |(_, n)| *n)
+            };
+            let best = (0..open.len()).min_by_key(|at| used(open[*at].1)).expect("it is not empty");
+            let (_, candidate) = open.remove(best);
+            chosen.push(candidate.node);
+            count_use(&mut uses, candidate.zone);
+        }
+        chosen
+    }
+
+    /// Returns the missing replicas of a block, up to `replicas`. `None` if none is missing, or if no node can store or
+    /// provide one.
+    ///
+    /// Replicas on drained nodes can be copied but do not count. A block without a durable replica gets no second
+    /// replica, but it is copied if only drained nodes have it.
+    ///
+    /// All nodes compute the same result from the same replicas, so exactly one of them acts, without coordination.
+    /// While their copies of the directory differ, two may act. The second replica is then refused or evicted.
+    pub fn find_shortage(
+        &self,
+        fingerprint: &Fingerprint,
+        copies: &[NodeReplica],
+        replicas: usize,
+    ) -> Option<ReplicaShortage> {
+        let (mut settled, durable) = self.settled(copies);
+        settled.sort_unstable();
+        let wanted = if durable { replicas.max(1) } else { 1 };
+        let missing = wanted.min(self.accepting_count).saturating_sub(settled.len());
+        if missing == 0 {
+            return None;
+        }
+        let responsible = self
+            .live(copies)
+            .map(|(copy, candidate)| {
+                (!candidate.is_durable(copy), !candidate.keeps_blocks, mix(fingerprint, copy.node), copy.node)
+            })
+            .min()
+            .map(|(.., node)| node)?;
+        Some(ReplicaShortage { responsible, settled, missing, durable })
+    }
+
+    /// Whether the block would be lost when the draining nodes are removed, because no other node has an equally
+    /// durable replica. It does not matter whether another node could store the block.
+    pub fn is_only_on_draining(&self, copies: &[NodeReplica]) -> bool {
+        self.settled(copies).0.is_empty()
+    }
+
+    /// Returns the nodes whose replicas count towards the required number, and whether any replica is durable.
+    fn settled(&self, copies: &[NodeReplica]) -> (NodeList, bool) {
+        let durable = self.live(copies).any(|(copy, candidate)| candidate.is_durable(copy));
+        let settled = self
+            .live(copies)
+            .filter(|(copy, candidate)| candidate.keeps_blocks && (!durable || candidate.is_durable(copy)));
+        (settled.map(|(copy, _)| copy.node).collect(), durable)
+    }
+
+    fn live<'a>(
+        &'a self,
+        copies: &'a [NodeReplica],
+    ) -> impl Iterator<Item = (&'a NodeReplica, &'a WeightedNode)> {
+        copies.iter().filter_map(|copy| self.find(copy.node).map(|candidate| (copy, candidate)))
+    }
+
+    /// Whether replicas can be durable, because nodes with NVMe accept blocks.
+    pub fn has_durable(&self) -> bool {
+        self.nodes.iter().any(|candidate| candidate.accepts_blocks && !candidate.memory_is_durable)
+    }
+
+    /// Whether the blocks of a node remain there, because it is not being drained.
+    pub fn keeps_blocks(&self, node: NodeId) -> bool {
+        self.find(node).is_some_and(|candidate| candidate.keeps_blocks)
+    }
+
+    fn find(&self, node: NodeId) -> Option<&WeightedNode> {
+        self.by_id.get(&node).map(|index| &self.nodes[*index])
+    }
+}
+
+fn count_use(uses: &mut SmallVec<[(usize, usize); 4]>, zone: usize) {
+    match uses.iter_mut().find(|(of, _)| *of == zone) {
+        Some((_, count)) => *count += 1,
+        None => uses.push((zone, 1)),
+    }
+}
+
+/// The weight of a node: its free capacity, in steps, multiplied by how far it is ramped in.
+fn weight(candidate: &CandidateNode, ramp_ms: u64) -> f64 {
+    let free_bytes = candidate.capacity_bytes.saturating_sub(candidate.used_bytes);
+    let steps = u128::from(free_bytes) * u128::from(FREE_STEPS) / u128::from(candidate.capacity_bytes.max(1));
+    let free = (steps as f64).max(FULL_STEP) / FREE_STEPS as f64;
+    let ramp_ms = if ramp_ms == 0 { RAMP_MS_DEFAULT } else { ramp_ms };
+    let ramp = (candidate.up_ms as f64 / ramp_ms as f64).clamp(RAMP_WEIGHT_MIN, 1.0);
+    candidate.capacity_bytes as f64 * free * ramp
+}
+
+/// The time at which a node finishes the race for a block. A node with twice the weight is twice as fast.
+fn race_time(fingerprint: &Fingerprint, candidate: &WeightedNode) -> f64 {
+    // A uniform random number that is strictly between zero and one, so that its logarithm is finite.
+    let uniform = ((mix(fingerprint, candidate.node) >> 11) as f64 + 0.5) / (1_u64 << 53) as f64;
+    -uniform.ln() / candidate.weight.max(f64::MIN_POSITIVE)
+}
+
+/// Hashes a block and a node.
+fn mix(fingerprint: &Fingerprint, node: NodeId) -> u64 {
+    let block = fingerprint.words[0] ^ u64::from(fingerprint.namespace.0).rotate_left(32);
+    let mut mixed = block ^ node.0.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    // The last steps of SplitMix64, twice, so that neighbouring ids differ in all bits.
+    for _ in 0..2 {
+        mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
+        mixed ^= mixed >> 31;
+    }
+    mixed
+}

@@ -1,0 +1,167 @@
+//! The question and the answer of a lookup, which are the same for both roles.
+
+use std::ops::Index;
+use std::time::Duration;
+
+use hearth_proto::{
+    BlockId, BlockKey, Fingerprint, GroupId, Incarnation, LogIndex, NamespaceId, NodeId, Tier, v1,
+};
+
+use super::assignment::NodeReplica;
+use crate::node::Freshness;
+
+/// A replica that a lookup found. The reader must verify the incarnation and the bytes, because the information may be
+/// outdated (INV-FENCE).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ReplicaLocation {
+    /// The node that reported the replica.
+    pub node: NodeId,
+    /// The incarnation with which it reported the replica.
+    pub incarnation: Incarnation,
+    /// The tier on that node.
+    pub tier: Tier,
+}
+
+impl ReplicaLocation {
+    /// Returns `None` if only a newer build knows the tier.
+    pub(crate) fn from_wire(replica: &v1::Replica) -> Option<Self> {
+        let tier = Tier::from_wire(u8::try_from(replica.tier).ok()?)?;
+        Some(Self { node: NodeId(replica.node_id), incarnation: Incarnation(replica.incarnation), tier })
+    }
+
+    pub(crate) fn to_wire(self) -> v1::Replica {
+        v1::Replica {
+            node_id: self.node.0,
+            incarnation: self.incarnation.0,
+            tier: i32::from(self.tier as u8),
+        }
+    }
+}
+
+/// A replica on a node that is down, as the node last reported it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OfflineReplica {
+    /// The node that is down.
+    pub node: NodeId,
+    /// The fastest tier on which the node had the block.
+    pub tier: Tier,
+    /// When the node was declared down, in milliseconds since 1970 by the leader's clock.
+    pub since_ms: u64,
+}
+
+/// The replicas of each block of a chain, in the order of the chain.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ChainReplicas {
+    /// The replicas of all blocks, one block after the other.
+    locations: Vec<ReplicaLocation>,
+    /// For each block, the end of its replicas in `locations`.
+    ends: Vec<u32>,
+}
+
+impl ChainReplicas {
+    pub(crate) fn with_capacity(blocks: usize) -> Self {
+        Self { locations: Vec::with_capacity(blocks), ends: Vec::with_capacity(blocks) }
+    }
+
+    /// A chain of `blocks` blocks without replicas.
+    pub(crate) fn none(blocks: usize) -> Self {
+        Self { locations: Vec::new(), ends: vec![0; blocks] }
+    }
+
+    /// Number of blocks in the chain.
+    pub fn len(&self) -> usize {
+        self.ends.len()
+    }
+
+    /// Whether the chain has no block.
+    pub fn is_empty(&self) -> bool {
+        self.ends.is_empty()
+    }
+
+    /// The replicas of each block. A block that is not stored has none.
+    pub fn iter(&self) -> impl Iterator<Item = &[ReplicaLocation]> {
+        let starts = std::iter::once(&0).chain(&self.ends);
+        starts.zip(&self.ends).map(|(start, end)| &self.locations[*start as usize..*end as usize])
+    }
+
+    /// Appends a block with these replicas.
+    pub(crate) fn push(&mut self, replicas: impl Iterator<Item = ReplicaLocation>) {
+        self.locations.extend(replicas);
+        self.ends.push(self.locations.len() as u32);
+    }
+
+    /// Adds a replica to the block after the completed ones.
+    #[inline]
+    pub(crate) fn add_to_open_block(&mut self, replica: ReplicaLocation) {
+        self.locations.push(replica);
+    }
+
+    /// Completes blocks until the chain has `blocks` of them. Blocks without new replicas have none.
+    #[inline]
+    pub(crate) fn close_until(&mut self, blocks: usize) {
+        while self.ends.len() < blocks {
+            self.ends.push(self.locations.len() as u32);
+        }
+    }
+}
+
+impl Index<usize> for ChainReplicas {
+    type Output = [ReplicaLocation];
+
+    fn index(&self, position: usize) -> &[ReplicaLocation] {
+        let start = position.checked_sub(1).map_or(0, |before| self.ends[before]);
+        &self.locations[start as usize..self.ends[position] as usize]
+    }
+}
+
+/// The result of a lookup, with the state that it reflects.
+#[derive(Clone, Debug)]
+pub struct LookupResult {
+    /// The replicas of each key.
+    pub replicas: ChainReplicas,
+    /// The last log index that the result reflects, for each directory group that was searched.
+    pub applied: Vec<(GroupId, LogIndex)>,
+    /// Upper bound on the age of the result: it reflects everything that was committed that long ago, in the groups
+    /// that were searched. `None` if one of these groups has had no contact with a leader since this node started.
+    pub staleness: Option<Duration>,
+    /// Whether a node that is down has the first block without replicas.
+    pub is_miss_offline: bool,
+}
+
+impl LookupResult {
+    /// The result without a directory: no replicas, and an unknown age.
+    pub(crate) fn unknown(blocks: usize) -> Self {
+        Self {
+            replicas: ChainReplicas::none(blocks),
+            applied: Vec::new(),
+            staleness: None,
+            is_miss_offline: false,
+        }
+    }
+}
+
+/// What a lookup asks for.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ReplicaQuery<'a> {
+    pub(crate) fingerprints: &'a [Fingerprint],
+    pub(crate) freshness: &'a Freshness,
+    /// If set, the result includes the blocks that other nodes than this one have announced.
+    pub(crate) announced_except: Option<NodeId>,
+}
+
+pub(crate) fn fingerprints_of(namespace: NamespaceId, keys: &[BlockKey]) -> Vec<Fingerprint> {
+    keys.iter().map(|key| Fingerprint::of(&BlockId { namespace, key: *key })).collect()
+}
+
+/// Merges the replicas of one block to one entry per node.
+pub(crate) fn copies_by_node(replicas: &[ReplicaLocation]) -> Vec<NodeReplica> {
+    let mut copies = Vec::new();
+    for on_node in replicas.chunk_by(|a, b| a.node == b.node) {
+        copies.push(NodeReplica {
+            node: on_node[0].node,
+            host: on_node.iter().any(|replica| replica.tier == Tier::Host),
+            nvme: on_node.iter().any(|replica| replica.tier == Tier::Nvme),
+        });
+    }
+    copies
+}

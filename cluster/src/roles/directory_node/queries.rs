@@ -1,0 +1,124 @@
+//! The directory node's end of the call `QueryDirectory`, through which storage nodes use its copy.
+
+use std::time::{Duration, Instant};
+
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::v1::query_directory_request::Query;
+use hearth_proto::{BlockId, BlockKey, Fingerprint, GroupId, LogIndex, NamespaceId, NodeId, v1};
+use tonic::Status;
+
+use super::DirectoryNode;
+use crate::error::CommandError;
+use crate::node::Freshness;
+use crate::node::replicas::{ChainReplicas, LookupResult, ReplicaLocation, ReplicaQuery, fingerprints_of};
+use crate::state::command::unpack_keys;
+
+/// Longest time that a directory node works on one query. A storage node that waits longer asks again.
+const QUERY_TIMEOUT_MAX: Duration = Duration::from_secs(600);
+
+impl DirectoryNode {
+    /// Answers a storage node.
+    pub(crate) async fn answer_query(
+        &self,
+        request: v1::QueryDirectoryRequest,
+    ) -> Result<v1::QueryDirectoryResponse, Status> {
+        let deadline = Instant::now() + Duration::from_millis(request.timeout_ms).min(QUERY_TIMEOUT_MAX);
+        let namespace = NamespaceId(request.namespace_id);
+        let mut answer = v1::QueryDirectoryResponse::default();
+        match request.query.ok_or_else(malformed)? {
+            Query::Replicas(query) => {
+                let found = self.answer_lookup(namespace, NodeId(request.node_id), query, deadline).await?;
+                answer.is_miss_offline = found.is_miss_offline;
+                answer.runs = runs_of(&found.replicas);
+                answer.applied =
+                    found.applied.into_iter().map(|(group, index)| group_index(group, index)).collect();
+                answer.staleness_ms = found.staleness.map_or(u64::MAX, |age| age.as_millis() as u64);
+            }
+            Query::Details(keys) => {
+                let keys = unpack_keys(&keys).ok_or_else(malformed)?;
+                answer.details = self.block_details(&fingerprints_of(namespace, &keys));
+            }
+            Query::Claim(claim) => {
+                let outcome =
+                    self.claim(read_key(&claim.key)?, claim, deadline).await.map_err(unavailable)?;
+                answer.applied = vec![group_index(outcome.group, outcome.log_index)];
+                answer.outcome = Some(v1::Outcome { kind: Some(outcome.kind) });
+            }
+            Query::WatchClaim(key) => {
+                let id = BlockId { namespace, key: read_key(&key)? };
+                let kind = match self.watch_claim(id, deadline, || false).await {
+                    Ok(kind) => kind,
+                    Err(error @ CommandError::TooManyWaiters) => Kind::Refused(v1::CommandRefused {
+                        reason: v1::RefusalReason::Limit.into(),
+                        detail: error.to_string(),
+                    }),
+                    Err(error) => return Err(unavailable(error)),
+                };
+                answer.outcome = Some(v1::Outcome { kind: Some(kind) });
+            }
+            Query::Usage(_) => {
+                for (node, bytes) in self.used_bytes() {
+                    answer.nodes.push(v1::NodeTotals { node_id: node.0, blocks: 0, bytes });
+                }
+            }
+            Query::Totals(_) => {
+                // The caller cannot refresh a copy of its own.
+                self.reads.refresh_all(deadline).await.map_err(unavailable)?;
+                let totals = self.replica_totals().await.map_err(unavailable)?;
+                answer.nodes = totals.only_on_draining;
+                answer.missing = Some(totals.missing);
+            }
+        }
+        answer.control_index = self.control.read().applied_index();
+        Ok(answer)
+    }
+
+    async fn answer_lookup(
+        &self,
+        namespace: NamespaceId,
+        caller: NodeId,
+        query: v1::ReplicaQuery,
+        deadline: Instant,
+    ) -> Result<LookupResult, Status> {
+        let (encoded, rest) = query.fingerprints.as_chunks();
+        if !rest.is_empty() || encoded.len() > CHAIN_BLOCKS_MAX {
+            return Err(malformed());
+        }
+        let fingerprints: Vec<Fingerprint> =
+            encoded.iter().map(|bytes| Fingerprint::from_bytes(namespace, bytes)).collect();
+        let query = ReplicaQuery {
+            fingerprints: &fingerprints,
+            freshness: &Freshness::from_wire(query.freshness).ok_or_else(malformed)?,
+            announced_except: query.with_announced.then_some(caller),
+        };
+        self.find_replicas(query, deadline).await.map_err(unavailable)
+    }
+}
+
+fn malformed() -> Status {
+    Status::invalid_argument("the query is malformed, or needs a newer version")
+}
+
+fn unavailable(error: impl ToString) -> Status {
+    Status::unavailable(error.to_string())
+}
+
+fn read_key(bytes: &[u8]) -> Result<BlockKey, Status> {
+    BlockKey::try_from(bytes).map_err(|_| malformed())
+}
+
+fn group_index(group: GroupId, index: LogIndex) -> v1::GroupIndex {
+    v1::GroupIndex { group_id: group.0, index: index.0 }
+}
+
+/// Encodes replicas by runs, because consecutive blocks of a chain mostly have the same ones.
+fn runs_of(replicas: &ChainReplicas) -> Vec<v1::ReplicaRun> {
+    let blocks: Vec<&[ReplicaLocation]> = replicas.iter().collect();
+    let mut runs = Vec::new();
+    for run in blocks.chunk_by(|a, b| a == b) {
+        let replicas = run[0].iter().map(|replica| replica.to_wire()).collect();
+        runs.push(v1::ReplicaRun { blocks: run.len() as u32, replicas });
+    }
+    runs
+}

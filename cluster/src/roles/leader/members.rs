@@ -1,0 +1,154 @@
+//! Changes the members of each group that this node leads to the intended ones, one step at a time.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_proto::limits::VOTER_LOST_AFTER_MS;
+use hearth_proto::v1::command::Body;
+use hearth_proto::{GroupId, NodeId, v1};
+
+use super::propose_to_group;
+use super::voters::{MembershipStep, MembershipView, VoterCandidate};
+use crate::config::{PROPOSE_ATTEMPT_MS, Tuning};
+use crate::membership::DownNodes;
+use crate::node::{ControlState, LocalGroups, NodeParts, removal_risk};
+use crate::raft::{Group, GroupError};
+use crate::state::{PENDING_NODES_MAX, is_pending};
+
+/// How long a node may take to register after it was admitted.
+const REGISTRATION_LIMIT: Duration = Duration::from_millis(VOTER_LOST_AFTER_MS);
+/// How long one change of members may delay the other leader duties.
+const MEMBER_CHANGE_LIMIT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
+
+/// Adds, promotes and removes the members of the groups that this node leads.
+#[derive(Debug)]
+pub(super) struct MemberChanges {
+    tuning: Tuning,
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    down_nodes: DownNodes,
+}
+
+impl MemberChanges {
+    pub(super) fn new(parts: &NodeParts) -> Self {
+        Self {
+            tuning: parts.tuning.clone(),
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            down_nodes: DownNodes::default(),
+        }
+    }
+
+    /// Updates the set of nodes that are down. Called at each tick of the leader duties.
+    pub(super) fn update_down_nodes(&self) {
+        // The ticks pause on a node without groups, which therefore must not remember any node.
+        if self.control.is_storage_node() || self.groups.control().is_none() {
+            self.down_nodes.update(std::iter::empty(), Instant::now());
+            return;
+        }
+        let control = self.control.read();
+        let down = control.nodes().filter(|node| node.state() == v1::NodeState::Down);
+        self.down_nodes.update(down.map(|node| NodeId(node.node_id)), Instant::now());
+    }
+
+    /// Removes a node that has been down for so long that it will not return. Called at each tick while this node leads
+    /// the control group. The time counts from when this process first saw the node down.
+    pub(super) async fn remove_lost_node(&self, control_group: &Group) {
+        let Some(node) = self.find_lost_node() else { return };
+        let remove = v1::RemoveNode { node_id: node.0, force: true };
+        if propose_to_group(control_group, Body::RemoveNode(remove)).await {
+            tracing::warn!(%node, "removed: it was down for longer than --remove-down-after-s");
+        }
+    }
+
+    fn find_lost_node(&self) -> Option<NodeId> {
+        let now = Instant::now();
+        let remove_after = Duration::from_millis(self.tuning.remove_down_after_ms);
+        let groups = self.groups.all();
+        let control = self.control.read();
+        let is_crowded = control.pending_nodes() > PENDING_NODES_MAX / 2;
+        for node in control.nodes().filter(|node| node.state() == v1::NodeState::Down) {
+            // A node that was admitted just now needs time to register. If too many such nodes are pending, they
+            // get only that time, because most of them then come from forged requests.
+            let limit = if is_crowded && is_pending(node) {
+                REGISTRATION_LIMIT
+            } else if node.incarnation == 0 {
+                remove_after.max(REGISTRATION_LIMIT)
+            } else {
+                remove_after
+            };
+            let id = NodeId(node.node_id);
+            if self.down_nodes.down_for(id, now) > limit && removal_risk(&control, &groups, id).is_none() {
+                return Some(id);
+            }
+        }
+        None
+    }
+
+    /// Takes the next step towards the intended members, if there is one.
+    pub(super) async fn advance(&self, group: &Group) {
+        let (candidates, wanted_members) = self.candidates(group.id());
+        let members = group.membership();
+        let step = MembershipView {
+            leader: self.control.node_id(),
+            candidates: &candidates,
+            members: &members,
+            wanted_members,
+            is_caught_up: |node| group.is_caught_up(node),
+        }
+        .next_step();
+        let Some(step) = step else { return };
+        let change = async {
+            match &step {
+                MembershipStep::FinishChange => group.finish_change().await,
+                MembershipStep::TransferLeadership(to) => group.transfer_leadership(*to).await,
+                MembershipStep::AddLearner(node, address) => group.add_learner(*node, address).await,
+                MembershipStep::RemoveLearner(node) => group.remove_learner(*node).await,
+                MembershipStep::ChangeVoters { add, remove } => group.change_voters(*add, *remove).await,
+            }
+        };
+        let result: Result<(), GroupError> = match tokio::time::timeout(MEMBER_CHANGE_LIMIT, change).await {
+            Ok(result) => result,
+            Err(_) => {
+                tracing::debug!(group = %group.id(), ?step, "a change of members has not ended in time");
+                return;
+            }
+        };
+        match result {
+            Ok(()) => tracing::info!(group = %group.id(), ?step, "members changed"),
+            Err(error) => tracing::debug!(group = %group.id(), ?step, %error, "members not changed yet"),
+        }
+    }
+
+    /// The nodes that may be or are members of a group, and the wanted number of members. The control leader chooses the
+    /// directory nodes, and the directory groups follow its choice.
+    fn candidates(&self, group: GroupId) -> (Vec<VoterCandidate>, usize) {
+        let now = Instant::now();
+        let lost_after = Duration::from_millis(self.tuning.voter_lost_after_ms);
+        let is_control = group == GroupId::CONTROL;
+        let mut other_voters = Vec::new();
+        if is_control && let Some(set) = self.groups.directory() {
+            other_voters.extend(set.groups.iter().flat_map(|other| other.membership().voters));
+        }
+        let control = self.control.read();
+        let directory_nodes = control.members();
+        let mut candidates = Vec::new();
+        for node in control.nodes() {
+            let id = NodeId(node.node_id);
+            let serving = control.serving_incarnation(id).is_some();
+            candidates.push(VoterCandidate {
+                node: id,
+                address: node.control_address.clone(),
+                zone: node.zone.clone(),
+                serving,
+                draining: node.draining,
+                removed: node.state() == v1::NodeState::Removed,
+                storage_only: node.storage_only || !is_control && !directory_nodes.contains(id),
+                votes_elsewhere: other_voters.contains(&id),
+                lost: !serving && self.down_nodes.down_for(id, now) > lost_after,
+            });
+        }
+        let wanted = if is_control { control.wanted_directory_nodes() as usize } else { usize::MAX };
+        (candidates, wanted)
+    }
+}

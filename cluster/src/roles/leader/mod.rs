@@ -1,0 +1,191 @@
+//! The work of a directory node while it leads a group.
+//!
+//! - [`LeaderDuties`]: declares silent nodes down, purges the replicas of dead nodes, and expires entries
+//! - `members`: chooses the members and voters of each group
+//! - [`PeerProposals`]: checks and commits the commands of other nodes
+
+mod dead_nodes;
+pub(crate) mod expiry;
+mod members;
+mod peer_proposals;
+mod voters;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::join_all;
+use hearth_proto::v1::command::Body;
+use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+
+#[cfg(test)]
+pub(crate) use self::dead_nodes::OFFLINE_REPLICAS_MS;
+pub(crate) use self::dead_nodes::{DeadNode, dead_nodes};
+use self::members::MemberChanges;
+pub(crate) use self::peer_proposals::PeerProposals;
+use crate::config::{PROPOSE_ATTEMPT_MS, Tuning};
+use crate::error::MemberError;
+use crate::membership::FailureDetector;
+use crate::node::{ControlState, LocalGroups, NodeParts, restart_on_change};
+use crate::raft::{Group, ProposalResult};
+use crate::state::{State, command};
+
+/// The periodic work for the groups of this node. It rests while no group runs.
+#[derive(Debug)]
+pub(crate) struct LeaderDuties {
+    tuning: Tuning,
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    failure_detector: Arc<FailureDetector>,
+    member_changes: MemberChanges,
+}
+
+impl LeaderDuties {
+    pub(crate) fn new(parts: &NodeParts, failure_detector: Arc<FailureDetector>) -> Self {
+        Self {
+            tuning: parts.tuning.clone(),
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            failure_detector,
+            member_changes: MemberChanges::new(parts),
+        }
+    }
+
+    /// Does the duties of every group that this node leads. Returns only when a group has stopped on this node.
+    ///
+    /// The failure detector has a loop of its own, so that it does not mistake a slow change of members for a pause of
+    /// this process.
+    pub(crate) async fn run(&self) -> MemberError {
+        tokio::select! {
+            error = self.watch_nodes() => error,
+            never = self.maintain_groups() => match never {},
+            never = restart_on_change(self.groups.subscribe(), expiry::expire_entries) => match never {},
+        }
+    }
+
+    async fn watch_nodes(&self) -> MemberError {
+        let mut ticks = self.ticks();
+        loop {
+            ticks.tick().await;
+            let control_group = self.groups.wait_for_control().await;
+            let groups = self.groups.all();
+            for group in &groups {
+                if let Err(error) = check_health(group) {
+                    return error;
+                }
+            }
+            join_all(groups.iter().map(|group| group.snapshot_if_due())).await;
+            self.groups.check_directory_memory();
+            let term = control_group.leading_term();
+            self.failure_detector.tick(term, Instant::now());
+            if term.is_some() {
+                // In parallel: the nodes of a rack fail together.
+                let silent = self.find_silent_nodes();
+                join_all(
+                    silent
+                        .into_iter()
+                        .map(|(node, incarnation)| declare_down(&control_group, node, incarnation)),
+                )
+                .await;
+            }
+        }
+    }
+
+    async fn maintain_groups(&self) -> Infallible {
+        let mut ticks = self.ticks();
+        loop {
+            ticks.tick().await;
+            self.member_changes.update_down_nodes();
+            let control_group = self.groups.wait_for_control().await;
+            if control_group.leading_term().is_some() {
+                self.member_changes.remove_lost_node(&control_group).await;
+            }
+            // In parallel: a group that cannot change its members now does not delay the others.
+            join_all(self.groups.all().iter().map(|group| self.maintain(group))).await;
+        }
+    }
+
+    async fn maintain(&self, group: &Group) {
+        if group.leading_term().is_none() {
+            return;
+        }
+        self.member_changes.advance(group).await;
+        if group.is_state_check_due(Duration::from_millis(self.tuning.state_check_ms)) {
+            propose_to_group(group, Body::CheckState(v1::CheckState {})).await;
+        }
+        if group.id() != GroupId::CONTROL {
+            self.purge_dead_replicas(group).await;
+        }
+    }
+
+    fn ticks(&self) -> tokio::time::Interval {
+        let mut ticks = tokio::time::interval(Duration::from_millis(self.tuning.leader_tick_ms));
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        ticks
+    }
+
+    /// The nodes that are listed as up although their heartbeats are missing.
+    fn find_silent_nodes(&self) -> Vec<(NodeId, Incarnation)> {
+        let limit = self.failure_detector.adapt(Duration::from_millis(self.tuning.node_down_after_ms));
+        let now = Instant::now();
+        let control = self.control.read();
+        let mut silent = Vec::new();
+        for record in control.nodes() {
+            let node = NodeId(record.node_id);
+            let Some(incarnation) = control.serving_incarnation(node) else { continue };
+            self.failure_detector.observe(node, incarnation, now);
+            if self.failure_detector.time_since_heartbeat(node, incarnation, now) > limit {
+                silent.push((node, incarnation));
+            }
+        }
+        silent
+    }
+
+    async fn purge_dead_replicas(&self, group: &Group) {
+        let now_ms = self.control.time_ms();
+        let dead = {
+            let control = self.control.read();
+            let State::Directory(directory) = &group.replicated().state else { return };
+            dead_nodes(&control, directory, now_ms)
+        };
+        for DeadNode { node, incarnation, removed } in dead {
+            tracing::info!(%node, %incarnation, removed, "purging the replicas of a dead node");
+            let purge =
+                v1::PurgeReplicas { node_id: node.0, incarnation: incarnation.0, forget_node: removed };
+            propose_to_group(group, Body::PurgeReplicas(purge)).await;
+        }
+    }
+}
+
+/// Returns why this node must stop working with a group, if it must.
+fn check_health(group: &Group) -> Result<(), MemberError> {
+    if let Some(failure) = group.failure() {
+        return Err(MemberError::Stopped { detail: format!("group {}: {failure}", group.id()) });
+    }
+    if let Some(index) = group.diverged_at() {
+        let detail = format!("group {} differs from the other members at log index {index}", group.id());
+        return Err(MemberError::Damaged { detail });
+    }
+    Ok(())
+}
+
+async fn declare_down(control_group: &Group, node: NodeId, incarnation: Incarnation) {
+    let down = v1::NodeDown { node_id: node.0, incarnation: incarnation.0 };
+    if propose_to_group(control_group, Body::NodeDown(down)).await {
+        tracing::warn!(%node, %incarnation, "declared down: its heartbeats are missing");
+    }
+}
+
+/// Proposes the command of a leader duty, and returns whether it was applied. If it was not, the node that leads at the
+/// next tick proposes it again.
+async fn propose_to_group(group: &Group, body: Body) -> bool {
+    let command = command::new(body);
+    let proposal = group.propose(&command);
+    match tokio::time::timeout(Duration::from_millis(PROPOSE_ATTEMPT_MS), proposal).await {
+        Ok(ProposalResult::Applied(..)) => return true,
+        Ok(ProposalResult::NotLeader(_)) => {}
+        Ok(other) => tracing::debug!(?other, "a leader duty was not applied"),
+        Err(_) => tracing::debug!("a leader duty was not applied in time"),
+    }
+    false
+}

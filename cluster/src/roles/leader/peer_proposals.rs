@@ -1,0 +1,287 @@
+//! The leader's end of the proposals of other nodes. A peer may be faulty or hostile, so each command is checked first.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use futures::stream::{self, BoxStream};
+use futures::{Stream, StreamExt};
+use hearth_proto::{GroupId, Incarnation, NodeId, v1};
+use prost::Message;
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
+use v1::command::Body;
+use v1::propose_command_response::Result as ProposeReply;
+use v1::read_index_response::Result as ReadIndexReply;
+
+use crate::config::{ClusterConfig, HEARTBEAT_MS, PROPOSALS_IN_FLIGHT_MAX, PROPOSE_ATTEMPT_MS, RESYNC_LEASE};
+use crate::membership::discovery::{Answer, introduce_to};
+use crate::membership::{FailureDetector, Introductions};
+use crate::node::{ControlState, Leaders, LocalGroups, NodeParts, ProposalGate, Reads, not_leader};
+use crate::raft::{Group, PendingProposal, ProposalResult, ReadIndexResult, check_epoch};
+use crate::state::command::COMMAND_BYTES_MAX;
+use crate::state::{PeerCommand, ProcessAddress, State};
+
+/// How far the sequence number of a report may be ahead of the directory. Reports of other incarnations advance the
+/// number too, so the limit allows for decades of them.
+const SEQUENCE_LEAD_MAX: u64 = 1 << 40;
+/// How long the leader waits for the answer of a process that registers.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS / 2);
+/// How long the leader works on one call.
+const CALL_TIMEOUT: Duration = Duration::from_millis(PROPOSE_ATTEMPT_MS);
+
+/// Answers the calls that other nodes send to the leader of a group.
+#[derive(Debug)]
+pub(crate) struct PeerProposals {
+    config: Arc<ClusterConfig>,
+    control: Arc<ControlState>,
+    groups: Arc<LocalGroups>,
+    leaders: Arc<Leaders>,
+    reads: Arc<Reads>,
+    gate: Arc<ProposalGate>,
+    introductions: Arc<Introductions>,
+    failure_detector: Arc<FailureDetector>,
+    /// Peers hold their streams open as long as they run, so this node ends the streams when it stops.
+    stopping: CancellationToken,
+}
+
+impl PeerProposals {
+    pub(crate) fn new(
+        parts: &NodeParts,
+        introductions: Arc<Introductions>,
+        failure_detector: Arc<FailureDetector>,
+    ) -> Self {
+        Self {
+            config: parts.config.clone(),
+            control: parts.control.clone(),
+            groups: parts.groups.clone(),
+            leaders: parts.leaders.clone(),
+            reads: parts.reads.clone(),
+            gate: parts.gate.clone(),
+            introductions,
+            failure_detector,
+            stopping: parts.stopping.clone(),
+        }
+    }
+
+    /// Commits one command.
+    ///
+    /// # Errors
+    /// The command has not entered the log. After `Unavailable` the other node may propose it again.
+    pub(crate) async fn propose(
+        &self,
+        request: v1::ProposeCommandRequest,
+    ) -> Result<v1::ProposeCommandResponse, Status> {
+        let group = self.called_group(&request.epoch, request.group_id)?;
+        let command =
+            request.command.ok_or_else(|| Status::invalid_argument("the request has no command"))?;
+        check_size(command.encoded_len())?;
+        self.check_command(&group, &command).await?;
+        Ok(peer_response(self.gate.propose(&group, &command, CALL_TIMEOUT).await))
+    }
+
+    /// Commits a stream of block reports in their order.
+    pub(crate) fn propose_in_order(
+        self: &Arc<Self>,
+        proposals: impl Stream<Item = Result<v1::OrderedProposal, Status>> + Send + 'static,
+    ) -> BoxStream<'static, Result<v1::ProposeCommandResponse, Status>> {
+        let this = self.clone();
+        let started = proposals.take_until(self.stopping.clone().cancelled_owned()).then(move |proposal| {
+            let this = this.clone();
+            async move { this.begin_ordered(proposal?).await }
+        });
+        let responses = started.map(|started: Result<PendingProposal, Status>| async {
+            let outcome = started?.outcome().await;
+            Ok(peer_response(outcome))
+        });
+        responses.buffered(PROPOSALS_IN_FLIGHT_MAX).boxed()
+    }
+
+    /// Confirms with a quorum up to which index a reader must apply the log.
+    pub(crate) async fn read_index(&self, request: &v1::ReadIndexRequest) -> Result<ReadIndexReply, Status> {
+        let group = self.called_group(&request.epoch, request.group_id)?;
+        match group.read_index(CALL_TIMEOUT).await {
+            ReadIndexResult::Index(index) => Ok(ReadIndexReply::LogIndex(index.0)),
+            ReadIndexResult::NotLeader(leader) => Ok(ReadIndexReply::NotLeader(not_leader(leader))),
+            ReadIndexResult::NoQuorum => {
+                let unreachable = self.leaders.unreachable_voters(group.id());
+                Err(Status::unavailable(format!("no quorum confirmed that this node leads{unreachable}")))
+            }
+            ReadIndexResult::Stopped => Err(Status::unavailable("the group has stopped on this node")),
+        }
+    }
+
+    /// Returns a stream whose only message admits the inventory of a node. Nodes are admitted in the order of their calls.
+    pub(crate) fn admit_resync(
+        &self,
+        request: &v1::AdmitResyncRequest,
+    ) -> Result<BoxStream<'static, Result<v1::AdmitResyncResponse, Status>>, Status> {
+        let group = self.called_group(&request.epoch, request.group_id)?;
+        let admitted = stream::once(Arc::clone(&group.resync_permits).acquire_owned()).flat_map(|permit| {
+            let lease = async move {
+                tokio::time::sleep(RESYNC_LEASE).await;
+                drop(permit);
+            };
+            stream::iter([Ok(v1::AdmitResyncResponse {})]).chain(stream::pending().take_until(lease))
+        });
+        Ok(admitted.take_until(self.stopping.clone().cancelled_owned()).boxed())
+    }
+
+    /// The group that a call of another member names.
+    fn called_group(&self, epoch: &[u8], group_id: u32) -> Result<Arc<Group>, Status> {
+        check_epoch(self.config.epoch, epoch)?;
+        self.groups
+            .find(GroupId(group_id))
+            .ok_or_else(|| Status::not_found("this node does not have the group"))
+    }
+
+    async fn begin_ordered(&self, proposal: v1::OrderedProposal) -> Result<PendingProposal, Status> {
+        let group = self.called_group(&proposal.epoch, proposal.group_id)?;
+        let mut command = read_command(&proposal.command)?;
+        // Streams carry only block reports. Other commands, such as admissions, have limits that are enforced for
+        // single proposals only.
+        if !matches!(command.body, Some(Body::BlockReport(_))) {
+            return Err(Status::invalid_argument("a stream of proposals may contain block reports only"));
+        }
+        match self.gate.version_refusal(&command, CALL_TIMEOUT).await {
+            Ok(None) => {}
+            Ok(Some(refused)) => return Err(Status::failed_precondition(refused.detail)),
+            Err(error) => return Err(Status::unavailable(error.to_string())),
+        }
+        self.check_command(&group, &command).await?;
+        if let Some(Body::BlockReport(report)) = &mut command.body
+            && self.groups.is_directory_full()
+        {
+            report.skips_added = true;
+            return Ok(group.begin_propose(command.encode_to_vec().into()).await);
+        }
+        Ok(group.begin_propose(proposal.command).await)
+    }
+
+    /// Refuses a command that a correct node would not propose.
+    async fn check_command(&self, group: &Group, command: &v1::Command) -> Result<(), Status> {
+        check_sequence(group, command)?;
+        let mut checked = self.control.read().check_peer_command(command);
+        if let PeerCommand::Implausible(_) = checked {
+            // The check is repeated on the newest control state, because this node's copy may lack the latest
+            // registrations.
+            let refreshed = self.reads.refresh_control(Instant::now() + CALL_TIMEOUT).await;
+            refreshed.map_err(|error| Status::unavailable(error.to_string()))?;
+            checked = self.control.read().check_peer_command(command);
+        }
+        match checked {
+            PeerCommand::Plausible => Ok(()),
+            PeerCommand::Implausible(detail) => {
+                tracing::warn!(detail, "refused a command of another node");
+                Err(Status::invalid_argument(detail))
+            }
+            PeerCommand::Down { node, incarnation } => {
+                let silent = self.failure_detector.time_since_heartbeat(node, incarnation, Instant::now());
+                if silent <= Duration::from_millis(HEARTBEAT_MS * 3) {
+                    return Err(Status::unavailable(format!(
+                        "node {node} sends heartbeats, so it is not down"
+                    )));
+                }
+                Ok(())
+            }
+            PeerCommand::Registration { new, replaced } => self.check_registration(&new, replaced).await,
+        }
+    }
+
+    /// Accepts a registration if the new process runs at its address, and the one that it replaces does not run.
+    async fn check_registration(
+        &self,
+        new: &ProcessAddress,
+        replaced: Option<ProcessAddress>,
+    ) -> Result<(), Status> {
+        if let Some(replaced) = replaced
+            && self.is_running(&replaced).await
+        {
+            let address = replaced.control_address;
+            let detail = format!("another process with this identity runs at {address}; stop it first");
+            return Err(Status::unavailable(detail));
+        }
+        // The address is verified first, because leaders connect to it repeatedly. A forged address would
+        // direct that traffic at another service.
+        let deadline = tokio::time::Instant::now() + PROBE_TIMEOUT;
+        if self.is_running(new).await {
+            return Ok(());
+        }
+        // The refusal waits for the deadline, because an earlier answer would show the caller whether a port is
+        // open.
+        tokio::time::sleep_until(deadline).await;
+        Err(Status::unavailable(format!(
+            "the node does not answer at its address {:?}; check --advertise-host",
+            new.control_address
+        )))
+    }
+
+    /// Whether a process answers at its address with the expected boot id and start count.
+    async fn is_running(&self, process: &ProcessAddress) -> bool {
+        let request = v1::IntroduceNodeRequest {
+            caller: Some(self.introductions.introduction()),
+            ..Default::default()
+        };
+        let addresses = [process.control_address.clone()];
+        let answers = introduce_to(&addresses, &request, self.config.tls.as_ref());
+        let answers = tokio::time::timeout(PROBE_TIMEOUT, answers).await.unwrap_or_default();
+        answers.iter().any(|(_, answer)| match answer {
+            Answer::Node(response) => response.node.as_ref().is_some_and(|node| {
+                node.node_id == process.node.0
+                    && node.boot_id == process.boot_id
+                    && node.control_address == process.control_address
+                    && node.start_count >= process.start_count
+            }),
+            Answer::Failure(_) => false,
+        })
+    }
+}
+
+/// Refuses a report whose sequence number would leave none for the later reports of its node.
+fn check_sequence(group: &Group, command: &v1::Command) -> Result<(), Status> {
+    let (node, incarnation, sequence) = match &command.body {
+        Some(Body::BlockReport(report)) => (report.node_id, report.incarnation, report.sequence),
+        Some(Body::ResyncNode(resync)) => (resync.node_id, resync.incarnation, resync.sequence),
+        _ => return Ok(()),
+    };
+    // An ordinary report has a small sequence number, and is accepted without waiting for the lock of the state.
+    if sequence <= SEQUENCE_LEAD_MAX {
+        return Ok(());
+    }
+    let State::Directory(directory) = &group.replicated().state else { return Ok(()) };
+    let next = directory.next_sequence(NodeId(node), Incarnation(incarnation));
+    if sequence - SEQUENCE_LEAD_MAX > next {
+        return Err(Status::invalid_argument(format!(
+            "the next report of node {node} is {next}, not {sequence}"
+        )));
+    }
+    Ok(())
+}
+
+fn check_size(size: usize) -> Result<(), Status> {
+    if size > COMMAND_BYTES_MAX {
+        let detail = format!("a command of {size} bytes is over the limit of {COMMAND_BYTES_MAX}");
+        return Err(Status::invalid_argument(detail));
+    }
+    Ok(())
+}
+
+/// Decodes a command, and refuses one that must not enter a log.
+fn read_command(bytes: &Bytes) -> Result<v1::Command, Status> {
+    check_size(bytes.len())?;
+    // The parts of the command share the memory of `bytes`.
+    v1::Command::decode(bytes.clone()).map_err(|_| Status::invalid_argument("an unreadable command"))
+}
+
+/// Converts the result of a proposal for the node that made it.
+fn peer_response(proposed: ProposalResult) -> v1::ProposeCommandResponse {
+    let result = match proposed {
+        ProposalResult::Applied(index, outcome) => {
+            ProposeReply::Applied(v1::ProposalApplied { log_index: index.0, outcome: Some(outcome) })
+        }
+        ProposalResult::NotLeader(leader) => ProposeReply::NotLeader(not_leader(leader)),
+        ProposalResult::Unknown => ProposeReply::Unknown(v1::NotLeader::default()),
+        ProposalResult::Stopped(_) => ProposeReply::NotLeader(v1::NotLeader::default()),
+    };
+    v1::ProposeCommandResponse { result: Some(result) }
+}

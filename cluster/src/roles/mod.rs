@@ -1,0 +1,224 @@
+//! The two roles of a node, and the one interface through which the other modules use the directory.
+//!
+//! A [`DirectoryNode`] answers from its own copy. A [`StorageNode`] asks a directory node. The leaders decide which role a
+//! node has, and may change it at any time, so callers get the current [`Role`] from [`Roles`] for each operation.
+//! A directory node that leads a group also does the work of [`leader`].
+
+mod directory_node;
+pub(crate) mod leader;
+mod storage_node;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::FutureExt;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
+use rustc_hash::FxHashMap;
+use tokio::sync::watch;
+
+pub(crate) use self::directory_node::{AnnouncedReplica, DirectoryNode};
+pub(crate) use self::storage_node::{Follower, StorageNode};
+use crate::error::{CommandError, ReadError, StartError};
+use crate::membership::Introductions;
+use crate::node::replicas::{LookupResult, ReplicaQuery, ReplicaTotals, fingerprints_of};
+use crate::node::{NodeParts, restart_on_change};
+
+/// Interval at which the role is updated without a change of the control state, and a failed update is repeated.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The role of this node at one moment.
+pub(crate) enum Role<'a> {
+    Directory(Arc<DirectoryNode>),
+    Storage(&'a StorageNode),
+}
+
+/// The outcome of a claim, with its position in the log.
+pub(crate) struct ClaimOutcome {
+    pub(crate) group: GroupId,
+    pub(crate) log_index: LogIndex,
+    pub(crate) kind: Kind,
+}
+
+/// Changes the role of this node when the leaders add it to the groups or remove it.
+#[derive(Debug)]
+pub(crate) struct Roles {
+    parts: Arc<NodeParts>,
+    storage_node: StorageNode,
+    /// `None` unless the directory groups run on this node.
+    directory_node: watch::Sender<Option<Arc<DirectoryNode>>>,
+    /// Held during an update, so that the directory node belongs to the groups that run.
+    updating: tokio::sync::Mutex<()>,
+}
+
+impl Role<'_> {
+    /// Finds the valid replicas of blocks, which all have one namespace.
+    pub(crate) async fn find_replicas(
+        &self,
+        query: ReplicaQuery<'_>,
+        deadline: Instant,
+    ) -> Result<LookupResult, ReadError> {
+        match self {
+            Self::Directory(node) => node.find_replicas(query, deadline).await,
+            // Boxed, so that the large future does not slow down the lookups of a directory node.
+            Self::Storage(node) => node.find_replicas(query, deadline).boxed().await,
+        }
+    }
+
+    /// The payload length and the offline replicas of each block.
+    pub(crate) async fn block_details(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        deadline: Instant,
+    ) -> Result<Vec<v1::BlockDetails>, ReadError> {
+        match self {
+            Self::Directory(node) => Ok(node.block_details(&fingerprints_of(namespace, keys))),
+            Self::Storage(node) => node.block_details(namespace, keys, deadline).await,
+        }
+    }
+
+    /// Commits a claim on the block with `key`.
+    pub(crate) async fn claim(
+        &self,
+        key: BlockKey,
+        claim: v1::ClaimPrefill,
+        deadline: Instant,
+    ) -> Result<ClaimOutcome, CommandError> {
+        match self {
+            Self::Directory(node) => Ok(node.claim(key, claim, deadline).await?),
+            Self::Storage(node) => Ok(node.claim(claim, deadline).await?),
+        }
+    }
+
+    /// Waits until a block is stored or its claim has ended. Returns `BlockPresent`, `ClaimEnded`, or at the deadline
+    /// `ClaimHeld`.
+    pub(crate) async fn watch_claim(
+        &self,
+        id: BlockId,
+        deadline: Instant,
+        is_stored_here: impl Fn() -> bool,
+    ) -> Result<Kind, CommandError> {
+        match self {
+            Self::Directory(node) => node.watch_claim(id, deadline, is_stored_here).await,
+            Self::Storage(node) => node.watch_claim(id, deadline).await,
+        }
+    }
+
+    /// The payload bytes on each node's most durable tier. A storage node returns the last answer that it has received.
+    pub(crate) fn used_bytes(&self) -> FxHashMap<NodeId, u64> {
+        match self {
+            Self::Directory(node) => node.used_bytes(),
+            Self::Storage(node) => node.hints().used_bytes(),
+        }
+    }
+
+    /// Whether another node keeps a block as durably as this one. A storage node returns `None` until it has an answer.
+    pub(crate) fn is_durable_elsewhere(&self, id: &BlockId) -> Option<bool> {
+        match self {
+            Self::Directory(node) => Some(node.is_durable_elsewhere(id)),
+            Self::Storage(node) => node.hints().is_durable_elsewhere(id),
+        }
+    }
+
+    /// Scans the directory for missing replicas, and for blocks that only draining nodes have.
+    pub(crate) async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
+        match self {
+            Self::Directory(node) => node.replica_totals().await,
+            Self::Storage(node) => node.replica_totals(deadline).await,
+        }
+    }
+}
+
+impl Roles {
+    /// Begins with the role of a storage node. The caller runs the returned follower.
+    pub(crate) fn new(parts: Arc<NodeParts>, introductions: Arc<Introductions>) -> (Self, Follower) {
+        let (storage_node, follower) = StorageNode::new(&parts, introductions);
+        let roles = Self {
+            parts,
+            storage_node,
+            directory_node: watch::Sender::default(),
+            updating: tokio::sync::Mutex::default(),
+        };
+        (roles, follower)
+    }
+
+    /// The current role. A node that joins or leaves the groups acts as a storage node.
+    pub(crate) fn current(&self) -> Role<'_> {
+        match self.directory_node() {
+            Some(node) if node.is_whole() => Role::Directory(node),
+            _ => Role::Storage(&self.storage_node),
+        }
+    }
+
+    /// The directory node as soon as the directory groups run, also while it has only a part of the directory.
+    pub(crate) fn directory_node(&self) -> Option<Arc<DirectoryNode>> {
+        self.directory_node.borrow().clone()
+    }
+
+    pub(crate) fn storage_node(&self) -> &StorageNode {
+        &self.storage_node
+    }
+
+    /// Whether this is a storage node that reaches no directory node.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.storage_node.is_cut_off() && self.parts.control.is_storage_node()
+    }
+
+    /// Runs `work` whenever the directory groups run on this node, and drops it when they stop.
+    pub(crate) async fn while_directory_runs<F: Future<Output = ()>>(
+        &self,
+        work: impl Fn(Arc<DirectoryNode>) -> F,
+    ) -> Infallible {
+        restart_on_change(self.directory_node.subscribe(), |node| {
+            let work = node.map(&work);
+            async {
+                if let Some(work) = work {
+                    work.await;
+                }
+            }
+        })
+        .await
+    }
+
+    /// Starts the control group, and the directory groups if their number is known.
+    ///
+    /// # Errors
+    /// [`StartError`] if a log cannot be read. The call may be repeated.
+    pub(crate) async fn start_groups(&self) -> Result<(), StartError> {
+        self.parts.groups.start_control().await?;
+        self.update().await
+    }
+
+    /// Updates the role after each change of the control state, and after the first message of a leader. Never returns.
+    pub(crate) async fn keep_updated(&self) {
+        let mut changed = self.parts.control.subscribe();
+        loop {
+            let updated = tokio::select! {
+                biased;
+                () = self.parts.groups.needed() => self.start_groups().await,
+                _ = tokio::time::timeout(UPDATE_INTERVAL, changed.changed()) => self.update().await,
+            };
+            if let Err(error) = updated {
+                tracing::warn!(error = &error as &dyn std::error::Error, "cannot update the Raft groups yet");
+                tokio::time::sleep(UPDATE_INTERVAL).await;
+            }
+        }
+    }
+
+    async fn update(&self) -> Result<(), StartError> {
+        let _updating = self.updating.lock().await;
+        let result = self.parts.groups.update().await;
+        match (self.parts.groups.directory(), self.directory_node()) {
+            (Some(set), None) => {
+                self.directory_node.send_replace(Some(Arc::new(DirectoryNode::new(&self.parts, set))));
+            }
+            (None, Some(_)) => {
+                self.directory_node.send_replace(None);
+            }
+            (Some(_), Some(_)) | (None, None) => {}
+        }
+        result
+    }
+}

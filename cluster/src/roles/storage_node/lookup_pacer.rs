@@ -1,0 +1,58 @@
+//! Congestion control for the lookups of a storage node. It has no clock: callers pass the time.
+//!
+//! A limit of lookups in flight is not enough in a large cluster. The lookups of hundreds of nodes together can keep a
+//! directory node busy beyond their deadlines, and it would then work only on answers that are too late.
+//!
+//! *Source*: the delay target, and pacing below one request in flight, of Kumar et al., "Swift", SIGCOMM 2020.
+
+use std::time::{Duration, Instant};
+
+/// Latency above which lookups are spaced further apart: a quarter of their timeout.
+const TARGET_LATENCY: Duration = Duration::from_millis(60);
+/// The longest interval divided by the shortest one. Below the shortest interval, lookups are not paced.
+const INTERVAL_RANGE: u32 = 16;
+
+/// The interval between two lookups, which is zero while answers are prompt.
+#[derive(Debug, Default)]
+pub(crate) struct LookupPacer {
+    interval: Duration,
+    last_start: Option<Instant>,
+}
+
+impl LookupPacer {
+    /// Reserves the time at which a lookup may start. Returns `None` if that would be after `latest`.
+    pub(crate) fn reserve(&mut self, now: Instant, latest: Instant) -> Option<Instant> {
+        let start = self.last_start.map_or(now, |last| now.max(last + self.interval));
+        (start <= latest).then(|| *self.last_start.insert(start))
+    }
+
+    /// Adapts the interval to the time that a lookup has taken, by a factor of two at most.
+    pub(crate) fn record(&mut self, latency: Duration, interval_max: Duration) {
+        let interval_min = interval_max / INTERVAL_RANGE;
+        let factor = latency.div_duration_f64(TARGET_LATENCY).sqrt().clamp(0.5, 2.0);
+        let interval = self.interval.max(interval_min).mul_f64(factor).min(interval_max);
+        self.interval = if interval < interval_min { Duration::ZERO } else { interval };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn late_answers_space_lookups_apart_until_answers_are_prompt() {
+        let (mut pacer, now, second) = (LookupPacer::default(), Instant::now(), Duration::from_secs(1));
+        pacer.record(TARGET_LATENCY / 2, second);
+        assert_eq!([pacer.reserve(now, now), pacer.reserve(now, now)], [Some(now); 2]);
+        for _ in 0..9 {
+            pacer.record(second, second);
+        }
+        assert_eq!(pacer.reserve(now, now + second / 2), None);
+        let later = now + second;
+        assert_eq!(pacer.reserve(now, later), Some(later));
+        for _ in 0..5 {
+            pacer.record(Duration::ZERO, second);
+        }
+        assert_eq!(pacer.reserve(later, later), Some(later));
+    }
+}

@@ -1,0 +1,213 @@
+//! Queries of a storage node to the directory node that it follows.
+
+use std::time::{Duration, Instant};
+
+use hearth_proto::limits::CHAIN_BLOCKS_MAX;
+use hearth_proto::v1::outcome::Kind;
+use hearth_proto::v1::query_directory_request::Query;
+use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
+use rustc_hash::FxHashMap;
+use tokio::sync::SemaphorePermit;
+use tonic::Request;
+
+use super::StorageNode;
+use crate::config::PROPOSE_RETRY_MS;
+use crate::error::{CommandError, ReadError};
+use crate::node::Freshness;
+use crate::node::replicas::{ChainReplicas, LookupResult, ReplicaLocation, ReplicaQuery, ReplicaTotals};
+use crate::roles::ClaimOutcome;
+use crate::state::command::pack_keys;
+
+/// Longest time before its deadline at which a directory node ends a query that waits.
+const ANSWER_RESERVE_MAX: Duration = Duration::from_millis(50);
+/// Lookups that all storage nodes together may send per second, however late the answers are.
+const LOOKUPS_PER_SECOND_MIN: u32 = 2_000;
+
+impl StorageNode {
+    /// Sends a lookup to a directory node. All blocks have one namespace.
+    pub(crate) async fn find_replicas(
+        &self,
+        query: ReplicaQuery<'_>,
+        deadline: Instant,
+    ) -> Result<LookupResult, ReadError> {
+        let is_any = *query.freshness == Freshness::Any;
+        let _permit = if is_any { Some(self.admit_lookup(deadline).await?) } else { None };
+        let mut result = LookupResult {
+            replicas: ChainReplicas::with_capacity(query.fingerprints.len()),
+            applied: Vec::new(),
+            staleness: Some(Duration::ZERO),
+            is_miss_offline: false,
+        };
+        for part in query.fingerprints.chunks(CHAIN_BLOCKS_MAX) {
+            let encoded: Vec<_> = part.iter().map(|fingerprint| fingerprint.to_bytes()).collect();
+            let message = v1::ReplicaQuery {
+                fingerprints: encoded.into_flattened().into(),
+                freshness: query.freshness.to_wire(),
+                with_announced: query.announced_except.is_some(),
+            };
+            let sent_at = Instant::now();
+            let answer = self.query(part[0].namespace, Query::Replicas(message), deadline).await;
+            if is_any {
+                let interval_max = self.control.paced_interval(LOOKUPS_PER_SECOND_MIN);
+                self.pacer.lock().record(sent_at.elapsed(), interval_max);
+            }
+            let answer = answer?;
+            append_answer(&mut result, &answer, part.len())?;
+            if !is_any {
+                // The caller needs the addresses of the nodes in the answer.
+                self.reads.wait_applied(GroupId::CONTROL, LogIndex(answer.control_index), deadline).await?;
+            }
+        }
+        Ok(result)
+    }
+
+    /// The payload length and the offline replicas of each block.
+    pub(crate) async fn block_details(
+        &self,
+        namespace: NamespaceId,
+        keys: &[BlockKey],
+        deadline: Instant,
+    ) -> Result<Vec<v1::BlockDetails>, ReadError> {
+        Ok(self.query(namespace, Query::Details(pack_keys(keys)), deadline).await?.details)
+    }
+
+    /// Lets a directory node commit a claim.
+    pub(crate) async fn claim(
+        &self,
+        claim: v1::ClaimPrefill,
+        deadline: Instant,
+    ) -> Result<ClaimOutcome, ReadError> {
+        let answer = self.query(NamespaceId(claim.namespace_id), Query::Claim(claim), deadline).await?;
+        let at = answer.applied.first().copied().unwrap_or_default();
+        Ok(ClaimOutcome { group: GroupId(at.group_id), log_index: LogIndex(at.index), kind: kind_of(answer) })
+    }
+
+    /// Waits on a directory node until a block is stored or its claim has ended.
+    pub(crate) async fn watch_claim(&self, id: BlockId, deadline: Instant) -> Result<Kind, CommandError> {
+        let _permit = self.claim_watches.try_acquire().map_err(|_| CommandError::TooManyWaiters)?;
+        let answer = self.query(id.namespace, Query::WatchClaim(id.key.0.to_vec().into()), deadline).await?;
+        Ok(kind_of(answer))
+    }
+
+    /// The payload bytes on each node's most durable tier.
+    pub(crate) async fn used_bytes(&self, deadline: Instant) -> Result<FxHashMap<NodeId, u64>, ReadError> {
+        let answer = self.query(NamespaceId::DEFAULT, Query::Usage(true), deadline).await?;
+        Ok(answer.nodes.iter().map(|node| (NodeId(node.node_id), node.bytes)).collect())
+    }
+
+    /// Lets a directory node refresh and scan its copy.
+    pub(crate) async fn replica_totals(&self, deadline: Instant) -> Result<ReplicaTotals, ReadError> {
+        let answer = self.query(NamespaceId::DEFAULT, Query::Totals(true), deadline).await?;
+        Ok(ReplicaTotals { missing: answer.missing.unwrap_or_default(), only_on_draining: answer.nodes })
+    }
+
+    /// Waits until a lookup of any age may be sent.
+    async fn admit_lookup(&self, deadline: Instant) -> Result<SemaphorePermit<'_>, ReadError> {
+        if self.is_cut_off() {
+            return Err(no_directory("none is reachable"));
+        }
+        // A lookup that starts late would cost the directory node its time, and still miss the deadline.
+        let now = Instant::now();
+        let latest = now + deadline.saturating_duration_since(now) / 4;
+        let reserved = self.pacer.lock().reserve(now, latest);
+        let start = reserved.ok_or_else(|| no_directory("the directory node is overloaded"))?;
+        if start > Instant::now() {
+            tokio::time::sleep_until(start.into()).await;
+        }
+        match tokio::time::timeout_at(latest.into(), self.lookups.acquire()).await {
+            Ok(Ok(permit)) => Ok(permit),
+            Ok(Err(_)) | Err(_) => Err(no_directory("too many lookups are in flight")),
+        }
+    }
+
+    /// Sends a query until a directory node answers it. If this node has become a directory node in the meantime, it asks
+    /// itself.
+    ///
+    /// # Errors
+    /// [`ReadError::NoDirectory`] at the deadline.
+    async fn query(
+        &self,
+        namespace: NamespaceId,
+        query: Query,
+        deadline: Instant,
+    ) -> Result<v1::QueryDirectoryResponse, ReadError> {
+        let mut followed = self.followed.clone();
+        let mut detail = "none is reachable".to_owned();
+        let attempts = async {
+            loop {
+                let mut target = *followed.borrow_and_update();
+                if self.groups.has_whole_directory() {
+                    target = Some(self.control.node_id());
+                }
+                if let Some(mut client) = target.and_then(|node| self.peers.cluster_client(node, "").ok()) {
+                    detail = "the deadline has passed".into();
+                    tokio::select! {
+                        answer = client.query_directory(self.request(namespace, &query, deadline)) => match answer {
+                            Ok(answer) => return answer.into_inner(),
+                            Err(status) => detail = status.message().to_owned(),
+                        },
+                        // A stopped directory node does not answer, but its connection stays open.
+                        Ok(()) = followed.changed() => continue,
+                    }
+                }
+                tokio::select! {
+                    () = tokio::time::sleep(Duration::from_millis(PROPOSE_RETRY_MS)) => {}
+                    Ok(()) = followed.changed() => {}
+                }
+            }
+        };
+        let answer = tokio::time::timeout_at(deadline.into(), attempts).await;
+        answer.map_err(|_| ReadError::NoDirectory { detail })
+    }
+
+    fn request(
+        &self,
+        namespace: NamespaceId,
+        query: &Query,
+        deadline: Instant,
+    ) -> Request<v1::QueryDirectoryRequest> {
+        let timeout = deadline.saturating_duration_since(Instant::now());
+        let mut request = Request::new(v1::QueryDirectoryRequest {
+            epoch: self.peers.epoch_bytes(),
+            namespace_id: namespace.0,
+            // The rest of the time is for the answer's way back.
+            timeout_ms: (timeout - (timeout / 8).min(ANSWER_RESERVE_MAX)).as_millis() as u64,
+            query: Some(query.clone()),
+            node_id: self.control.node_id().0,
+        });
+        request.set_timeout(timeout);
+        request
+    }
+}
+
+/// Adds the answer about the next `blocks` blocks of a chain to the result.
+fn append_answer(
+    result: &mut LookupResult,
+    answer: &v1::QueryDirectoryResponse,
+    blocks: usize,
+) -> Result<(), ReadError> {
+    if answer.runs.iter().map(|run| u64::from(run.blocks)).sum::<u64>() != blocks as u64 {
+        return Err(no_directory("the answer has another number of blocks"));
+    }
+    // The flag is about the first missing block of the whole chain.
+    if !result.replicas.iter().any(<[_]>::is_empty) {
+        result.is_miss_offline |= answer.is_miss_offline;
+    }
+    for run in &answer.runs {
+        for _ in 0..run.blocks {
+            result.replicas.push(run.replicas.iter().filter_map(ReplicaLocation::from_wire));
+        }
+    }
+    result.applied = answer.applied.iter().map(|at| (GroupId(at.group_id), LogIndex(at.index))).collect();
+    result.staleness = (answer.staleness_ms != u64::MAX).then(|| Duration::from_millis(answer.staleness_ms));
+    Ok(())
+}
+
+/// The outcome in the answer of a directory node. A missing one becomes an outcome that no caller expects.
+fn kind_of(answer: v1::QueryDirectoryResponse) -> Kind {
+    answer.outcome.and_then(|outcome| outcome.kind).unwrap_or(Kind::Done(v1::Done::default()))
+}
+
+fn no_directory(detail: &str) -> ReadError {
+    ReadError::NoDirectory { detail: detail.into() }
+}
