@@ -71,7 +71,7 @@ BANNED = [
 # Path prefix, rules that are not checked there (words, types, entries, cycles, links, readme), and the reason.
 EXEMPTIONS = [
     ("chaos/src/linearizability/history.rs", "words", "the format of stored histories has a field `said`"),
-    ("server/common/src/zmtp.rs", "words", "the ZMTP specification calls its handshake a greeting"),
+    ("service-common/src/zmtp.rs", "words", "the ZMTP specification calls its handshake a greeting"),
 ]
 
 # Records of measurements, generated code, and the list above.

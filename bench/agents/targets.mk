@@ -16,7 +16,7 @@ agents: peers-environment
 	$(HEARTH_AGENTS) demo $(FLAGS)
 
 # The peers are optimised programs, so this target optimises the crates that the dev profile does not.
-bench-agents: CARGO_FLAGS += $(foreach crate,server server-common router-service client gateway,\
+bench-agents: CARGO_FLAGS += $(foreach crate,server service-common router-service client gateway,\
 	--config profile.dev.package.hearth-$(crate).opt-level=2 --config profile.dev.package.hearth-$(crate).debug=false)
 bench-agents: peers-environment
 	@scripts/setup.sh mooncake

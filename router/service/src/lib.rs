@@ -54,7 +54,7 @@ use hearth_proto::{BlockId, ClusterId};
 use hearth_router::catalog::{Catalog, CatalogSettings};
 use hearth_router::placement;
 use hearth_router::workers::Fleet;
-use hearth_server_common::run_blocking;
+use hearth_service_common::run_blocking;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;

@@ -6,8 +6,10 @@ use std::time::Instant;
 use hearth_proto::router::Miss;
 use hearth_router::catalog::{EvictionCounts, PartitionKey, PartitionStats};
 use hearth_router::placement::LoadPlan;
-use hearth_server_common::metrics::latency::{LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS};
-use hearth_server_common::metrics::{BoundedLabel, reason_label, set_budget};
+use hearth_service_common::metrics::latency::{
+    LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
+};
+use hearth_service_common::metrics::{BoundedLabel, reason_label, set_budget};
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 

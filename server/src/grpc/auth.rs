@@ -4,7 +4,7 @@ use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
 use hearth_proto::NamespaceId;
-use hearth_server_common::grpc::status::refused;
+use hearth_service_common::grpc::status::refused;
 
 use crate::callers::AccessControl;
 

@@ -7,8 +7,8 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, Freshness, R
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, CLAIMANT_BYTES_MAX};
 use hearth_proto::v1::claims_server::Claims;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
-use hearth_server_common::grpc::request::{deadline_of, key_of, keys_of};
-use hearth_server_common::grpc::status::{malformed, status_of};
+use hearth_service_common::grpc::request::{deadline_of, key_of, keys_of};
+use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::Store;
 use rustc_hash::FxHashSet;
 use tonic::{Request, Response, Status};

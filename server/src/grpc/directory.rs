@@ -9,7 +9,7 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
-use hearth_server_common::grpc::request::{deadline_of, keys_of};
+use hearth_service_common::grpc::request::{deadline_of, keys_of};
 use hearth_store::Store;
 use tonic::{Request, Response, Status};
 

@@ -5,8 +5,8 @@ use std::time::Instant;
 use hearth_cluster::{Cluster, OperateError, ProposeError};
 use hearth_proto::v1::operate_server::Operate;
 use hearth_proto::{NodeId, v1};
-use hearth_server_common::grpc::request::{deadline_of, refresh_deadline_of};
-use hearth_server_common::grpc::status::{self, malformed, refused};
+use hearth_service_common::grpc::request::{deadline_of, refresh_deadline_of};
+use hearth_service_common::grpc::status::{self, malformed, refused};
 use tonic::{Request, Response, Status};
 
 use crate::replication::drain::{BlockTotals, HandoffCheck, ProgressTracker};

@@ -3,8 +3,8 @@
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, Priority, Retention, v1};
-use hearth_server_common::grpc::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
-use hearth_server_common::grpc::status::{malformed, status_of};
+use hearth_service_common::grpc::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
+use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hearth_cluster::Cluster;
-use hearth_server_common::MemoryBudget;
+use hearth_service_common::MemoryBudget;
 use hearth_store::Store;
 use metrics::gauge;
 use parking_lot::Mutex;

@@ -15,7 +15,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use hearth_router_service::Routing;
-use hearth_server_common::metrics::latency::render_histograms;
+use hearth_service_common::metrics::latency::render_histograms;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

@@ -13,8 +13,8 @@ use hearth_fabric::{
 };
 use hearth_proto::limits::{BLOCK_BYTES_MAX, SECTOR_BYTES};
 use hearth_proto::{AckLevel, BlockId, BlockKey, Incarnation, NamespaceId, Retention, Tier};
-use hearth_server_common::metrics::latency::LatencyTimer;
-use hearth_server_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
+use hearth_service_common::metrics::latency::LatencyTimer;
+use hearth_service_common::{BudgetPermit, MemoryBudget, receive_bytes_max};
 use hearth_store::{
     GetError, GetOutcome, Lease, MissReason, PutError, PutMeta, PutOrigin, PutOutcome, ReserveError, SlotMut,
     Store,

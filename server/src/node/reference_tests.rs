@@ -10,7 +10,7 @@ use hearth_proto::frame::BlockStatus;
 use hearth_proto::v1::RefusalReason;
 use hearth_proto::{Classified, ErrorKind, GroupId};
 use hearth_router_service::openapi_document;
-use hearth_server_common::grpc::status::status_of;
+use hearth_service_common::grpc::status::status_of;
 use hearth_tls::CertificateRole;
 use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SharedString, Unit};
 use serde_json::Value;

@@ -18,8 +18,8 @@ use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::v1;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
 use hearth_router::catalog::{Partition, PrefixEnd, Query, QueryResult};
-use hearth_server_common::peers::{is_serving, open_channel};
-use hearth_server_common::run_blocking;
+use hearth_service_common::peers::{is_serving, open_channel};
+use hearth_service_common::run_blocking;
 
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;

@@ -6,7 +6,7 @@ use hearth_proto::router::{
     PlacePromptResponse, ReportCompletionRequest, ReportCompletionResponse, ReportMeasurementsRequest,
     ReportMeasurementsResponse,
 };
-use hearth_server_common::grpc::request::deadline_of;
+use hearth_service_common::grpc::request::deadline_of;
 use prost::Message;
 use tonic::{Request, Response, Status};
 

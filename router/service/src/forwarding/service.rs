@@ -9,7 +9,7 @@ use hearth_proto::router_nodes::router_nodes_server::RouterNodes;
 use hearth_proto::router_nodes::{
     ForwardHttpRequest, ForwardHttpResponse, HttpHead, ListEvictionsRequest, ListEvictionsResponse,
 };
-use hearth_server_common::grpc::request::keys_of;
+use hearth_service_common::grpc::request::keys_of;
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
 

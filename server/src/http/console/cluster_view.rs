@@ -13,7 +13,7 @@ use hearth_pool::PoolSummary;
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::admin_server::Admin;
 use hearth_proto::v1::{self, NodeState};
-use hearth_server_common::peers::open_channel;
+use hearth_service_common::peers::open_channel;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::sync::Notify;

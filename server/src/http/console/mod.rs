@@ -19,7 +19,7 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get};
 use axum::{Json, Router};
 use hearth_proto::router::MissReason;
-use hearth_server_common::run_blocking;
+use hearth_service_common::run_blocking;
 use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::json;

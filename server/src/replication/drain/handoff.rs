@@ -7,7 +7,7 @@ use std::time::Instant;
 use hearth_cluster::{Cluster, ReadError};
 use hearth_proto::v1::operate_client::OperateClient;
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_server_common::peers::open_channel;
+use hearth_service_common::peers::open_channel;
 use hearth_store::Store;
 use tokio::runtime::Handle;
 use tonic::Request;

@@ -21,7 +21,7 @@ use hearth_cluster::{Cluster, RateLimiter};
 use hearth_pool::{PoolCoordinator, PoolMember, TierSpace, is_only_voter};
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{BlockId, NamespaceId, Priority, v1};
-use hearth_server_common::peers::open_channel;
+use hearth_service_common::peers::open_channel;
 use hearth_store::{PutOrigin, Store};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;

@@ -12,7 +12,7 @@ use hearth_cluster::ReplicationPolicy;
 use hearth_cluster::assignment::NodeReplica;
 use hearth_pool::{MoveSource, ReleaseOutcome, move_blocks};
 use hearth_proto::{BlockId, NodeId, v1};
-use hearth_server_common::run_blocking;
+use hearth_service_common::run_blocking;
 use hearth_store::{ColdBlock, EvictionReason};
 
 use super::{CALL_TIMEOUT, Pool, block_identity};

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use futures::{StreamExt, stream};
 use hearth_cluster::assignment::NodeReplica;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId, v1};
-use hearth_server_common::run_blocking;
+use hearth_service_common::run_blocking;
 use parking_lot::Mutex;
 use rustc_hash::{FxBuildHasher, FxHashMap, FxHashSet};
 use tokio::sync::{Notify, Semaphore};

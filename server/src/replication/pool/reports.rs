@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use hearth_pool::REPORT_INTERVAL;
 use hearth_proto::v1::pool_client::PoolClient;
 use hearth_proto::{NamespaceId, v1};
-use hearth_server_common::run_blocking;
+use hearth_service_common::run_blocking;
 
 use super::{CALL_TIMEOUT, Pool};
 

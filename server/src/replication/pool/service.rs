@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use hearth_proto::{BlockId, NamespaceId, NodeId, v1};
-use hearth_server_common::grpc::request::{deadline_of, key_of};
-use hearth_server_common::run_blocking;
+use hearth_service_common::grpc::request::{deadline_of, key_of};
+use hearth_service_common::run_blocking;
 use tonic::{Request, Response, Status};
 
 use super::incoming::OfferedBlock;

@@ -10,8 +10,8 @@ use std::sync::atomic::Ordering;
 
 use hearth_cluster::Cluster;
 use hearth_proto::v1::NodeState;
-use hearth_server_common::MemoryBudget;
-use hearth_server_common::metrics::{latency, set_budget};
+use hearth_service_common::MemoryBudget;
+use hearth_service_common::metrics::{latency, set_budget};
 use hearth_store::Store;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;

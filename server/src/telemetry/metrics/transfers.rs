@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use hearth_fabric::{BlockStatus, ProcessCounters};
 use hearth_proto::{AckLevel, Tier};
-use hearth_server_common::metrics::latency::{
+use hearth_service_common::metrics::latency::{
     GET_SECONDS, LatencyHistogram, LatencyMetric, LatencyTimer, PUT_SECONDS,
 };
 use metrics::{Counter, counter, describe_counter};
