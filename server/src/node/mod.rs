@@ -6,6 +6,7 @@
 
 mod block_service;
 mod data_plane;
+mod frontend;
 mod listeners;
 mod membership;
 mod memory;
@@ -19,14 +20,13 @@ mod threads;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
-    ProposeError, StartError,
+    NodeAddresses, ProposeError, StartError,
 };
 use hearth_proto::v1::NodeState;
-use hearth_router_service::Routing;
 use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
@@ -34,15 +34,11 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use self::data_plane::DataPlane;
+use self::frontend::{Frontend, HttpListeners, ServiceThreads};
 use self::listeners::{BlockListeners, Listeners};
 pub use self::memory::{MemoryPlan, MemoryShortage, SystemMemory};
-use self::services::{serve_http, serve_probes};
 use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
-use self::threads::ThreadPool;
-use crate::callers::{AccessControl, OwnHosts};
-use crate::config::{Config, SettingsFile};
-use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
-
+use crate::config::Config;
 use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
@@ -51,11 +47,6 @@ use crate::replication::{NewBlocks, ReplicationCounters};
 
 /// Pause between two attempts of the first node to bootstrap the cluster, when it reaches no majority.
 const FOUND_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Time between two checks of the files with settings and certificates.
-const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Remaining validity of a certificate below which the log mentions it, and how often.
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
-const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 /// Longest time that a stopping node waits for requests in flight, and at most half of the time for the shutdown.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -158,6 +149,37 @@ struct ReplicationParts {
     grace: Duration,
 }
 
+impl ReplicationParts {
+    /// Creates the pool, and lets the store ask it for the copies of its blocks on other nodes.
+    fn connect(
+        config: &Config,
+        cluster: &Cluster,
+        store: &Store,
+        data_plane: &DataPlane,
+        own_rails: Option<OwnRails>,
+    ) -> Self {
+        let pool = Pool::new(
+            cluster.clone(),
+            store.clone(),
+            config.zone.clone().unwrap_or_default(),
+            config.move_bytes_per_second,
+            data_plane.handle().clone(),
+            own_rails.clone(),
+        );
+        store.set_remote_replicas(Arc::new(DirectoryCopies {
+            cluster: cluster.clone(),
+            pool: Arc::downgrade(&pool),
+        }));
+        Self {
+            new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
+            counters: Arc::default(),
+            pool,
+            own_rails,
+            grace: Duration::from_millis(config.repair_grace_ms),
+        }
+    }
+}
+
 /// A running node.
 pub struct Node {
     endpoints: Endpoints,
@@ -165,18 +187,10 @@ pub struct Node {
     admission: PutAdmission,
     purger: Arc<Purger>,
     cluster: Cluster,
-    access: AccessControl,
-    health: Arc<NodeHealth>,
+    frontend: Frontend,
     data_plane: DataPlane,
-    router_threads: ThreadPool,
-    http_threads: ThreadPool,
-    probe_threads: Option<ThreadPool>,
-    handler_threads: ThreadPool,
+    threads: ServiceThreads,
     replication: ReplicationParts,
-    routing: Routing,
-    /// Handlers of the HTTP requests that other nodes forward while this node is the router.
-    forwarded_routes: axum::Router,
-    console: Console,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
     /// Folder of the socket for clients on this host. The socket is named after `data_address`.
@@ -198,147 +212,42 @@ impl Node {
     /// Dropping the future closes the parts that are open. If the node has already joined the cluster, it
     /// remains a member.
     pub async fn start(config: Config, stop: CancellationToken) -> Result<Self, NodeError> {
-        if config.is_exposed() {
-            tracing::warn!(
-                "--insecure: SERVING BEYOND LOOPBACK WITHOUT TLS. Anyone who can reach these ports can read and write \
-                 every block"
-            );
-        }
-        let tls = config.tls_dir.as_deref().map(Tls::read).transpose()?;
-        if let Some(role) = tls.as_ref().map(Tls::role)
-            && role != CertificateRole::Node
-        {
-            return Err(NodeError::Role { role: role.name() });
-        }
+        let tls = read_certificates(&config)?;
         let data_plane = DataPlane::start()?;
-        let router_threads = ThreadPool::start("hearth-router", Some(router_thread_count()))
-            .map_err(|error| listener_failed("router", &error))?;
-        // One thread for connections and health probes, and one for other requests. The other cores remain for blocks and Raft.
-        let handler_threads =
-            ThreadPool::start("hearth-handler", Some(1)).map_err(|error| listener_failed("HTTP", &error))?;
-        let http_threads =
-            ThreadPool::start("hearth-http", Some(1)).map_err(|error| listener_failed("HTTP", &error))?;
+        let threads = ServiceThreads::start(&config)?;
         let mut listeners = Listeners::bind(&config, &data_plane)?;
         let endpoints = listeners.endpoints()?;
         let mut addresses = listeners.addresses(&config, &endpoints).await?;
-        let health = Arc::new(NodeHealth::default());
+
+        // HTTP starts first, so that probes and the console show what the later steps wait for.
         let mut tasks = JoinSet::new();
-        let routing = Routing::new(config.router_memory_bytes, router_threads.handle().clone(), stop.clone());
-        let access = AccessControl::default();
-        let console = Console::default();
-        let state = HttpState {
-            health: health.clone(),
-            prometheus: process::metrics()?,
-            metrics: RenderedMetrics::default(),
-            console: console.clone(),
-            routing: routing.clone(),
-            access: access.clone(),
-            hosts: OwnHosts::new(config.own_hosts()),
-            handler_threads: handler_threads.handle().clone(),
-        };
-        let forwarded_routes = crate::http::forwarded_routes(&state);
-        tasks.spawn(follow_settings(config.clone(), state.hosts.clone(), stop.clone()));
-        tasks.spawn_on(follow_counters(state.clone(), stop.clone()), handler_threads.handle());
-        tasks.spawn_on(serve_http(listeners.http, state, tls.clone(), stop.clone()), http_threads.handle());
-        let mut probe_threads = None;
-        if let Some(listener) = listeners.probes {
-            let threads = ThreadPool::start("hearth-probes", Some(1))
-                .map_err(|error| listener_failed("probe", &error))?;
-            tasks.spawn_on(serve_probes(listener, health.clone(), stop.clone()), threads.handle());
-            probe_threads = Some(threads);
-        }
-        if let Some(tls) = tls.clone() {
-            tasks.spawn(follow_certificates(tls, stop.clone()));
-        }
-        let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
-        let default_name = format!("{host}-{}", endpoints.control.port());
-        let name = config.name.as_deref();
-        let mut data_dir = DataDir::open(&config.data_dir, name, &default_name, config.cluster_id)?;
+        let http = HttpListeners { api: listeners.http, probes: listeners.probes };
+        let frontend = Frontend::start(&config, tls.clone(), http, &threads, &mut tasks, &stop)?;
+
+        let mut data_dir = open_data_dir(&config, &endpoints)?;
         let store = open_store(&config, &data_dir).await?;
         let own_rails = listeners.blocks.register_rdma(&data_plane, store.arena().1, &mut addresses).await;
-        let (tls_files, control) = (tls.as_ref(), &mut listeners.control);
-        let found =
-            membership::resolve(&config, &mut data_dir, &addresses, tls_files, control, &health, &access)
-                .await;
-        let member = match found {
-            Err(error @ NodeError::Join(JoinError::OldFolder { .. })) => {
-                return Err(leave_cluster(&mut data_dir, &config.join, error));
-            }
-            found => found?,
-        };
-        if let Err(error) = data_dir.check_metadata() {
-            return Err(leave_cluster(&mut data_dir, &config.join, error.into()));
-        }
-        let start_count = data_dir.count_start()?;
-        let opened = Cluster::start(ClusterConfig {
-            dir: data_dir.path("meta"),
-            node_id: member.node_id,
-            cluster_id: member.cluster_id,
-            epoch: member.epoch,
-            seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
-            expected_nodes: config.expected_nodes.unwrap_or(1),
-            directory_groups: config.directory_groups,
-            name: data_dir.identity().name.clone(),
-            zone: config.zone.clone().unwrap_or_default(),
-            storage_only: config.storage_only,
-            election_timeout_ms: config.election_timeout_ms,
-            directory_memory_bytes: config
-                .directory_memory_bytes
-                .unwrap_or_else(|| SystemMemory::read(std::process::id()).limit_bytes / 4),
-            voter_lost_after_ms: config.voter_lost_after_ms,
-            remove_down_after_ms: config.remove_down_after_ms,
-            boot_id: *uuid::Uuid::new_v4().as_bytes(),
-            start_count,
-            addresses: addresses.clone(),
-            tls,
-            host_capacity_bytes: config.host_capacity_bytes,
-            nvme_capacity_bytes: config.nvme_capacity_bytes,
-        });
-        let cluster = match opened.await {
-            Ok(cluster) => cluster,
-            Err(error @ StartError::Damaged { .. }) => {
-                return Err(leave_cluster(&mut data_dir, &config.join, error.into()));
-            }
-            Err(error) => return Err(error.into()),
-        };
-        data_dir.record_metadata()?;
+
+        let member =
+            find_member(&config, &mut data_dir, &addresses, tls.as_ref(), &mut listeners.control, &frontend)
+                .await?;
+        let cluster = open_cluster(&config, &mut data_dir, member, addresses.clone(), tls).await?;
         let purger =
             Purger::open(cluster.clone(), store.clone(), data_dir.path("purged.json"), member).await?;
-        let replication = ReplicationParts {
-            new_blocks: Arc::new(NewBlocks::new(config.nvme_capacity_bytes > 0)),
-            counters: Arc::default(),
-            pool: Pool::new(
-                cluster.clone(),
-                store.clone(),
-                config.zone.clone().unwrap_or_default(),
-                config.move_bytes_per_second,
-                data_plane.handle().clone(),
-                own_rails.clone(),
-            ),
-            own_rails,
-            grace: Duration::from_millis(config.repair_grace_ms),
-        };
-        let pool = Arc::downgrade(&replication.pool);
-        store.set_remote_replicas(Arc::new(DirectoryCopies { cluster: cluster.clone(), pool }));
-        health.set_open(&store, &cluster, &replication.counters, &replication.pool);
-        access.set_cluster(&cluster);
+        let replication = ReplicationParts::connect(&config, &cluster, &store, &data_plane, own_rails);
+        frontend.health.set_open(&store, &cluster, &replication.counters, &replication.pool);
+        frontend.access.set_cluster(&cluster);
+
         let mut node = Self {
             endpoints,
             store,
             admission: PutAdmission::new(cluster.clone()),
             purger,
             cluster,
-            access,
-            health,
+            frontend,
             data_plane,
-            router_threads,
-            http_threads,
-            probe_threads,
-            handler_threads,
+            threads,
             replication,
-            routing,
-            forwarded_routes,
-            console,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
             socket_dir: config.socket_dir,
@@ -402,25 +311,20 @@ impl Node {
     /// keep such handles until their runtime ends.
     async fn close(&mut self) {
         let deadline = Instant::now() + self.shutdown_timeout;
-        self.health.set_stopping();
+        self.frontend.health.set_stopping();
         self.stop.cancel();
         let tasks = &mut self.tasks;
         let requests = async { while tasks.join_next().await.is_some() {} };
         // These run concurrently: the gRPC listener waits for the streams of peers, which end only when the
         // Raft groups shut down.
-        let drain = async { tokio::join!(requests, self.cluster.shutdown(), self.routing.close()) };
+        let drain = async { tokio::join!(requests, self.cluster.shutdown(), self.frontend.routing.close()) };
         let drain_timeout = DRAIN_TIMEOUT.min(self.shutdown_timeout / 2);
         if tokio::time::timeout(drain_timeout, drain).await.is_err() {
             tracing::warn!("aborting requests that did not end within {drain_timeout:?}");
             self.tasks.abort_all();
         }
         self.data_plane.stop().await;
-        self.router_threads.stop().await;
-        self.http_threads.stop().await;
-        if let Some(threads) = &mut self.probe_threads {
-            threads.stop().await;
-        }
-        self.handler_threads.stop().await;
+        self.threads.stop().await;
         self.store.close_by(deadline).await;
     }
 
@@ -483,6 +387,94 @@ impl Node {
     }
 }
 
+/// Reads the certificates of the node, or warns if other hosts can reach it without them.
+fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeError> {
+    if config.is_exposed() {
+        tracing::warn!(
+            "--insecure: SERVING BEYOND LOOPBACK WITHOUT TLS. Anyone who can reach these ports can read and write \
+             every block"
+        );
+    }
+    let Some(dir) = &config.tls_dir else { return Ok(None) };
+    let tls = Tls::read(dir)?;
+    match tls.role() {
+        CertificateRole::Node => Ok(Some(tls)),
+        role => Err(NodeError::Role { role: role.name() }),
+    }
+}
+
+fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, NodeError> {
+    let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
+    let default_name = format!("{host}-{}", endpoints.control.port());
+    Ok(DataDir::open(&config.data_dir, config.name.as_deref(), &default_name, config.cluster_id)?)
+}
+
+/// Returns the ids of this node and its cluster: from the data folder, or by joining or forming a cluster.
+async fn find_member(
+    config: &Config,
+    data_dir: &mut DataDir,
+    addresses: &NodeAddresses,
+    tls: Option<&Tls>,
+    control: &mut TcpListener,
+    frontend: &Frontend,
+) -> Result<Member, NodeError> {
+    match membership::resolve(config, data_dir, addresses, tls, control, &frontend.health, &frontend.access)
+        .await
+    {
+        Err(error @ NodeError::Join(JoinError::OldFolder { .. })) => {
+            Err(leave_cluster(data_dir, &config.join, error))
+        }
+        found => found,
+    }
+}
+
+/// Opens the metadata plane. If its folder is lost or damaged, the node leaves the cluster.
+async fn open_cluster(
+    config: &Config,
+    data_dir: &mut DataDir,
+    member: Member,
+    addresses: NodeAddresses,
+    tls: Option<Tls>,
+) -> Result<Cluster, NodeError> {
+    if let Err(error) = data_dir.check_metadata() {
+        return Err(leave_cluster(data_dir, &config.join, error.into()));
+    }
+    let start_count = data_dir.count_start()?;
+    let cluster_config = ClusterConfig {
+        dir: data_dir.path("meta"),
+        node_id: member.node_id,
+        cluster_id: member.cluster_id,
+        epoch: member.epoch,
+        seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
+        expected_nodes: config.expected_nodes.unwrap_or(1),
+        directory_groups: config.directory_groups,
+        name: data_dir.identity().name.clone(),
+        zone: config.zone.clone().unwrap_or_default(),
+        storage_only: config.storage_only,
+        election_timeout_ms: config.election_timeout_ms,
+        directory_memory_bytes: config
+            .directory_memory_bytes
+            .unwrap_or_else(|| SystemMemory::read(std::process::id()).limit_bytes / 4),
+        voter_lost_after_ms: config.voter_lost_after_ms,
+        remove_down_after_ms: config.remove_down_after_ms,
+        boot_id: *uuid::Uuid::new_v4().as_bytes(),
+        start_count,
+        addresses,
+        tls,
+        host_capacity_bytes: config.host_capacity_bytes,
+        nvme_capacity_bytes: config.nvme_capacity_bytes,
+    };
+    let cluster = match Cluster::start(cluster_config).await {
+        Ok(cluster) => cluster,
+        Err(error @ StartError::Damaged { .. }) => {
+            return Err(leave_cluster(data_dir, &config.join, error.into()));
+        }
+        Err(error) => return Err(error.into()),
+    };
+    data_dir.record_metadata()?;
+    Ok(cluster)
+}
+
 /// Ends the membership of a node whose metadata is lost, damaged or old, if it knows other nodes. With its metadata it
 /// could vote twice (INV-MEMBER), so it joins again as a new node, which keeps its blocks.
 fn leave_cluster(data_dir: &mut DataDir, members: &[String], cause: NodeError) -> NodeError {
@@ -493,65 +485,6 @@ fn leave_cluster(data_dir: &mut DataDir, members: &[String], cause: NodeError) -
         Ok(()) => NodeError::LeftCluster { cause: Box::new(cause) },
         Err(error) => error.into(),
     }
-}
-
-/// Records the history for the console until `stop` is cancelled.
-async fn follow_counters(state: HttpState, stop: CancellationToken) -> Result<(), NodeError> {
-    stop.run_until_cancelled(Console::record_history(state)).await;
-    Ok(())
-}
-
-/// Applies changes of the settings file until `stop` is cancelled.
-async fn follow_settings(
-    started_with: Config,
-    hosts: OwnHosts,
-    stop: CancellationToken,
-) -> Result<(), NodeError> {
-    let mut log_level = started_with.log_level.clone();
-    let mut settings = SettingsFile::new(started_with);
-    while stop.run_until_cancelled(tokio::time::sleep(FILE_CHECK_INTERVAL)).await.is_some() {
-        // One statement for each setting under the help heading `RELOADED`.
-        settings.reload(|config| {
-            hosts.set(config.own_hosts());
-            // A level that an operator has set over HTTP stays while only other settings change.
-            if std::mem::replace(&mut log_level, config.log_level.clone()) != config.log_level {
-                config.log_level.apply();
-            }
-        });
-    }
-    Ok(())
-}
-
-/// Reloads the certificates as soon as their files change, and reports a certificate that other nodes refuse. Runs
-/// until `stop` is cancelled.
-async fn follow_certificates(tls: Tls, stop: CancellationToken) -> Result<(), NodeError> {
-    let mut reported_at = None;
-    loop {
-        metrics::gauge!("hearth_certificate_expires_seconds")
-            .set(tls.expires_at().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64());
-        let is_due = reported_at.is_none_or(|at: Instant| at.elapsed() >= CERTIFICATE_REPORT_INTERVAL);
-        let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-        if let Some(problem) = tls.problem().filter(|_| is_due) {
-            tracing::error!("other nodes and clients refuse this node: {problem}");
-            reported_at = Some(Instant::now());
-        } else if is_due && remaining < CERTIFICATE_WARNING {
-            let days = remaining.as_secs() / 86_400;
-            tracing::warn!(
-                "the certificate of this node expires in {days} days; replace tls.crt and tls.key"
-            );
-            reported_at = Some(Instant::now());
-        }
-        tokio::select! {
-            () = stop.cancelled() => return Ok(()),
-            () = tokio::time::sleep(FILE_CHECK_INTERVAL) => tls.refresh(),
-        }
-    }
-}
-
-/// Number of threads that process KV events of engines. A burst of events leaves most cores
-/// to the other work.
-fn router_thread_count() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4))
 }
 
 fn listener_failed(service: &'static str, problem: &impl ToString) -> NodeError {

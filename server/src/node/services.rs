@@ -92,20 +92,32 @@ impl Node {
             .add_service(PoolServer::new(PoolService(Arc::clone(&self.replication.pool))))
             .add_service(view.reported.service())
             .add_service(AdminServer::new(grpc));
-        let routes = self.routing.add_grpc_services(routes, member.cluster_id, self.forwarded_routes.clone());
-        let served =
-            serve_grpc(control, routes, self.cluster.tls().cloned(), &self.access, self.stop.clone());
+        let routes = self.frontend.routing.add_grpc_services(
+            routes,
+            member.cluster_id,
+            self.frontend.forwarded_routes.clone(),
+        );
+        let served = serve_grpc(
+            control,
+            routes,
+            self.cluster.tls().cloned(),
+            &self.frontend.access,
+            self.stop.clone(),
+        );
         self.tasks.spawn(async move {
             served.await;
             Ok(())
         });
-        let routing =
-            self.routing.clone().run(self.cluster.clone(), Box::new(StoreEvictions(self.store.clone())));
+        let routing = self
+            .frontend
+            .routing
+            .clone()
+            .run(self.cluster.clone(), Box::new(StoreEvictions(self.store.clone())));
         self.tasks.spawn(async move {
             routing.await;
             Ok(())
         });
-        let (health, stop) = (Arc::clone(&self.health), self.stop.clone());
+        let (health, stop) = (Arc::clone(&self.frontend.health), self.stop.clone());
         self.tasks.spawn(async move {
             stop.run_until_cancelled(health.follow_faults()).await;
             Ok(())
@@ -125,12 +137,12 @@ impl Node {
     /// Starts the task that collects the status of all nodes for the console.
     fn spawn_cluster_view(&mut self, view: Arc<ClusterView>) {
         let stop = self.stop.clone();
-        self.console.set_cluster(Arc::clone(&view));
+        self.frontend.console.set_cluster(Arc::clone(&view));
         let collect = async move {
             stop.run_until_cancelled(view.run()).await;
             Ok(())
         };
-        self.tasks.spawn_on(collect, self.handler_threads.handle());
+        self.tasks.spawn_on(collect, self.threads.handlers.handle());
     }
 
     /// Starts the block service on each transport: TCP, and RDMA and shared memory if available.
@@ -141,13 +153,13 @@ impl Node {
         member: Member,
     ) -> Result<(), NodeError> {
         let durable_budget = durable_budget(&self.store);
-        self.health.add_budget("durable_puts", durable_budget.clone());
+        self.frontend.health.add_budget("durable_puts", durable_budget.clone());
         let blocks = |transport: TransportKind| {
             Arc::new(StoreService {
                 transport,
                 metrics: TransferMetrics::new(transport.as_str()),
                 store: self.store.clone(),
-                access: self.access.clone(),
+                access: self.frontend.access.clone(),
                 admission: self.admission.clone(),
                 cluster: self.cluster.clone(),
                 announce_timeout: self.announce_timeout,

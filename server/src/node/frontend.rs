@@ -1,0 +1,183 @@
+//! The parts of a node that run before its store and its cluster are open: HTTP, the router, and the tasks that follow the
+//! files with settings and certificates.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant, SystemTime};
+
+use hearth_router_service::Routing;
+use hearth_tls::Tls;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_util::sync::CancellationToken;
+
+use super::services::{serve_http, serve_probes};
+use super::threads::ThreadPool;
+use super::{NodeError, listener_failed, process};
+use crate::callers::{AccessControl, OwnHosts};
+use crate::config::{Config, SettingsFile};
+use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
+
+/// Time between two checks of the files with settings and certificates.
+const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Remaining validity of a certificate below which the log mentions it, and how often.
+const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
+const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
+
+/// The state that HTTP shares with the services that start later.
+pub(super) struct Frontend {
+    pub(super) health: Arc<NodeHealth>,
+    pub(super) access: AccessControl,
+    pub(super) console: Console,
+    pub(super) routing: Routing,
+    /// Handlers of the HTTP requests that other nodes forward while this node is the router.
+    pub(super) forwarded_routes: axum::Router,
+}
+
+/// The listeners for HTTP.
+pub(super) struct HttpListeners {
+    pub(super) api: TcpListener,
+    /// Only for health probes, and without TLS.
+    pub(super) probes: Option<TcpListener>,
+}
+
+/// The threads of HTTP and of the router. HTTP has few of them, so that the other cores remain for blocks and Raft.
+pub(super) struct ServiceThreads {
+    router: ThreadPool,
+    /// Accepts connections and answers health probes.
+    http: ThreadPool,
+    /// Serves the separate listener for probes, if there is one.
+    probes: Option<ThreadPool>,
+    /// Answers the other requests.
+    pub(super) handlers: ThreadPool,
+}
+
+impl Frontend {
+    /// Starts to serve HTTP. The tasks end when `stop` is cancelled.
+    pub(super) fn start(
+        config: &Config,
+        tls: Option<Tls>,
+        listeners: HttpListeners,
+        threads: &ServiceThreads,
+        tasks: &mut JoinSet<Result<(), NodeError>>,
+        stop: &CancellationToken,
+    ) -> Result<Self, NodeError> {
+        let state = HttpState {
+            health: Arc::default(),
+            prometheus: process::metrics()?,
+            metrics: RenderedMetrics::default(),
+            console: Console::default(),
+            routing: Routing::new(config.router_memory_bytes, threads.router.handle().clone(), stop.clone()),
+            access: AccessControl::default(),
+            hosts: OwnHosts::new(config.own_hosts()),
+            handler_threads: threads.handlers.handle().clone(),
+        };
+        let frontend = Self {
+            health: state.health.clone(),
+            access: state.access.clone(),
+            console: state.console.clone(),
+            routing: state.routing.clone(),
+            forwarded_routes: crate::http::forwarded_routes(&state),
+        };
+        tasks.spawn(follow_settings(config.clone(), state.hosts.clone(), stop.clone()));
+        tasks.spawn_on(follow_counters(state.clone(), stop.clone()), threads.handlers.handle());
+        tasks.spawn_on(serve_http(listeners.api, state, tls.clone(), stop.clone()), threads.http.handle());
+        if let Some(listener) = listeners.probes {
+            let threads =
+                threads.probes.as_ref().expect("the same setting opens the listener and starts its thread");
+            tasks.spawn_on(serve_probes(listener, frontend.health.clone(), stop.clone()), threads.handle());
+        }
+        if let Some(tls) = tls {
+            tasks.spawn(follow_certificates(tls, stop.clone()));
+        }
+        Ok(frontend)
+    }
+}
+
+impl ServiceThreads {
+    pub(super) fn start(config: &Config) -> Result<Self, NodeError> {
+        let probes = match config.probe_listen {
+            Some(_) => Some(start_threads("hearth-probes", 1, "probe")?),
+            None => None,
+        };
+        Ok(Self {
+            router: start_threads("hearth-router", router_thread_count(), "router")?,
+            http: start_threads("hearth-http", 1, "HTTP")?,
+            probes,
+            handlers: start_threads("hearth-handler", 1, "HTTP")?,
+        })
+    }
+
+    /// Waits until the threads have ended and everything that they own is dropped.
+    pub(super) async fn stop(&mut self) {
+        self.router.stop().await;
+        self.http.stop().await;
+        if let Some(probes) = &mut self.probes {
+            probes.stop().await;
+        }
+        self.handlers.stop().await;
+    }
+}
+
+fn start_threads(name: &str, count: usize, service: &'static str) -> Result<ThreadPool, NodeError> {
+    ThreadPool::start(name, Some(count)).map_err(|error| listener_failed(service, &error))
+}
+
+/// Number of threads that process KV events of engines. A burst of events leaves most cores
+/// to the other work.
+fn router_thread_count() -> usize {
+    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(4))
+}
+
+/// Records the history for the console until `stop` is cancelled.
+async fn follow_counters(state: HttpState, stop: CancellationToken) -> Result<(), NodeError> {
+    stop.run_until_cancelled(Console::record_history(state)).await;
+    Ok(())
+}
+
+/// Applies changes of the settings file until `stop` is cancelled.
+async fn follow_settings(
+    started_with: Config,
+    hosts: OwnHosts,
+    stop: CancellationToken,
+) -> Result<(), NodeError> {
+    let mut log_level = started_with.log_level.clone();
+    let mut settings = SettingsFile::new(started_with);
+    while stop.run_until_cancelled(tokio::time::sleep(FILE_CHECK_INTERVAL)).await.is_some() {
+        // One statement for each setting under the help heading `RELOADED`.
+        settings.reload(|config| {
+            hosts.set(config.own_hosts());
+            // A level that an operator has set over HTTP stays while only other settings change.
+            if config.log_level != log_level {
+                log_level = config.log_level.clone();
+                config.log_level.apply();
+            }
+        });
+    }
+    Ok(())
+}
+
+/// Reloads the certificates as soon as their files change, and reports a certificate that other nodes refuse. Runs
+/// until `stop` is cancelled.
+async fn follow_certificates(tls: Tls, stop: CancellationToken) -> Result<(), NodeError> {
+    let mut reported_at = None;
+    loop {
+        metrics::gauge!("hearth_certificate_expires_seconds")
+            .set(tls.expires_at().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs_f64());
+        let is_due = reported_at.is_none_or(|at: Instant| at.elapsed() >= CERTIFICATE_REPORT_INTERVAL);
+        let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
+        if is_due && let Some(problem) = tls.problem() {
+            tracing::error!("other nodes and clients refuse this node: {problem}");
+            reported_at = Some(Instant::now());
+        } else if is_due && remaining < CERTIFICATE_WARNING {
+            let days = remaining.as_secs() / 86_400;
+            tracing::warn!(
+                "the certificate of this node expires in {days} days; replace tls.crt and tls.key"
+            );
+            reported_at = Some(Instant::now());
+        }
+        tokio::select! {
+            () = stop.cancelled() => return Ok(()),
+            () = tokio::time::sleep(FILE_CHECK_INTERVAL) => tls.refresh(),
+        }
+    }
+}
