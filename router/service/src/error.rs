@@ -84,7 +84,7 @@ impl ApiError {
         match self {
             Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => Code::NotFound,
             Self::TooManyExplanations => Code::ResourceExhausted,
-            Self::Ask(RoutingError::Place(error)) if error.has_no_available_worker() => Code::Unavailable,
+            // This includes workers that do not respond. `UNAVAILABLE` would mean that the router itself does not.
             Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
             _ => Code::InvalidArgument,
         }
@@ -107,9 +107,11 @@ impl IntoResponse for ApiError {
                 | Self::Json(crate::json::JsonError::TooManyValues),
                 _,
             ) => StatusCode::PAYLOAD_TOO_LARGE,
+            (Self::Ask(RoutingError::Place(error)), _) if error.has_no_available_worker() => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             (_, Code::NotFound) => StatusCode::NOT_FOUND,
             (_, Code::ResourceExhausted) => StatusCode::TOO_MANY_REQUESTS,
-            (_, Code::Unavailable) => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
         (code, Json(ErrorResponse { error: self.to_string() })).into_response()

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use super::engine::{Engine, batch, stored};
 use super::{BLOCK, post, register, tokens};
-use crate::support::{read_metrics, start_nodes, wait_until};
+use crate::support::{hearth, read_metrics, start_nodes, wait_until};
 
 /// Starts a node that follows the engine "e", which has one block.
 async fn one_engine() -> (TestCluster, Engine) {
@@ -154,6 +154,9 @@ async fn a_stalled_engine_gets_no_requests() {
     assert!(waited.await.is_ok(), "{last}");
     let last = last["error"].to_string();
     assert!(last.contains("1 do not respond"), "{last}");
+    let placed = hearth(&cluster.nodes[0].control_address(), &["place", "--model", "m", "--tokens", "1,2"]);
+    // The router has answered, so the error is about the engine alone.
+    placed.assert_printed(1, "hearth: no worker can take the request: 0 are draining, 1 do not respond");
     // The second new connection shows that an attempt has failed and was repeated.
     let connections = proxy.connections() + 2;
     let tries_again = async || proxy.connections() >= connections;
