@@ -70,6 +70,14 @@ impl NodeHealth {
         }
     }
 
+    /// Returns the port of the gRPC services, once the cluster lists this node.
+    pub(crate) fn listen_port(&self) -> Option<u16> {
+        let (cluster, _) = self.parts.get()?;
+        let own = cluster.nodes().into_iter().find(|node| node.node_id == cluster.node_id().0)?;
+        let (_, port) = own.control_address.rsplit_once(':')?;
+        port.parse().ok()
+    }
+
     /// Whether only a restart of the process helps.
     pub(crate) fn needs_restart(&self) -> bool {
         self.parts.get().is_some_and(|(cluster, _)| cluster.needs_restart())

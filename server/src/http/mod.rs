@@ -3,6 +3,7 @@
 
 mod console;
 mod health;
+mod wrong_port;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -90,15 +91,17 @@ pub(crate) fn routes(state: HttpState) -> Router {
         .layer(offload.clone())
         .layer(middleware::from_fn_with_state(state.hosts.clone(), refuse_web_pages));
     let authorize = middleware::from_fn_with_state(state.access.clone(), authorize);
+    let explain_port = middleware::from_fn_with_state(Arc::clone(&state.health), wrong_port::explain);
     Router::new()
         .route("/metrics", get(metrics).layer(offload))
         .route("/version", get(version))
         .with_state(state.clone())
-        .merge(probe_routes(Arc::clone(&state.health)))
+        .merge(health_routes(Arc::clone(&state.health)))
         .merge(console::routes(state))
         .merge(router)
-        // This layer comes last, so that a route without a rule is refused.
+        // This layer follows all routes, so that a route without a rule is refused.
         .layer(authorize)
+        .layer(explain_port)
 }
 
 /// Returns the routes for the requests that other nodes have authorized and forwarded to the router.
@@ -107,8 +110,12 @@ pub(crate) fn forwarded_routes(state: &HttpState) -> Router {
     routes.layer(middleware::from_fn_with_state(state.handler_threads.clone(), offload))
 }
 
-/// Returns the routes for health probes.
+/// Returns the routes of the port for health probes.
 pub(crate) fn probe_routes(health: Arc<NodeHealth>) -> Router {
+    health_routes(Arc::clone(&health)).layer(middleware::from_fn_with_state(health, wrong_port::explain))
+}
+
+fn health_routes(health: Arc<NodeHealth>) -> Router {
     Router::new().route("/livez", get(live)).route("/readyz", get(ready)).with_state(health)
 }
 

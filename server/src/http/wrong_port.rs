@@ -1,0 +1,33 @@
+//! The answer to a gRPC call that arrives at an HTTP port, because the client's address has the wrong port.
+
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::header;
+use axum::middleware::Next;
+use axum::response::Response;
+use tonic::Status;
+
+use super::NodeHealth;
+
+/// Response header with the port of the node's gRPC services.
+const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
+
+/// Middleware that answers a gRPC call with the right port. The caller would otherwise report only that the response
+/// has no gRPC status.
+pub(super) async fn explain(State(health): State<Arc<NodeHealth>>, request: Request, next: Next) -> Response {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"application/grpc")) {
+        return next.run(request).await;
+    }
+    let Some(port) = health.listen_port() else {
+        return Status::unavailable(
+            "this is an HTTP port of a node that is starting; use the port of its --listen",
+        )
+        .into_http();
+    };
+    let mut status =
+        Status::unavailable(format!("this is an HTTP port; use port {port}, the --listen of this node"));
+    status.metadata_mut().insert(LISTEN_PORT_HEADER, port.into());
+    status.into_http()
+}
