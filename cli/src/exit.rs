@@ -36,7 +36,7 @@ impl ExitStatus {
         for cause in error.chain() {
             if let Some(discover) = cause.downcast_ref::<DiscoveryError>() {
                 return match discover {
-                    DiscoveryError::Unreachable { .. } => Self::Unreachable,
+                    DiscoveryError::Unreachable(_) => Self::Unreachable,
                     _ => Self::BadRequest,
                 };
             }

@@ -13,6 +13,7 @@ use crate::blocks::{
 use crate::chain::Chain;
 use crate::config::ClientConfig;
 use crate::error::{DiscoveryError, LookupError, RequestError, StatusError};
+use crate::health::NodeFailure;
 use crate::routing::Routing;
 use crate::rpc::{CallError, ClaimGrant, ClaimResult, ClientState, PrefillDecision, WatchResult};
 
@@ -57,10 +58,15 @@ impl Client {
     /// Lists the nodes of the cluster. Any node can answer, within the default deadline.
     ///
     /// # Errors
-    /// [`DiscoveryError::Unreachable`] names the last address tried and the cause;
+    /// [`DiscoveryError::Unreachable`] names each node that was tried, and the cause;
     /// [`DiscoveryError::OtherCluster`] names both clusters.
     pub async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         self.state.nodes().await
+    }
+
+    /// Returns why nodes are paused: the latest failure of each service that has not answered since.
+    pub fn failures(&self) -> Vec<NodeFailure> {
+        self.state.topology.current_failures()
     }
 
     /// Returns the status that one node reports about itself.

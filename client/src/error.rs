@@ -3,6 +3,8 @@
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{Classified, ClusterId, ErrorKind, IdError, NodeId, Tier};
 
+use crate::health::NodeFailures;
+
 /// An invalid request. Fix it; retrying cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RequestError {
@@ -73,19 +75,12 @@ pub enum DiscoveryError {
         seed: String,
     },
     /// No node answered in time.
-    #[error(
-        "cannot reach {seed}: {problem}; check that hearthd runs there and that the address is its --listen"
-    )]
-    Unreachable {
-        /// The address tried last.
-        seed: String,
-        /// The cause.
-        problem: String,
-    },
+    #[error("cannot reach {0}")]
+    Unreachable(NodeFailures),
     /// The node refuses this client's certificate, or the client refuses the node's certificate.
     #[error("cannot connect to {seed}: {refusal}")]
     Certificate {
-        /// The address tried last.
+        /// The address tried first.
         seed: String,
         /// The problem and the fix.
         refusal: hearth_tls::CertificateRefusal,
@@ -118,7 +113,7 @@ impl Classified for DiscoveryError {
             | Self::Certificate { .. }
             | Self::Refused { .. }
             | Self::OtherCluster { .. } => ErrorKind::FixRequest,
-            Self::Unreachable { .. } => ErrorKind::Retry,
+            Self::Unreachable(_) => ErrorKind::Retry,
         }
     }
 }
@@ -143,15 +138,15 @@ pub enum LookupError {
         detail: String,
     },
     /// No node answered in time.
-    #[error("no node of the cluster answered the lookup in time; see `hearth status`")]
-    Unanswered,
+    #[error("no node of the cluster answered the lookup: {0}")]
+    Unanswered(NodeFailures),
 }
 
 impl Classified for LookupError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Refused { .. } => ErrorKind::FixRequest,
-            Self::NotFresh { .. } | Self::Unanswered => ErrorKind::Retry,
+            Self::NotFresh { .. } | Self::Unanswered(_) => ErrorKind::Retry,
         }
     }
 }

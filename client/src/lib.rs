@@ -29,7 +29,7 @@
 //! | `client.rs` | the public API |
 //! | `blocks/` | lookup, get, put, remove, and the transport probe |
 //! | `nodes/` | known nodes and the connections to them |
-//! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store |
+//! | `health/`, `store_breaker.rs` | circuit breakers of single nodes and of the whole store, and causes of failures |
 //! | `rpc/` | gRPC calls with failover: discovery, claims, pins, administration |
 //! | `routing/` | client of the KV-aware request router |
 //! | `trace.rs` | the id of a request in logs and traces |
@@ -55,7 +55,7 @@ pub use chain::Chain;
 pub use client::Client;
 pub use config::ClientConfig;
 pub use error::{DiscoveryError, LookupError, RequestError, StatusError};
-pub use health::Outage;
+pub use health::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService};
 pub use hearth_fabric::{
     BlockBuf, DeviceMemory, EngineBuf, Gpu, GpuError, GpuPath, PageRun, PagedCache, ProcessCounters,
     RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, TransferMemory, TransportKind,
@@ -63,6 +63,7 @@ pub use hearth_fabric::{
 };
 pub use hearth_proto::{TraceId, TraceParent, Urgency};
 pub use hearth_tls::{CertificateRefusal, TENANT_URI_PREFIX, TLS_DIR_VARIABLE, Tls, TlsError};
+pub use nodes::NODE_HEALTH_TARGET;
 pub use routing::{RouteError, Routing};
 pub use rpc::{CallError, ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
 pub use store_breaker::StoreBreaker;

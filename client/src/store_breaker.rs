@@ -11,8 +11,10 @@ use hearth_proto::{BlockKey, Incarnation, Urgency};
 use parking_lot::Mutex;
 
 use crate::client::Client;
-use crate::error::DiscoveryError;
-use crate::health::{BreakerState, CallOutcome, LATENESS_VALID_MS, LateBlock, Outage, RESPONSE_MS_MIN};
+use crate::health::{
+    BreakerState, CallOutcome, FailureCause, LATENESS_VALID_MS, LateBlock, NodeFailure, NodeFailures,
+    RESPONSE_MS_MIN,
+};
 use crate::nodes::{ControlPeer, DataPeer, TransferSpec};
 use crate::rpc::ClientState;
 
@@ -71,8 +73,8 @@ impl StoreBreaker {
         self.shared.state.lock().outage().is_some()
     }
 
-    /// The reason of the outage, while no call is admitted.
-    pub fn outage(&self) -> Option<Outage> {
+    /// Why each probed node is unusable, while no call is admitted.
+    pub fn outage(&self) -> Option<NodeFailures> {
         self.shared.state.lock().outage().cloned()
     }
 
@@ -103,13 +105,13 @@ impl SharedBreaker {
         let until = Instant::now() + Duration::from_millis(PROBE_MS_MAX);
         let Err(outage) = self.client.state.check_health(until).await else {
             if let Some(downtime) = self.state.lock().recover(Instant::now()) {
-                tracing::info!(?downtime, "Hearth is available again; calls resume in steps");
+                tracing::info!("Hearth is available again after {downtime:.1?}; calls resume in steps");
             }
             return true;
         };
         let reason = outage.to_string();
         if self.state.lock().open(outage, Instant::now()) {
-            tracing::warn!("{reason}; every block is a miss until this is resolved");
+            tracing::warn!("Hearth is unavailable, so every block is a miss: {reason}");
         }
         false
     }
@@ -117,39 +119,36 @@ impl SharedBreaker {
 
 impl ClientState {
     /// Checks whether any node and any block service responds. Paused nodes are asked too.
-    async fn check_health(&self, until: Instant) -> Result<(), Outage> {
-        let topology = &self.topology;
-        let control_peers = topology.control_peers();
-        any_healthy(
-            control_peers
-                .iter()
-                .take(PROBE_NODES_MAX)
-                .map(|control_peer| self.check_control_peer(control_peer, until)),
-        )
-        .await?;
-        let peers = topology.write_targets(topology.next_rotation() as u64);
+    async fn check_health(&self, until: Instant) -> Result<(), NodeFailures> {
+        let control_peers = self.topology.control_peers();
+        let checks =
+            control_peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_control_peer(peer, until));
+        if let Err(mut failures) = any_healthy(checks).await {
+            self.detect_block_ports(&mut failures, self.deadline(None)).await;
+            return Err(failures);
+        }
+        let peers = self.topology.write_targets(self.topology.next_rotation() as u64);
         any_healthy(peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_peer(peer, until))).await
     }
 
     async fn check_control_peer(
         &self,
-        control_peer: &Arc<ControlPeer>,
+        control_peer: &ControlPeer,
         until: Instant,
-    ) -> Result<(), Outage> {
-        match self.nodes_of(control_peer, until).await {
-            Ok(_) => Ok(()),
-            Err(DiscoveryError::Refused { detail, .. }) => Err(Outage::Refused(detail)),
-            Err(error @ (DiscoveryError::OtherCluster { .. } | DiscoveryError::Certificate { .. })) => {
-                Err(Outage::Refused(error.to_string()))
-            }
-            Err(_) => Err(Outage::NoAnswer),
+    ) -> Result<(), NodeFailure> {
+        if let Err(cause) = self.nodes_of(control_peer, until).await {
+            return Err(control_peer.health.failure(cause));
         }
+        if self.topology.write_targets(0).is_empty() {
+            let cause = FailureCause::Unavailable("its cluster has no node that is up".to_owned());
+            return Err(control_peer.health.failure(cause));
+        }
+        Ok(())
     }
 
-    async fn check_peer(&self, peer: &Arc<DataPeer>, until: Instant) -> Result<(), Outage> {
+    async fn check_peer(&self, peer: &Arc<DataPeer>, until: Instant) -> Result<(), NodeFailure> {
         let started = Instant::now();
-        let connection =
-            peer.connection(&self.config, TransferSpec::default(), until).await.ok_or(Outage::NoAnswer)?;
+        let connection = peer.connection(&self.config, TransferSpec::default(), until).await?;
         // No block has this key. The response is a miss, which proves that the node works.
         let answer = connection.contains(vec![BlockKey([0; 32])], until).await;
         let outcome = answer
@@ -158,7 +157,11 @@ impl ClientState {
         let late_block = peer.late_block().filter(|_| outcome == CallOutcome::Answered);
         let Some(late_block) = late_block else {
             peer.record_call(connection.endpoint(), outcome, started, until);
-            return if outcome == CallOutcome::Answered { Ok(()) } else { Err(Outage::NoAnswer) };
+            return match outcome {
+                CallOutcome::Answered => Ok(()),
+                CallOutcome::Timeout => Err(peer.health.failure(FailureCause::Timeout)),
+                CallOutcome::Disconnected => Err(peer.health.failure(FailureCause::closed())),
+            };
         };
         let started = Instant::now();
         let until = started + late_block.timeout;
@@ -166,7 +169,7 @@ impl ClientState {
         peer.record_call(connection.endpoint(), outcome, started, until);
         // A regular call may have received a block in the meantime.
         if outcome != CallOutcome::Answered && peer.late_block().is_some() {
-            return Err(Outage::SlowBlocks);
+            return Err(peer.health.failure(FailureCause::LateBlocks));
         }
         // The block arrived, or the node no longer has it. In the second case the next regular call shows
         // whether blocks arrive.
@@ -187,17 +190,20 @@ async fn retry_late_block(connection: &Connection, late_block: LateBlock, until:
     }
 }
 
-/// Returns as soon as one check succeeds; otherwise the most specific outage.
+/// Returns as soon as one check succeeds; otherwise the failures of all checks. Without a check, nothing has failed.
 async fn any_healthy(
-    answers: impl Iterator<Item = impl Future<Output = Result<(), Outage>>>,
-) -> Result<(), Outage> {
-    let mut answers: FuturesUnordered<_> = answers.collect();
-    let mut worst_outage = Outage::NoAnswer;
-    while let Some(answer) = answers.next().await {
-        match answer {
+    checks: impl Iterator<Item = impl Future<Output = Result<(), NodeFailure>>>,
+) -> Result<(), NodeFailures> {
+    let mut checks: FuturesUnordered<_> = checks.collect();
+    let mut failures = Vec::new();
+    while let Some(result) = checks.next().await {
+        match result {
             Ok(()) => return Ok(()),
-            Err(outage) => worst_outage = worst_outage.max(outage),
+            Err(failure) => failures.push(failure),
         }
     }
-    Err(worst_outage)
+    match NodeFailures::from_list(failures, None) {
+        Some(failures) => Err(failures),
+        None => Ok(()),
+    }
 }

@@ -110,7 +110,7 @@ impl ClientState {
         let mut answer = Err(BlockStatus::Disconnected);
         // An RDMA failure does not count against the node: the call is repeated over TCP.
         for _ in 0..2 {
-            let Some(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await
+            let Ok(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await
             else {
                 break;
             };

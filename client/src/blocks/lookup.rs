@@ -15,8 +15,9 @@ use tonic::{Code, Request, Response, Status};
 
 use crate::chain::Chain;
 use crate::error::LookupError;
+use crate::health::FailureCause;
 use crate::nodes::ControlPeer;
-use crate::rpc::{CallFailure, ClientState, RetryPolicy, is_refusal};
+use crate::rpc::{CallFailure, ClientState, RetryPolicy, record_read_failure};
 use crate::trace::{self, current_trace, with_trace};
 
 /// Request header of a lookup that precedes a put. Nodes leave such a lookup out of their hit rate.
@@ -145,42 +146,35 @@ impl ClientState {
         let slow_node_ids = self.topology.slow_nodes(Instant::now());
         let request =
             v1::LookupBlocksRequest { keys, freshness: freshness.to_wire(), put_bytes: 0, slow_node_ids };
-        let mut error = LookupError::Unanswered;
+        // The error of a node that works is more useful than the failures of other nodes.
+        let mut answered_error = None;
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
-            match result {
-                Ok(answer) => {
-                    if let Some(lookup) = self.accept_lookup(chain, control_peer, answer) {
-                        return ControlFlow::Break(lookup);
-                    }
-                }
-                // The node works, but could not reach the required freshness in time.
-                Err(CallFailure::Status(status)) if status.code() == Code::Aborted => {
-                    control_peer.record_success();
-                    error = LookupError::NotFresh {
-                        address: control_peer.address.clone(),
-                        problem: status.message().to_owned(),
-                    };
-                }
-                Err(CallFailure::Status(status)) if is_refusal(status) => {
-                    control_peer.record_success();
-                    tracing::warn!(node = %control_peer.address, trace_id = trace::id_field(current_trace()), problem = status.message(), "a node refused a lookup");
-                    error = LookupError::Refused {
-                        address: control_peer.address.clone(),
-                        detail: status.message().to_owned(),
-                    };
-                }
-                Err(failure) => {
-                    if matches!(failure, CallFailure::Status(_)) {
-                        control_peer.record_failure();
-                    }
-                    tracing::debug!(problem = failure.detail(&control_peer.address), "a lookup failed");
-                }
+            let failure = match result {
+                Ok(answer) => return self.accept_lookup(chain, control_peer, answer),
+                Err(failure) => failure,
+            };
+            let address = control_peer.address.clone();
+            // The node works, but could not reach the required freshness in time.
+            if let CallFailure::Status(status) = failure
+                && status.code() == Code::Aborted
+            {
+                control_peer.health.record_success();
+                answered_error =
+                    Some(LookupError::NotFresh { address, problem: status.message().to_owned() });
+                return ControlFlow::Continue(failure.cause());
             }
-            ControlFlow::Continue(())
+            let cause = record_read_failure(control_peer, failure);
+            if let FailureCause::Refused(detail) = &cause {
+                let trace_id = trace::id_field(current_trace());
+                tracing::warn!(trace_id, "{} refused a lookup: {detail}", control_peer.health.describe());
+                answered_error = Some(LookupError::Refused { address, detail: detail.clone() });
+            }
+            ControlFlow::Continue(cause)
         };
         let found = self.try_peers(request, deadline, RetryPolicy::FewNodes, request_lookup, on_result);
-        with_trace(trace::current_or_new(), found).await.ok_or(error)
+        let found = with_trace(trace::current_or_new(), found).await;
+        found.map_err(|failures| answered_error.unwrap_or(LookupError::Unanswered(failures)))
     }
 
     /// Looks the blocks of a put up; `None` if no node answered.
@@ -195,41 +189,34 @@ impl ClientState {
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::LookupBlocksResponse, CallFailure<'_>>| {
             match result {
-                Ok(answer) => {
-                    if let Some(lookup) = self.accept_lookup(&chain, control_peer, answer) {
-                        return ControlFlow::Break(lookup);
-                    }
-                }
-                Err(CallFailure::Status(status)) if is_refusal(status) => control_peer.record_success(),
-                Err(CallFailure::Status(_)) => control_peer.record_failure(),
-                Err(CallFailure::Timeout) => {}
+                Ok(answer) => self.accept_lookup(&chain, control_peer, answer),
+                Err(failure) => ControlFlow::Continue(record_read_failure(control_peer, failure)),
             }
-            ControlFlow::Continue(())
         };
-        self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result).await
+        self.try_peers(request, deadline, RetryPolicy::FewNodes, request_put_lookup, on_result).await.ok()
     }
 
-    /// Parses a response and updates the known nodes. Returns `None` if the response comes from another
-    /// cluster or has a wrong number of blocks.
+    /// Parses a response and updates the known nodes. The lookup continues at the next node if the response comes
+    /// from another cluster or has a wrong number of blocks.
     fn accept_lookup(
         &self,
         chain: &Chain,
         control_peer: &ControlPeer,
         answer: v1::LookupBlocksResponse,
-    ) -> Option<LookupResult> {
-        if let Err(error) = self.check_cluster(control_peer, &answer.cluster_id, false) {
-            control_peer.record_failure();
-            tracing::warn!(%error, "ignored a lookup response from another cluster");
-            return None;
+    ) -> ControlFlow<LookupResult, FailureCause> {
+        if let Err(cause) = self.check_cluster(control_peer, &answer.cluster_id, false) {
+            control_peer.health.record_failure(cause.clone());
+            return ControlFlow::Continue(cause);
         }
-        control_peer.record_success();
+        control_peer.health.record_success();
         self.topology.update_nodes(&answer.nodes);
-        self.topology.set_local_node(control_peer, NodeId(answer.node_id));
+        self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
         if answer.blocks.len() != chain.len() {
-            tracing::warn!(node = %control_peer.address, "ignored a lookup response with a wrong number of blocks");
-            return None;
+            let problem = format!("its answer has {} blocks instead of {}", answer.blocks.len(), chain.len());
+            tracing::warn!("ignored a lookup of {}: {problem}", control_peer.health.describe());
+            return ControlFlow::Continue(FailureCause::Failed(problem));
         }
-        Some(parse_lookup(chain, answer))
+        ControlFlow::Break(parse_lookup(chain, answer))
     }
 
     /// Looks some positions of a chain up, and returns their replicas in the order of `positions`; `None` if

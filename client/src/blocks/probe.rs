@@ -137,7 +137,8 @@ impl ClientState {
             let mut result = refusal;
             for connection in connections.iter().filter(|connection| Some(proximity(connection)) == nearest) {
                 // The connection that later calls use keeps the node's arena pinned.
-                peer.connection(&self.config, TransferSpec::default(), Instant::now() + probe.timeout).await;
+                let deadline = Instant::now() + probe.timeout;
+                let _logged = peer.connection(&self.config, TransferSpec::default(), deadline).await;
                 result = Some(round_trip(connection, &self.config.memory, probe).await);
                 if matches!(result, Some(Err(_))) {
                     break;

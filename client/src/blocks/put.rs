@@ -353,7 +353,7 @@ impl PutCall<'_> {
         results: UnboundedSender<(usize, PutResult)>,
     ) -> (UnstoredBlocks, bool) {
         let until = attempt_deadline(self.deadline, tries);
-        let Some(connection) = peer.connection(self.config, self.transfer_spec(peer, &unstored), until).await
+        let Ok(connection) = peer.connection(self.config, self.transfer_spec(peer, &unstored), until).await
         else {
             return (unstored, false);
         };

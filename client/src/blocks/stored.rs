@@ -61,7 +61,7 @@ impl ClientState {
         deadline: Instant,
     ) -> Vec<Option<usize>> {
         let mut lengths = vec![None; keys.len()];
-        let Some(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await else {
+        let Ok(connection) = peer.connection(&self.config, TransferSpec::default(), deadline).await else {
             return lengths;
         };
         let items = keys.into_iter().map(|key| GetItem { key, buffer: BlockBuf::default() }).collect();

@@ -4,21 +4,9 @@ use std::time::{Duration, Instant};
 
 use hearth_proto::limits::{CLIENT_RAMP_STEP_MS, CLIENT_RAMP_STEPS};
 
-const STEP: Duration = Duration::from_millis(CLIENT_RAMP_STEP_MS);
+use super::NodeFailures;
 
-/// Why the store is unavailable. If nodes report several reasons, the greatest is the most specific.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
-pub enum Outage {
-    /// No node responds in time.
-    #[error("no Hearth node responds")]
-    NoAnswer,
-    /// The cluster refuses this client. The detail states what to fix in its configuration or namespace.
-    #[error("Hearth refuses this client: {0}")]
-    Refused(String),
-    /// Nodes respond, but blocks arrive after the timeouts of the calls.
-    #[error("Hearth nodes respond, but their blocks arrive too late")]
-    SlowBlocks,
-}
+const STEP: Duration = Duration::from_millis(CLIENT_RAMP_STEP_MS);
 
 /// Admits all calls, none, or a growing share after an outage.
 #[derive(Debug, Default)]
@@ -36,7 +24,7 @@ enum BreakerPhase {
     Closed,
     Open {
         since: Instant,
-        reason: Outage,
+        reason: NodeFailures,
     },
     HalfOpen {
         since: Instant,
@@ -61,7 +49,7 @@ impl BreakerState {
     }
 
     /// The reason of the outage, while no call is admitted.
-    pub(crate) fn outage(&self) -> Option<&Outage> {
+    pub(crate) fn outage(&self) -> Option<&NodeFailures> {
         match &self.phase {
             BreakerPhase::Open { reason, .. } => Some(reason),
             BreakerPhase::Closed | BreakerPhase::HalfOpen { .. } => None,
@@ -74,7 +62,7 @@ impl BreakerState {
     }
 
     /// Records an outage; false if one was known, for whatever reason.
-    pub(crate) fn open(&mut self, outage: Outage, now: Instant) -> bool {
+    pub(crate) fn open(&mut self, outage: NodeFailures, now: Instant) -> bool {
         if let BreakerPhase::Open { reason, .. } = &mut self.phase {
             *reason = outage;
             return false;
@@ -95,6 +83,12 @@ impl BreakerState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::{FailureCause, NodeFailure, NodeService};
+
+    fn outage(cause: FailureCause) -> NodeFailures {
+        NodeFailure { node: None, address: "10.0.0.1:7401".into(), service: NodeService::Blocks, cause }
+            .into()
+    }
 
     fn admitted(breaker: &mut BreakerState, now: Instant) -> usize {
         (0..64).filter(|_| breaker.admits(now)).count()
@@ -106,10 +100,11 @@ mod tests {
         let mut breaker = BreakerState::default();
         assert_eq!(admitted(&mut breaker, start), 64);
         assert!(
-            breaker.open(Outage::NoAnswer, start) && !breaker.open(Outage::SlowBlocks, start + STEP),
+            breaker.open(outage(FailureCause::Timeout), start)
+                && !breaker.open(outage(FailureCause::LateBlocks), start + STEP),
             "an outage is reported once"
         );
-        assert_eq!(breaker.outage(), Some(&Outage::SlowBlocks));
+        assert_eq!(breaker.outage(), Some(&outage(FailureCause::LateBlocks)));
         assert_eq!(admitted(&mut breaker, start + STEP * 100), 0, "only an answer ends the outage");
         assert_eq!(breaker.recover(start + STEP), Some(STEP));
         let steps = (1..=5).map(|step| admitted(&mut breaker, start + STEP * step));
@@ -121,9 +116,9 @@ mod tests {
     fn an_outage_while_half_open_opens_it_again() {
         let start = Instant::now();
         let mut breaker = BreakerState::default();
-        breaker.open(Outage::NoAnswer, start);
+        breaker.open(outage(FailureCause::Timeout), start);
         breaker.recover(start);
-        assert!(breaker.outage().is_none() && breaker.open(Outage::NoAnswer, start));
+        assert!(breaker.outage().is_none() && breaker.open(outage(FailureCause::Timeout), start));
         assert_eq!(admitted(&mut breaker, start + STEP * 100), 0);
     }
 

@@ -2,6 +2,7 @@
 //! in.
 
 mod breaker_state;
+mod failure;
 mod late_blocks;
 mod node_breaker;
 
@@ -10,7 +11,8 @@ use std::time::{Duration, Instant};
 use hearth_proto::frame::BlockStatus;
 
 pub(crate) use breaker_state::BreakerState;
-pub use breaker_state::Outage;
+pub(crate) use failure::REFUSAL_HEADER;
+pub use failure::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService};
 pub(crate) use late_blocks::{LateBlock, LateBlocks};
 pub(crate) use node_breaker::NodeBreaker;
 

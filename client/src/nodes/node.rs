@@ -1,11 +1,11 @@
 //! The client's state for one node: control channel, block connections and health.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Once, Weak};
 use std::time::{Duration, Instant};
 
 use hearth_fabric::{
-    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, VerbsError,
-    socket_path,
+    ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
 use hearth_proto::{ClusterId, NodeId};
@@ -15,9 +15,12 @@ use tonic::transport::Channel;
 
 use super::connections::{ConnectionLease, ConnectionPool, TransferSpec, TransportEndpoint};
 use super::rdma::Rails;
+use super::service_health::ServiceHealth;
 use super::speed::NodeSpeed;
 use crate::config::ClientConfig;
-use crate::health::{CallOutcome, LateBlock, LateBlocks, NodeBreaker, had_time_to_answer};
+use crate::health::{
+    CallOutcome, FailureCause, LateBlock, LateBlocks, NodeFailure, NodeLabel, NodeService, had_time_to_answer,
+};
 
 /// Time limit of one connection attempt, within the caller's deadline.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
@@ -28,7 +31,7 @@ const SOCKET_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 pub(crate) struct ControlPeer {
     pub(crate) address: String,
     pub(crate) channel: Channel,
-    breaker: Mutex<NodeBreaker>,
+    pub(crate) health: ServiceHealth,
 }
 
 impl ControlPeer {
@@ -40,28 +43,14 @@ impl ControlPeer {
             .http2_keep_alive_interval(Duration::from_secs(5))
             .keep_alive_timeout(Duration::from_secs(3));
         let channel = hearth_tls::connect_grpc_lazy(&endpoint, tls);
-        Some(Self { address: address.to_owned(), channel, breaker: Mutex::default() })
-    }
-
-    pub(crate) fn admits(&self, now: Instant) -> bool {
-        self.breaker.lock().admits(now)
-    }
-
-    pub(crate) fn record_success(&self) {
-        self.breaker.lock().record_success();
-    }
-
-    pub(crate) fn record_failure(&self) {
-        self.breaker.lock().record_failure(Instant::now());
-    }
-
-    /// Records that the node did not respond from `started` to `until`.
-    pub(crate) fn record_timeout(&self, started: Instant, until: Instant) {
-        if had_time_to_answer(started, until) {
-            self.record_failure();
-        }
+        let health = ServiceHealth::new(NodeService::Control, address);
+        Some(Self { address: address.to_owned(), channel, health })
     }
 }
+
+/// The transports through which a client has connected to one cluster. Each is logged once, for the first node.
+#[derive(Default)]
+pub(crate) struct UsedTransports(Mutex<HashSet<TransportKind>>);
 
 /// The block service of one node at one address.
 pub(crate) struct DataPeer {
@@ -69,7 +58,10 @@ pub(crate) struct DataPeer {
     /// The cluster that has listed the node. Every cluster has nodes with the same ids.
     cluster: Option<ClusterId>,
     pub(crate) address: String,
-    breaker: Mutex<NodeBreaker>,
+    pub(crate) health: ServiceHealth,
+    used_transports: Arc<UsedTransports>,
+    /// Limits the warnings about RDMA to one, because the client keeps trying it.
+    rdma_warning: Once,
     late_blocks: Mutex<LateBlocks>,
     speed: Mutex<NodeSpeed>,
     rails: Mutex<Rails>,
@@ -80,18 +72,26 @@ pub(crate) struct DataPeer {
 }
 
 impl DataPeer {
-    pub(crate) fn new(node: NodeId, address: String, cluster: Option<ClusterId>) -> Self {
-        let (breaker, late_blocks) = (Mutex::default(), Mutex::default());
-        let (rails, connections) = (Mutex::default(), Mutex::default());
+    pub(crate) fn new(
+        node: NodeLabel,
+        address: String,
+        cluster: Option<ClusterId>,
+        used_transports: Arc<UsedTransports>,
+    ) -> Self {
+        let id = node.id;
+        let health = ServiceHealth::new(NodeService::Blocks, &address);
+        health.set_node(node);
         Self {
-            node,
+            node: id,
             cluster,
             address,
-            breaker,
-            late_blocks,
+            health,
+            used_transports,
+            rdma_warning: Once::new(),
+            late_blocks: Mutex::default(),
             speed: Mutex::default(),
-            rails,
-            connections,
+            rails: Mutex::default(),
+            connections: Mutex::default(),
             socket_checked_at: Mutex::new(Instant::now()),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -108,7 +108,7 @@ impl DataPeer {
     }
 
     pub(crate) fn admits(&self, now: Instant) -> bool {
-        self.breaker.lock().admits(now)
+        self.health.admits(now)
     }
 
     /// Records the outcome of a call that ran from `started` to `until`.
@@ -128,19 +128,19 @@ impl DataPeer {
         until: Instant,
     ) {
         match (outcome, endpoint) {
-            (CallOutcome::Answered, _) => self.breaker.lock().record_success(),
+            (CallOutcome::Answered, _) => self.health.record_success(),
             (CallOutcome::Timeout, _) if !had_time_to_answer(started, until) => {}
             (CallOutcome::Timeout | CallOutcome::Disconnected, TransportEndpoint::Rdma(address)) => {
                 self.rails.lock().record_failure(address, Instant::now());
                 self.connections.lock().remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Timeout, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
-                self.breaker.lock().record_failure(Instant::now());
+                self.health.record_failure(FailureCause::Timeout);
                 self.connections.lock().remove_older(endpoint.kind(), started);
             }
             (CallOutcome::Disconnected, TransportEndpoint::Shm | TransportEndpoint::Tcp) => {
                 if !self.connections.lock().has_open() {
-                    self.breaker.lock().record_failure(Instant::now());
+                    self.health.record_failure(FailureCause::closed());
                 }
             }
         }
@@ -160,14 +160,14 @@ impl DataPeer {
         self.late_blocks.lock().latest(Instant::now())
     }
 
-    /// Returns a connection for a call, and opens one if necessary; `None` if that fails by `deadline`. The
-    /// failure is then recorded in the node's health.
+    /// Returns a connection for a call, and opens one by `deadline` if necessary. A failure is recorded in the node's
+    /// health.
     pub(crate) async fn connection(
         self: &Arc<Self>,
         config: &ClientConfig,
         spec: TransferSpec,
         deadline: Instant,
-    ) -> Option<ConnectionLease> {
+    ) -> Result<ConnectionLease, NodeFailure> {
         let existing = self.connections.lock().lease(spec);
         let lease = match existing {
             Some(lease) => lease,
@@ -180,7 +180,7 @@ impl DataPeer {
         if *lease.endpoint() == TransportEndpoint::Tcp && lease.is_busy {
             self.add_connection(config);
         }
-        Some(lease)
+        Ok(lease)
     }
 
     /// Describes the transfer of a call. `locality` is evaluated only if the connection pool depends on it.
@@ -210,14 +210,13 @@ impl DataPeer {
         config: &ClientConfig,
         spec: TransferSpec,
         deadline: Instant,
-    ) -> Option<ConnectionLease> {
+    ) -> Result<ConnectionLease, NodeFailure> {
         let started = Instant::now();
         let deadline = deadline.min(started + CONNECT_TIMEOUT);
         let connect = async {
             let _guard = self.connecting.lock().await;
-            let existing = self.connections.lock().lease(spec);
-            if existing.is_some() {
-                return existing;
+            if let Some(existing) = self.connections.lock().lease(spec) {
+                return Ok(existing);
             }
             let connection = self.check_node(self.connect(config, deadline).await)?;
             let endpoint = if connection.transport_kind() == TransportKind::Shm {
@@ -225,35 +224,44 @@ impl DataPeer {
             } else {
                 TransportEndpoint::Tcp
             };
-            Some(self.connections.lock().replace(connection, endpoint).lease(spec.bytes))
+            self.log_first_use(&connection);
+            Ok(self.connections.lock().replace(connection, endpoint).lease(spec.bytes))
         };
-        let lease = tokio::time::timeout_at(deadline.into(), connect).await.unwrap_or(None);
-        if lease.is_none() {
-            let outcome =
-                if Instant::now() < deadline { CallOutcome::Disconnected } else { CallOutcome::Timeout };
-            self.record_call(&TransportEndpoint::Tcp, outcome, started, deadline);
+        let cause = match tokio::time::timeout_at(deadline.into(), connect).await {
+            Ok(Ok(lease)) => return Ok(lease),
+            Ok(Err(cause)) => cause,
+            Err(_) => FailureCause::ConnectTimeout,
+        };
+        let is_at_fault = cause != FailureCause::ConnectTimeout || had_time_to_answer(started, deadline);
+        // Another call may have connected in the meantime.
+        if is_at_fault && !self.connections.lock().has_open() {
+            self.health.record_failure(cause.clone());
         }
-        lease
-    }
-
-    fn is_peer_of(&self, connection: &Connection) -> bool {
-        let peer = connection.peer();
-        peer.node_id == self.node && self.cluster.is_none_or(|cluster| cluster == peer.cluster_id)
+        Err(self.health.failure(cause))
     }
 
     /// Returns the new connection if it leads to this node.
-    fn check_node(&self, connected: Result<Connection, ConnectError>) -> Option<Connection> {
-        match connected {
-            Ok(connection) if self.is_peer_of(&connection) => Some(connection),
-            Ok(connection) => {
-                let found = connection.peer().node_id;
-                tracing::debug!(address = %self.address, wanted = %self.node, %found, "ignored a connection to another node");
-                None
-            }
-            Err(error) => {
-                tracing::debug!(address = %self.address, %error, "cannot connect");
-                None
-            }
+    fn check_node(&self, connected: Result<Connection, ConnectError>) -> Result<Connection, FailureCause> {
+        let connection = connected.map_err(|error| FailureCause::from_connect_error(&error))?;
+        let peer = connection.peer();
+        let is_other_cluster = self.cluster.is_some_and(|cluster| cluster != peer.cluster_id);
+        if peer.node_id != self.node || is_other_cluster {
+            return Err(FailureCause::OtherNode { node: peer.node_id, cluster: peer.cluster_id });
+        }
+        Ok(connection)
+    }
+
+    /// Logs a connection if it is the client's first one to this cluster through its transport.
+    fn log_first_use(&self, connection: &Connection) {
+        let transport = connection.transport_kind();
+        let is_first = self.used_transports.0.lock().insert(transport);
+        if is_first {
+            tracing::info!(
+                "connected to Hearth cluster {} through {}: {}",
+                connection.peer().cluster_id,
+                transport.as_str(),
+                self.health.describe()
+            );
         }
     }
 
@@ -283,9 +291,10 @@ impl DataPeer {
             (Arc::clone(self), socket_path(dir, &self.address), connection_options(config));
         tokio::spawn(async move {
             if socket.exists()
-                && let Some(connection) =
+                && let Ok(connection) =
                     peer.check_node(Connection::shm(&socket, options, now + CONNECT_TIMEOUT).await)
             {
+                peer.log_first_use(&connection);
                 peer.connections.lock().replace(connection, TransportEndpoint::Shm);
             }
         });
@@ -308,40 +317,58 @@ impl DataPeer {
             let (peer, options) = (Arc::clone(self), connection_options(config));
             tokio::spawn(async move {
                 let deadline = Instant::now() + Duration::from_millis(RDMA_CONNECT_MS_MAX);
-                match Connection::rdma(&address, source, options, deadline).await {
-                    Ok(connection) if peer.is_peer_of(&connection) => {
-                        peer.connections
-                            .lock()
-                            .replace(connection, TransportEndpoint::Rdma(Arc::clone(&address)));
-                    }
-                    other => {
-                        peer.rails.lock().record_failure(&address, Instant::now());
-                        let error = other.err();
-                        if let Some(ConnectError::NoRdma(error @ VerbsError::Registration { .. })) = &error {
-                            static WARNED: Once = Once::new();
-                            WARNED.call_once(|| tracing::warn!(%error, "blocks use TCP instead of RDMA"));
-                        }
-                        let error = error.as_ref().map(|error| error as &dyn std::error::Error);
-                        tracing::debug!(%address, error, "cannot connect over RDMA; using TCP");
-                    }
-                }
-                peer.rails.lock().finish_connecting(&address);
+                let connected = Connection::rdma(&address, source, options, deadline).await;
+                peer.finish_rdma_attempt(&address, connected);
             });
         }
+    }
+
+    /// Makes calls use a new RDMA connection, or pauses the device at `address`.
+    fn finish_rdma_attempt(&self, address: &Arc<str>, connected: Result<Connection, ConnectError>) {
+        // TCP is the normal transport of a host without RDMA.
+        let has_no_device = matches!(&connected, Err(ConnectError::NoRdma(error)) if error.is_absence());
+        match self.check_node(connected) {
+            Ok(connection) => {
+                self.log_first_use(&connection);
+                self.connections.lock().replace(connection, TransportEndpoint::Rdma(Arc::clone(address)));
+            }
+            Err(cause) => {
+                self.rails.lock().record_failure(address, Instant::now());
+                if !has_no_device {
+                    self.rdma_warning.call_once(|| {
+                        tracing::warn!(
+                            "cannot connect to the RDMA device {address} of {}: {cause}; blocks use TCP unless \
+                             another device works",
+                            self.health.describe()
+                        );
+                    });
+                }
+            }
+        }
+        self.rails.lock().finish_connecting(address);
     }
 
     /// Connects over shared memory if the node is on this host, and over the network otherwise.
     async fn connect(&self, config: &ClientConfig, deadline: Instant) -> Result<Connection, ConnectError> {
         let options = connection_options(config);
+        let tls = config.tls.as_ref();
         let socket = config.socket_dir.as_ref().map(|dir| socket_path(dir, &self.address));
-        if let Some(socket) = socket.filter(|socket| socket.exists()) {
-            match Connection::shm(&socket, options.clone(), deadline).await {
-                // A node that does not respond here does not respond over the network either.
-                result @ (Ok(_) | Err(ConnectError::DeadlineExceeded)) => return result,
-                Err(error) => tracing::debug!(address = %self.address, %error, "no shared memory connection"),
-            }
-        }
-        Connection::network(&self.address, config.tls.as_ref(), options, deadline).await
+        let Some(socket) = socket.filter(|socket| socket.exists()) else {
+            return Connection::network(&self.address, tls, options, deadline).await;
+        };
+        let shm_cause = match Connection::shm(&socket, options.clone(), deadline).await {
+            // A node that does not respond here does not respond over the network either.
+            result @ (Ok(_) | Err(ConnectError::DeadlineExceeded)) => return result,
+            Err(error) => FailureCause::from_connect_error(&error),
+        };
+        let connection = Connection::network(&self.address, tls, options, deadline).await?;
+        // The warning follows the connection, because a node that was killed also leaves its socket behind.
+        tracing::warn!(
+            "blocks of {} use TCP instead of shared memory: {}: {shm_cause}",
+            self.health.describe(),
+            socket.display()
+        );
+        Ok(connection)
     }
 }
 
@@ -350,7 +377,7 @@ async fn keep_extra_connection(peer: Weak<DataPeer>, address: String, config: Cl
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     let connected =
         Connection::network(&address, config.tls.as_ref(), connection_options(&config), deadline).await;
-    let connection = peer.upgrade().and_then(|peer| peer.check_node(connected));
+    let connection = peer.upgrade().and_then(|peer| peer.check_node(connected).ok());
     if connection.is_none() {
         // A pause, so that a node at its connection limit is not asked by every call.
         tokio::time::sleep(config.idle_timeout).await;
@@ -382,9 +409,14 @@ mod tests {
 
     use super::*;
 
+    fn peer_at(address: &str) -> DataPeer {
+        let node = NodeLabel { id: NodeId(1), name: "a".into() };
+        DataPeer::new(node, address.into(), None, Arc::default())
+    }
+
     #[test]
     fn a_timeout_counts_if_the_node_had_time_to_answer() {
-        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into(), None);
+        let peer = peer_at("127.0.0.1:1");
         let started = Instant::now();
         let floor = Duration::from_millis(RESPONSE_MS_MIN);
         peer.record_call(&TransportEndpoint::Tcp, CallOutcome::Timeout, started, started + floor / 2);
@@ -403,18 +435,17 @@ mod tests {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port is free");
         let address = listener.local_addr().expect("the listener is bound").to_string();
         drop(listener);
-        let peer = Arc::new(DataPeer::new(NodeId(1), address, None));
+        let peer = Arc::new(peer_at(&address));
         let now = Instant::now();
         let config = ClientConfig::new(["127.0.0.1:7400"]);
-        assert!(
-            peer.connection(&config, TransferSpec::default(), now + Duration::from_secs(5)).await.is_none()
-        );
+        let connected = peer.connection(&config, TransferSpec::default(), now + Duration::from_secs(5)).await;
+        assert_eq!(connected.err().map(|failure| failure.cause), Some(FailureCause::ConnectionRefused));
         assert!(!peer.admits(now));
     }
 
     #[test]
     fn an_rdma_failure_does_not_pause_the_node() {
-        let peer = DataPeer::new(NodeId(1), "127.0.0.1:1".into(), None);
+        let peer = peer_at("127.0.0.1:1");
         peer.set_rdma_addresses("127.0.0.1:2");
         let started = Instant::now();
         peer.record_call(

@@ -14,8 +14,9 @@ use hearth_proto::{ClusterId, Incarnation, NodeId, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
 
-use super::node::{ControlPeer, DataPeer};
+use super::node::{ControlPeer, DataPeer, UsedTransports};
 use super::speed::Distance;
+use crate::health::{NodeFailure, NodeLabel};
 
 /// A node is very small if the largest one has more than this many times its capacity.
 const SMALL_NODE_DIVISOR: u64 = 16;
@@ -49,6 +50,7 @@ struct KnownNodes {
     is_local_on_host: bool,
     refreshed_at: Option<Instant>,
     failover: Option<Failover>,
+    used_transports: Arc<UsedTransports>,
 }
 
 /// A node that answers but is detached from its cluster, and the node that the client asks in its place.
@@ -133,8 +135,9 @@ impl Topology {
                         continue;
                     }
                     let control_peer = self.control_peer_for(&node.control_address);
-                    let data_peer = Arc::new(DataPeer::new(id, node.data_address.clone(), known.cluster));
-                    data_peer.set_rdma_addresses(&node.rdma_address);
+                    if let Some(control_peer) = &control_peer {
+                        control_peer.health.set_node(node.into());
+                    }
                     let new = KnownNode {
                         incarnation,
                         is_up,
@@ -142,7 +145,7 @@ impl Topology {
                         description: node.clone(),
                         fallback_rank: RandomState::new().hash_one(id),
                         control_peer,
-                        data_peer,
+                        data_peer: known.new_data_peer(node),
                     };
                     known.nodes.insert(id, new);
                 }
@@ -150,8 +153,12 @@ impl Topology {
         }
     }
 
-    /// Records the caller's own node, if the response came from the first seed.
-    pub(crate) fn set_local_node(&self, answered_by: &ControlPeer, node: NodeId) {
+    /// Records which node has answered at an address. The node at the first seed is the caller's own.
+    pub(crate) fn set_answering_node(&self, answered_by: &ControlPeer, node: NodeId) {
+        // A seed may have another address than its node advertises.
+        if let Some(known) = self.known.read().nodes.get(&node) {
+            answered_by.health.set_node(NodeLabel::from(&known.description));
+        }
         if self.seeds.first().is_some_and(|seed| seed.address == answered_by.address) {
             let mut known = self.known.write();
             if known.local_node.replace(node) != Some(node) {
@@ -197,6 +204,15 @@ impl Topology {
             control_peers.insert(0, substitute.clone());
         }
         control_peers
+    }
+
+    /// Returns the latest failure of each service that has not answered since.
+    pub(crate) fn current_failures(&self) -> Vec<NodeFailure> {
+        let mut failures: Vec<_> =
+            self.control_peers().iter().filter_map(|peer| peer.health.current_failure()).collect();
+        let known = self.known.read();
+        failures.extend(known.nodes.values().filter_map(|node| node.data_peer.health.current_failure()));
+        failures
     }
 
     pub(crate) fn failover(&self) -> Option<Failover> {
@@ -290,6 +306,13 @@ impl Topology {
 }
 
 impl KnownNodes {
+    fn new_data_peer(&self, node: &v1::Node) -> Arc<DataPeer> {
+        let used_transports = Arc::clone(&self.used_transports);
+        let data_peer = DataPeer::new(node.into(), node.data_address.clone(), self.cluster, used_transports);
+        data_peer.set_rdma_addresses(&node.rdma_address);
+        Arc::new(data_peer)
+    }
+
     fn distance(&self, node: NodeId) -> Distance {
         let zone_of = |node: NodeId| self.nodes.get(&node).map(|node| &node.description.zone);
         // A client in a container has other addresses than the node of its host.
@@ -356,7 +379,7 @@ mod tests {
             node(2, v1::NodeState::Up, 7410),
             node(3, v1::NodeState::Up, 7420),
         ]);
-        topology.set_local_node(&seed, NodeId(1));
+        topology.set_answering_node(&seed, NodeId(1));
         topology
     }
 

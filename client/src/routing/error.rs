@@ -3,6 +3,8 @@
 use hearth_proto::{Classified, ErrorKind};
 use tonic::{Code, Status};
 
+use crate::health::NodeFailures;
+
 /// A failed call to the request router. The caller continues with a choice of its own.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteError {
@@ -27,18 +29,15 @@ pub enum RouteError {
         detail: String,
     },
     /// No router answered in time.
-    #[error("no router answered in time: {detail}")]
-    Unanswered {
-        /// The last error.
-        detail: String,
-    },
+    #[error("no router answered in time: {0}")]
+    Unanswered(NodeFailures),
 }
 
 impl Classified for RouteError {
     fn kind(&self) -> ErrorKind {
         match self {
             Self::Refused { .. } | Self::Unknown { .. } => ErrorKind::FixRequest,
-            Self::Full { .. } | Self::Unanswered { .. } => ErrorKind::Retry,
+            Self::Full { .. } | Self::Unanswered(_) => ErrorKind::Retry,
         }
     }
 }

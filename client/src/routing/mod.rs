@@ -16,7 +16,7 @@ use router::router_client::RouterClient;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use crate::rpc::{CallFailure, ClientState, NO_NODE_CALLED, RetryPolicy};
+use crate::rpc::{CallFailure, ClientState, RetryPolicy};
 use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::refusal;
@@ -141,19 +141,19 @@ impl Routing {
         deadline: Instant,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, RouteError> {
-        let mut detail = NO_NODE_CALLED.to_owned();
-        let on_failure = |address: &str, failure: CallFailure<'_>| {
-            if let CallFailure::Status(status) = failure
-                && let Some(error) = refusal(status)
-            {
-                return ControlFlow::Break(error);
-            }
-            detail = failure.detail(address);
-            ControlFlow::Continue(())
-        };
-        let outcome = self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, on_failure).await;
-        outcome.unwrap_or(Err(RouteError::Unanswered { detail }))
+        let outcome = self.state.call_peers(request, deadline, RetryPolicy::FewNodes, call, stop_at_refusal);
+        outcome.await.map_err(RouteError::Unanswered)?
     }
+}
+
+/// Ends a call if the router has refused it, because every node forwards to the same router.
+fn stop_at_refusal(failure: CallFailure<'_>) -> ControlFlow<RouteError> {
+    if let CallFailure::Status(status) = failure
+        && let Some(error) = refusal(status)
+    {
+        return ControlFlow::Break(error);
+    }
+    ControlFlow::Continue(())
 }
 
 fn service(channel: Channel) -> RouterClient<Channel> {

@@ -7,6 +7,8 @@ use bytes::Bytes;
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, GRPC_MESSAGE_BYTES_MAX};
 use hearth_proto::v1::claims_client::ClaimsClient;
 use hearth_proto::{BlockKey, v1};
+use tonic::transport::Channel;
+use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
 use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
@@ -98,22 +100,19 @@ impl ClientState {
             claimant: Bytes::copy_from_slice(claimant),
             ttl_ms: millis(ttl),
         };
-        let call = async |channel, request| {
-            let service = ClaimsClient::new(channel).max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-            { service }.claim_block(request).await
-        };
-        let answer = self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, call).await?;
+        let answer =
+            self.call_any(request, self.deadline(timeout), RetryPolicy::FewNodes, request_claim).await?;
         let present_blocks = (answer.present_blocks as usize).min(chain.len());
-        let key = chain.keys().get(present_blocks).copied();
-        let status = match (answer.result, key) {
-            (Some(Claimed::Granted(granted)), Some(key)) => {
-                ClaimStatus::Granted(to_claim_grant(key, &granted))
+        let status = match answer.result {
+            Some(Claimed::Granted(granted)) => {
+                ClaimStatus::Granted(to_claim_grant(chain.keys()[present_blocks], &granted))
             }
-            (Some(Claimed::Held(held)), Some(key)) => {
-                ClaimStatus::Held { key, claimant: held.claimant, expires_at_ms: held.expires_at_ms }
-            }
-            (None, None) => ClaimStatus::Present,
-            _ => return Err(CallError::Unknown { detail: "the response does not match the chain".into() }),
+            Some(Claimed::Held(held)) => ClaimStatus::Held {
+                key: chain.keys()[present_blocks],
+                claimant: held.claimant,
+                expires_at_ms: held.expires_at_ms,
+            },
+            None => ClaimStatus::Present,
         };
         Ok(ClaimResult { present_blocks, status })
     }
@@ -198,4 +197,19 @@ impl ClientState {
 
 fn to_claim_grant(key: BlockKey, granted: &v1::ClaimGranted) -> ClaimGrant {
     ClaimGrant { key, token: granted.token, expires_at_ms: granted.expires_at_ms }
+}
+
+/// Calls one node, and checks that its response has a claim exactly if a block of the chain is missing.
+async fn request_claim(
+    channel: Channel,
+    request: Request<v1::ClaimBlockRequest>,
+) -> Result<Response<v1::ClaimBlockResponse>, Status> {
+    let block_count = request.get_ref().keys.len();
+    let mut service = ClaimsClient::new(channel).max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+    let response = service.claim_block(request).await?;
+    let has_missing_block = (response.get_ref().present_blocks as usize) < block_count;
+    if response.get_ref().result.is_some() != has_missing_block {
+        return Err(Status::internal("its response does not match the chain"));
+    }
+    Ok(response)
 }

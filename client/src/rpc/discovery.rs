@@ -4,17 +4,17 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
 use hearth_proto::{ClusterId, NodeId, v1};
-use hearth_tls::CertificateRefusal;
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, call_peer, is_refusal, root_cause};
+use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, call_peer, record_read_failure};
 use crate::error::{DiscoveryError, StatusError};
+use crate::health::{FailureCause, NodeFailures};
 use crate::nodes::{ControlPeer, Failover};
 
 /// Nodes that are asked at once whether they can replace a detached one.
@@ -48,7 +48,7 @@ impl ClientState {
         };
         let mut calls = FuturesUnordered::new();
         for peer in others {
-            if calls.len() < SUBSTITUTES_MAX && peer.admits(Instant::now()) {
+            if calls.len() < SUBSTITUTES_MAX && peer.health.admits(Instant::now()) {
                 calls.push(async move { (self.nodes_of(&peer, shortly()).await, peer) });
             }
         }
@@ -69,32 +69,31 @@ impl ClientState {
         &self,
         deadline: Instant,
     ) -> Result<(String, v1::ListNodesResponse), DiscoveryError> {
-        // This stays the error if every node is skipped.
-        let mut error = DiscoveryError::Unreachable {
-            seed: self.config.seeds.first().cloned().unwrap_or_default(),
-            problem: "it failed recently and is paused".to_owned(),
-        };
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
-            let result = self.accept_nodes(control_peer, result);
-            match result {
-                // Another node may have a valid certificate.
-                Err(last @ (DiscoveryError::Unreachable { .. } | DiscoveryError::Certificate { .. })) => {
-                    error = last;
-                    ControlFlow::Continue(())
+            let seed = control_peer.address.clone();
+            // The configuration contradicts itself if it names both this seed and another cluster.
+            let is_configured = self.config.cluster.is_some() && self.config.seeds.contains(&seed);
+            match self.accept_nodes(control_peer, result) {
+                Ok(answer) => ControlFlow::Break(Ok((seed, answer))),
+                Err(FailureCause::Refused(detail)) => {
+                    ControlFlow::Break(Err(DiscoveryError::Refused { seed, detail }))
                 }
-                Err(DiscoveryError::OtherCluster { .. })
-                    if self.config.cluster.is_none()
-                        || !self.config.seeds.contains(&control_peer.address) =>
-                {
-                    ControlFlow::Continue(())
+                Err(FailureCause::OtherCluster { found, wanted }) if is_configured => {
+                    ControlFlow::Break(Err(DiscoveryError::OtherCluster { seed, found, wanted }))
                 }
-                result => ControlFlow::Break(result.map(|answer| (control_peer.address.clone(), answer))),
+                Err(cause) => ControlFlow::Continue(cause),
             }
         };
         let request = v1::ListNodesRequest {};
-        let result = self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, on_result).await;
-        result.unwrap_or(Err(error))
+        match self.try_peers(request, deadline, RetryPolicy::AllNodes, request_nodes, on_result).await {
+            Ok(result) => result,
+            Err(mut failures) => {
+                // Without the box, the futures of callers nest deeper than the compiler's default limit.
+                self.detect_block_ports(&mut failures, deadline).boxed().await;
+                Err(discovery_error(failures))
+            }
+        }
     }
 
     /// Returns the nodes as one node knows them. The node is asked even if it is paused.
@@ -102,7 +101,7 @@ impl ClientState {
         &self,
         control_peer: &ControlPeer,
         until: Instant,
-    ) -> Result<v1::ListNodesResponse, DiscoveryError> {
+    ) -> Result<v1::ListNodesResponse, FailureCause> {
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
             self.accept_nodes(control_peer, result)
@@ -115,34 +114,16 @@ impl ClientState {
         &self,
         control_peer: &ControlPeer,
         result: Result<v1::ListNodesResponse, CallFailure<'_>>,
-    ) -> Result<v1::ListNodesResponse, DiscoveryError> {
-        match result {
-            Ok(answer) => {
-                self.check_cluster(control_peer, &answer.cluster_id, answer.is_detached)?;
-                control_peer.record_success();
-                // The list of a detached node is frozen, and names that node as up.
-                if !answer.is_detached || self.topology.failover().is_none() {
-                    self.topology.update_nodes(&answer.nodes);
-                }
-                self.topology.set_local_node(control_peer, NodeId(answer.node_id));
-                Ok(answer)
-            }
-            Err(CallFailure::Status(status)) if is_refusal(status) => {
-                control_peer.record_success();
-                let detail = status.message().to_owned();
-                Err(DiscoveryError::Refused { seed: control_peer.address.clone(), detail })
-            }
-            Err(CallFailure::Status(status)) => {
-                control_peer.record_failure();
-                Err(match CertificateRefusal::find(status) {
-                    Some(refusal) => {
-                        DiscoveryError::Certificate { seed: control_peer.address.clone(), refusal }
-                    }
-                    None => unreachable(control_peer, root_cause(status)),
-                })
-            }
-            Err(CallFailure::Timeout) => Err(unreachable(control_peer, "no answer in time".to_owned())),
+    ) -> Result<v1::ListNodesResponse, FailureCause> {
+        let answer = result.map_err(|failure| record_read_failure(control_peer, failure))?;
+        self.check_cluster(control_peer, &answer.cluster_id, answer.is_detached)?;
+        control_peer.health.record_success();
+        // The list of a detached node is frozen, and names that node as up.
+        if !answer.is_detached || self.topology.failover().is_none() {
+            self.topology.update_nodes(&answer.nodes);
         }
+        self.topology.set_answering_node(control_peer, NodeId(answer.node_id));
+        Ok(answer)
     }
 
     pub(crate) async fn status(&self, address: &str) -> Result<v1::ReadStatusResponse, StatusError> {
@@ -153,8 +134,8 @@ impl ClientState {
         let call = service.read_status(v1::ReadStatusRequest {});
         match tokio::time::timeout_at(self.deadline(None).into(), call).await {
             Ok(Ok(answer)) => Ok(answer.into_inner()),
-            Ok(Err(status)) => Err(error(root_cause(&status))),
-            Err(_) => Err(error("no answer in time".into())),
+            Ok(Err(status)) => Err(error(FailureCause::from_status(&status).to_string())),
+            Err(_) => Err(error(FailureCause::Timeout.to_string())),
         }
     }
 
@@ -176,7 +157,7 @@ impl ClientState {
         control_peer: &ControlPeer,
         found: &[u8],
         is_detached: bool,
-    ) -> Result<(), DiscoveryError> {
+    ) -> Result<(), FailureCause> {
         // A missing or malformed id cannot match.
         let found = ClusterId::try_from(found).unwrap_or(ClusterId([0; 16]));
         let wanted =
@@ -184,7 +165,7 @@ impl ClientState {
         if found == wanted {
             return Ok(());
         }
-        Err(DiscoveryError::OtherCluster { seed: control_peer.address.clone(), found, wanted })
+        Err(FailureCause::OtherCluster { found, wanted })
     }
 }
 
@@ -197,6 +178,15 @@ async fn request_nodes(
     DirectoryClient::new(channel).list_nodes(request.into_inner()).await
 }
 
-fn unreachable(control_peer: &ControlPeer, problem: String) -> DiscoveryError {
-    DiscoveryError::Unreachable { seed: control_peer.address.clone(), problem }
+/// Returns the error of a discovery in which no node has answered.
+fn discovery_error(failures: NodeFailures) -> DiscoveryError {
+    // A retry can succeed unless certificates are the only cause.
+    let has_other_cause =
+        failures.iter().any(|failure| !matches!(failure.cause, FailureCause::Certificate(_)));
+    match failures.first().cause {
+        FailureCause::Certificate(refusal) if !has_other_cause => {
+            DiscoveryError::Certificate { seed: failures.first().address.clone(), refusal }
+        }
+        _ => DiscoveryError::Unreachable(failures),
+    }
 }

@@ -8,6 +8,7 @@ mod discovery;
 mod operate;
 mod retention;
 mod state;
+mod wrong_port;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
@@ -19,6 +20,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::RequestError;
+use crate::health::{FailureCause, NodeFailures, REFUSAL_HEADER, had_time_to_answer};
 use crate::nodes::ControlPeer;
 use crate::trace::{self, current_trace, with_trace};
 pub use claims::{ClaimGrant, ClaimResult, ClaimStatus, PrefillDecision, WatchResult};
@@ -26,8 +28,6 @@ pub(crate) use state::ClientState;
 
 /// Maximum number of attempts for one client call, including the first.
 pub(crate) const CALL_ATTEMPTS_MAX: u32 = 3;
-/// Response header with the reason of a refusal, by its protobuf name.
-const REFUSAL_HEADER: &str = "hearth-refusal";
 
 /// Error of a call that changes the state of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -44,17 +44,11 @@ pub enum CallError {
         detail: String,
     },
     /// No node executed the request in time. Nothing was changed.
-    #[error("no node executed the request: {detail}")]
-    Unavailable {
-        /// The last error.
-        detail: String,
-    },
+    #[error("no node executed the request: {0}")]
+    Unavailable(NodeFailures),
     /// The request may or may not have been executed. It is safe to repeat it.
-    #[error("the request may or may not have been executed: {detail}; it is safe to repeat it")]
-    Unknown {
-        /// The last error.
-        detail: String,
-    },
+    #[error("the request may or may not have been executed: {0}; it is safe to repeat it")]
+    Unknown(NodeFailures),
 }
 
 impl Classified for CallError {
@@ -62,8 +56,8 @@ impl Classified for CallError {
         match self {
             Self::Request(error) => error.kind(),
             Self::Refused { reason: v1::RefusalReason::Limit | v1::RefusalReason::Unspecified, .. }
-            | Self::Unavailable { .. }
-            | Self::Unknown { .. } => ErrorKind::Retry,
+            | Self::Unavailable(_)
+            | Self::Unknown(_) => ErrorKind::Retry,
             Self::Refused { .. } => ErrorKind::FixRequest,
         }
     }
@@ -90,19 +84,13 @@ pub(crate) enum CallFailure<'a> {
 }
 
 impl CallFailure<'_> {
-    /// The failure as text, for the error of the whole call.
-    pub(crate) fn detail(self, address: &str) -> String {
-        let trace =
-            current_trace().map(|trace| format!(" (trace_id={})", trace.trace_id)).unwrap_or_default();
+    pub(crate) fn cause(self) -> FailureCause {
         match self {
-            Self::Status(status) => format!("{address}: {}{trace}", root_cause(status)),
-            Self::Timeout => format!("{address}: no answer in time{trace}"),
+            Self::Status(status) => FailureCause::from_status(status),
+            Self::Timeout => FailureCause::Timeout,
         }
     }
 }
-
-/// Error text if every node is paused.
-pub(crate) const NO_NODE_CALLED: &str = "every known node failed recently and is paused";
 
 impl ClientState {
     /// Asks nodes until one executes or refuses the request, or the deadline passes.
@@ -115,8 +103,7 @@ impl ClientState {
     ) -> Result<A, CallError> {
         // After one unknown outcome, a later failure cannot prove that the request was not executed.
         let mut may_be_done = false;
-        let mut detail = NO_NODE_CALLED.to_owned();
-        let on_failure = |address: &str, failure: CallFailure<'_>| {
+        let on_failure = |failure: CallFailure<'_>| {
             match failure {
                 CallFailure::Status(status) => match effect_of(status) {
                     CallEffect::Refused(refused) => return ControlFlow::Break(refused),
@@ -125,56 +112,56 @@ impl ClientState {
                 },
                 CallFailure::Timeout => may_be_done = true,
             }
-            detail = failure.detail(address);
             ControlFlow::Continue(())
         };
         let calls = self.call_peers(request, deadline, policy, call, on_failure);
         match with_trace(trace::current_or_new(), calls).await {
-            Some(outcome) => outcome,
-            None if may_be_done => Err(CallError::Unknown { detail }),
-            None => Err(CallError::Unavailable { detail }),
+            Ok(outcome) => outcome,
+            Err(failures) if may_be_done => Err(CallError::Unknown(failures)),
+            Err(failures) => Err(CallError::Unavailable(failures)),
         }
     }
 
     /// Calls nodes until one answers, or `on_failure` returns the error that all others would return as well.
-    /// There is no outcome if the attempts or the time run out.
+    /// The outer error has the failures of the nodes, if the attempts or the time run out.
     pub(crate) async fn call_peers<Q: Clone, A, E>(
         self: &Arc<Self>,
         request: Q,
         deadline: Instant,
         policy: RetryPolicy,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        mut on_failure: impl FnMut(&str, CallFailure<'_>) -> ControlFlow<E>,
-    ) -> Option<Result<A, E>> {
+        mut on_failure: impl FnMut(CallFailure<'_>) -> ControlFlow<E>,
+    ) -> Result<Result<A, E>, NodeFailures> {
         self.refresh_nodes_if_old();
         let on_result = |control_peer: &ControlPeer, result: Result<A, CallFailure<'_>>| {
             let failure = match result {
                 Ok(answer) => {
-                    control_peer.record_success();
+                    control_peer.health.record_success();
                     return ControlFlow::Break(Ok(answer));
                 }
                 Err(failure) => failure,
             };
-            if let ControlFlow::Break(refused) = on_failure(&control_peer.address, failure) {
-                control_peer.record_success();
+            if let ControlFlow::Break(refused) = on_failure(failure) {
+                control_peer.health.record_success();
                 return ControlFlow::Break(Err(refused));
             }
-            if let CallFailure::Status(status) = failure {
-                if std::error::Error::source(status).is_some() {
-                    // This client has created the status: the connection failed.
-                    control_peer.record_failure();
-                } else if status.code() == Code::Unavailable {
-                    // The node has answered, for example that it has no leader. It may still serve reads.
-                    control_peer.record_success();
-                }
+            let cause = failure.cause();
+            match (failure, &cause) {
+                // `call_peer` has recorded it.
+                (CallFailure::Timeout, _) => {}
+                // The node has answered, for example that it has no leader. It may still serve reads.
+                (_, FailureCause::Unavailable(_)) => control_peer.health.record_success(),
+                // These answers may concern only this call.
+                (_, FailureCause::Failed(_) | FailureCause::OtherBuild(_)) => {}
+                _ => control_peer.health.record_failure(cause.clone()),
             }
-            ControlFlow::Continue(())
+            ControlFlow::Continue(cause)
         };
         self.try_peers(request, deadline, policy, call, on_result).await
     }
 
-    /// Calls one node after the other until `on_result` returns a result. Returns `None` if the attempts or the
-    /// time run out.
+    /// Calls one node after the other until `on_result` returns a result. If the attempts or the time run out,
+    /// returns why each node has failed.
     ///
     /// Nodes that failed a moment ago are skipped. `on_result` decides what an answer or an error says about the
     /// health of its node, and records it; a timeout is recorded here.
@@ -184,8 +171,9 @@ impl ClientState {
         deadline: Instant,
         policy: RetryPolicy,
         call: impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-        mut on_result: impl FnMut(&ControlPeer, Result<A, CallFailure<'_>>) -> ControlFlow<T>,
-    ) -> Option<T> {
+        mut on_result: impl FnMut(&ControlPeer, Result<A, CallFailure<'_>>) -> ControlFlow<T, FailureCause>,
+    ) -> Result<T, NodeFailures> {
+        let mut failures = Vec::new();
         let control_peers = self.topology.control_peers();
         let mut attempts = match policy {
             RetryPolicy::FewNodes | RetryPolicy::LongPoll => CALL_ATTEMPTS_MAX as usize,
@@ -197,7 +185,8 @@ impl ClientState {
                 break;
             }
             // Checked directly before the call: at the end of a pause only one call is admitted.
-            if !control_peer.admits(now) {
+            if !control_peer.health.admits(now) {
+                failures.extend(control_peer.health.current_failure());
                 continue;
             }
             let until = match policy {
@@ -208,12 +197,17 @@ impl ClientState {
                 RetryPolicy::LongPoll => deadline,
             };
             attempts -= 1;
-            let result = call_peer(control_peer, request.clone(), until, &call, &mut on_result).await;
-            if let ControlFlow::Break(result) = result {
-                return Some(result);
+            match call_peer(control_peer, request.clone(), until, &call, &mut on_result).await {
+                ControlFlow::Break(result) => return Ok(result),
+                ControlFlow::Continue(cause) => failures.push(control_peer.health.failure(cause)),
             }
         }
-        None
+        let trace_id = current_trace().map(|trace| trace.trace_id);
+        match NodeFailures::from_list(failures, trace_id) {
+            Some(failures) => Err(failures),
+            // The deadline has passed before the first call. A client has at least one seed.
+            None => Err(control_peers[0].health.failure(FailureCause::Timeout).into()),
+        }
     }
 }
 
@@ -240,15 +234,24 @@ pub(crate) async fn call_peer<Q, A, T>(
         Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
         Ok(Err(status)) => on_result(control_peer, Err(CallFailure::Status(&status))),
         Err(_) => {
-            control_peer.record_timeout(started, until);
+            if had_time_to_answer(started, until) {
+                control_peer.health.record_failure(FailureCause::Timeout);
+            }
             on_result(control_peer, Err(CallFailure::Timeout))
         }
     }
 }
 
-/// Whether a working node refused the request, as opposed to a failed connection.
-pub(crate) fn is_refusal(status: &Status) -> bool {
-    status.metadata().contains_key(REFUSAL_HEADER)
+/// Records the failure of a call that every working node answers by itself, and returns the cause.
+pub(crate) fn record_read_failure(control_peer: &ControlPeer, failure: CallFailure<'_>) -> FailureCause {
+    let cause = failure.cause();
+    match (failure, &cause) {
+        // `call_peer` has recorded it.
+        (CallFailure::Timeout, _) => {}
+        (_, FailureCause::Refused(_)) => control_peer.health.record_success(),
+        _ => control_peer.health.record_failure(cause.clone()),
+    }
+    cause
 }
 
 enum CallEffect {
@@ -260,7 +263,7 @@ enum CallEffect {
 fn effect_of(status: &Status) -> CallEffect {
     match status.code() {
         // The node cannot execute the request, or the connection could not be opened.
-        Code::Unavailable => CallEffect::NotApplied,
+        Code::Unavailable | Code::Unimplemented => CallEffect::NotApplied,
         Code::Unknown | Code::Cancelled | Code::DeadlineExceeded | Code::Internal => CallEffect::Unknown,
         _ => {
             let name = status.metadata().get(REFUSAL_HEADER).and_then(|name| name.to_str().ok());
@@ -275,19 +278,6 @@ pub(crate) fn attempt_deadline(deadline: Instant, attempts: usize) -> Instant {
     let now = Instant::now();
     let attempts = u32::try_from(attempts.max(1)).unwrap_or(u32::MAX);
     now + deadline.saturating_duration_since(now) / attempts
-}
-
-/// The innermost cause of a status, such as the error of the operating system.
-pub(crate) fn root_cause(status: &Status) -> String {
-    let mut cause: &dyn std::error::Error = status;
-    while let Some(inner) = cause.source() {
-        cause = inner;
-    }
-    if std::ptr::eq(cause, std::ptr::from_ref(status)) {
-        status.message().to_owned()
-    } else {
-        cause.to_string()
-    }
 }
 
 /// A duration in milliseconds, as in protobuf messages.

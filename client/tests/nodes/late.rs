@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hearth_client::{Client, ClientConfig, GetOptions, GetResult, Outage, StoreBreaker};
+use hearth_client::{Client, ClientConfig, FailureCause, GetOptions, GetResult, StoreBreaker};
 use hearth_proto::v1;
 
 use crate::fault_proxy::FaultProxy;
@@ -46,7 +46,7 @@ async fn the_breaker_stays_open_while_blocks_are_late() {
 
     proxy.set_byte_delay(SLOW_BYTE_DELAY);
     let opened = async {
-        while breaker.outage() != Some(Outage::SlowBlocks) {
+        while breaker.outage().is_none_or(|outage| outage.first().cause != FailureCause::LateBlocks) {
             assert!(!get_block(&breaker).await, "a block takes longer than the timeout");
         }
     };

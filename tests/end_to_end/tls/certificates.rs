@@ -64,8 +64,7 @@ async fn both_ends_explain_a_refused_certificate() {
         // Engines log this reason, in Python too.
         let breaker = StoreBreaker::new(client);
         breaker.report_failure();
-        let has_reason =
-            async || matches!(breaker.outage(), Some(Outage::Refused(text)) if is_explained(&text));
+        let has_reason = async || breaker.outage().is_some_and(|outage| is_explained(&outage.to_string()));
         wait_until("the outage is explained", has_reason).await;
         let error = connect_for_blocks(&node, &tls).await.err().expect("the node refuses it");
         let refusal = CertificateRefusal::find(&error);

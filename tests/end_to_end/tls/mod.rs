@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_client::{
-    CallError, Client, ClientConfig, DiscoveryError, LookupError, Outage, Replica, StoreBreaker, Tls,
+    CallError, Client, ClientConfig, DiscoveryError, FailureCause, LookupError, Replica, StoreBreaker, Tls,
 };
 use hearth_fabric::{Connection, ConnectionOptions, Transport};
 use hearth_proto::{AckLevel, BlockKey, Priority, v1};
@@ -185,7 +185,8 @@ async fn only_nodes_and_clients_with_certificates_exchange_blocks() {
     let refused = Client::connect(config(&first, Some(foreign_certificate.path()))).await.err();
     assert!(matches!(refused, Some(DiscoveryError::Certificate { .. })), "{refused:?}");
     let refused = Client::connect(config(&first, None)).await.err();
-    assert!(matches!(refused, Some(DiscoveryError::Unreachable { .. })), "{refused:?}");
+    assert!(matches!(refused, Some(DiscoveryError::Unreachable(_))), "{refused:?}");
+    assert!(refused.is_some_and(|error| error.to_string().contains("both ends use TLS or neither")));
     wait_for_log(&first, "the peer does not use TLS; set --tls-dir").await;
     // A certificate without the DNS name of nodes is not valid for a node.
     let misnamed = authority.issue_role("engine-7", "hearth://node").expect("a certificate is issued");
@@ -239,10 +240,10 @@ async fn a_tenant_sees_only_the_blocks_of_its_namespace() {
     assert!(matches!(unknown.error(), Some(LookupError::Refused { detail, .. }) if refused.contains(detail)));
     let breaker = StoreBreaker::new(alice.clone());
     breaker.report_failure();
-    wait_until(
-        "the client logs why all gets are misses",
-        async || matches!(breaker.outage(), Some(Outage::Refused(detail)) if refused.contains(&detail)),
-    )
+    wait_until("the client logs why all gets are misses", async || {
+        let Some(outage) = breaker.outage() else { return false };
+        matches!(&outage.first().cause, FailureCause::Refused(detail) if refused.contains(detail))
+    })
     .await;
     for name in ["alice", "bob"] {
         let default_priority = Priority::DEFAULT.value().into();

@@ -35,8 +35,10 @@ impl SeedFacts {
                 ClientConfig { seeds: vec![seed.clone()], cluster: node.cluster_id, ..client.clone() };
             let answer = match async { Client::new(config)?.nodes().await }.await {
                 Ok(nodes) => SeedAnswer::Member(hex::encode(&nodes.cluster_id)),
-                Err(DiscoveryError::Unreachable { .. }) if is_own && !is_running => SeedAnswer::Stopped,
-                Err(DiscoveryError::Unreachable { problem, .. }) => SeedAnswer::Unreachable(problem),
+                Err(DiscoveryError::Unreachable(_)) if is_own && !is_running => SeedAnswer::Stopped,
+                Err(DiscoveryError::Unreachable(failures)) => {
+                    SeedAnswer::Unreachable(failures.first().cause.to_string())
+                }
                 Err(error) => SeedAnswer::Refused(error.to_string()),
             };
             (seed.clone(), answer)

@@ -244,7 +244,7 @@ impl ClientState {
         } else {
             until
         };
-        let Some(connection) = peer.connection(&self.config, spec, connect_by).await else {
+        let Ok(connection) = peer.connection(&self.config, spec, connect_by).await else {
             pending.iter_mut().for_each(|block| block.reason = MissReason::Unreachable);
             return pending;
         };

@@ -1,0 +1,296 @@
+//! Failures of calls to nodes, each with the node, its address and the cause.
+//!
+//! A client cannot pause a node, turn to the next one or report an outage without a [`FailureCause`], and
+//! [`NodeFailures`] is never empty. An error about unanswered calls therefore always names its causes.
+
+use std::error::Error;
+use std::{fmt, io, iter};
+
+use hearth_fabric::{ConnectError, ConnectionError};
+use hearth_proto::frame::{FrameError, GoodbyeReason};
+use hearth_proto::{ClusterId, NodeId, TraceId, v1};
+use hearth_tls::CertificateRefusal;
+use tonic::{Code, Status, TimeoutExpired};
+
+/// Number of failures that a message lists. A longer line would be hard to read, and the causes usually repeat.
+const LISTED_FAILURES_MAX: usize = 4;
+/// Response header with the reason of a refusal, by its protobuf name.
+pub(crate) const REFUSAL_HEADER: &str = "hearth-refusal";
+/// Response header with which the HTTP port of a node answers a gRPC call. The value is the port of its `--listen`.
+const LISTEN_PORT_HEADER: &str = "hearth-listen-port";
+
+/// The failures of all nodes that a call has tried or skipped. There is at least one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeFailures {
+    failures: Vec<NodeFailure>,
+    trace_id: Option<TraceId>,
+}
+
+/// Why one service of one node has failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeFailure {
+    /// The node; `None` for a seed that has never answered.
+    pub node: Option<NodeLabel>,
+    /// The `HOST:PORT` of the service.
+    pub address: String,
+    /// The service that has failed.
+    pub service: NodeService,
+    /// What has happened.
+    pub cause: FailureCause,
+}
+
+/// The id and the name of a node, as `hearth nodes` shows them.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeLabel {
+    /// The id in its cluster.
+    pub id: NodeId,
+    /// The `--name` of the node.
+    pub name: String,
+}
+
+/// The services of a node that a client calls. Each has its own port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NodeService {
+    /// The gRPC services, at `--listen`.
+    Control,
+    /// The block service, at `--data-listen`.
+    Blocks,
+}
+
+/// Why a call to a node has failed.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the message of each variant explains its fields")]
+pub enum FailureCause {
+    /// No process listens at the address, or a firewall rejects the connection.
+    #[error("connection refused")]
+    ConnectionRefused,
+    /// The connection or its handshake was not complete by the deadline.
+    #[error("no connection in time")]
+    ConnectTimeout,
+    /// The connection has failed for another reason.
+    #[error("the connection failed: {0}")]
+    Connection(String),
+    /// The node has not answered by the deadline.
+    #[error("no answer in time")]
+    Timeout,
+    /// The node answers small requests, but its blocks arrive after the timeouts of the gets.
+    #[error("it answers, but its blocks arrive too late")]
+    LateBlocks,
+    /// The node answers that it cannot serve the call now, for example because it is starting.
+    #[error("{0}")]
+    Unavailable(String),
+    /// The node answers with another error, or with an invalid response.
+    #[error("{0}")]
+    Failed(String),
+    /// The node refuses this client. The message of the node states the fix.
+    #[error("it refuses this client: {0}")]
+    Refused(String),
+    /// The node refuses this client's certificate, or the client refuses the node's certificate.
+    #[error("TLS failed: {0}")]
+    Certificate(CertificateRefusal),
+    /// The node does not have this client's protocol.
+    #[error("it runs another build than this client: {0}")]
+    OtherBuild(String),
+    /// A node of another cluster has the address.
+    #[error("the address belongs to cluster {found}, not {wanted}")]
+    OtherCluster { found: ClusterId, wanted: ClusterId },
+    /// Another node has the address.
+    #[error("the address belongs to node {node} of cluster {cluster}")]
+    OtherNode { node: NodeId, cluster: ClusterId },
+    /// The address has the HTTP port of a node, or of another program.
+    #[error("this is an HTTP port; {}", listen_advice(*listen_port))]
+    HttpPort { listen_port: Option<u16> },
+    /// The address has the block port of a node.
+    #[error("this is the block port of a node, its --data-listen; {}", listen_advice(*listen_port))]
+    BlockPort { listen_port: Option<u16> },
+}
+
+impl NodeFailures {
+    /// Returns `None` for an empty list.
+    pub(crate) fn from_list(failures: Vec<NodeFailure>, trace_id: Option<TraceId>) -> Option<Self> {
+        if failures.is_empty() {
+            return None;
+        }
+        Some(Self { failures, trace_id })
+    }
+
+    /// Returns the failures, in the order of the attempts.
+    pub fn iter(&self) -> impl Iterator<Item = &NodeFailure> {
+        self.failures.iter()
+    }
+
+    /// Returns the failure of the first node that was tried.
+    pub fn first(&self) -> &NodeFailure {
+        &self.failures[0]
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut NodeFailure> {
+        self.failures.iter_mut()
+    }
+}
+
+impl From<NodeFailure> for NodeFailures {
+    fn from(failure: NodeFailure) -> Self {
+        Self { failures: vec![failure], trace_id: None }
+    }
+}
+
+impl fmt::Display for NodeFailures {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}", self.first())?;
+        for failure in self.iter().take(LISTED_FAILURES_MAX).skip(1) {
+            write!(formatter, "; {failure}")?;
+        }
+        if self.failures.len() > LISTED_FAILURES_MAX {
+            write!(formatter, "; and {} more", self.failures.len() - LISTED_FAILURES_MAX)?;
+        }
+        if let Some(trace_id) = self.trace_id {
+            write!(formatter, " (trace_id={trace_id})")?;
+        }
+        Ok(())
+    }
+}
+
+impl NodeFailure {
+    /// Returns what to check, for the causes that do not state a fix themselves.
+    fn advice(&self) -> Option<&'static str> {
+        match (self.service, &self.cause) {
+            (NodeService::Control, FailureCause::ConnectionRefused) => {
+                Some("check that hearthd runs there and that the address is its --listen")
+            }
+            (NodeService::Control, FailureCause::Connection(_) | FailureCause::Timeout)
+                if self.node.is_none() =>
+            {
+                Some(
+                    "check that the address is the --listen of a node, and that both ends use TLS or neither",
+                )
+            }
+            (NodeService::Blocks, FailureCause::ConnectionRefused | FailureCause::ConnectTimeout) => {
+                Some("check that hearthd runs there and that no firewall blocks its --data-listen")
+            }
+            _ => None,
+        }
+    }
+}
+
+impl fmt::Display for NodeFailure {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(node) = &self.node {
+            write!(formatter, "{node} at ")?;
+        }
+        write!(formatter, "{}: {}", self.address, self.cause)?;
+        if let Some(advice) = self.advice() {
+            write!(formatter, " ({advice})")?;
+        }
+        Ok(())
+    }
+}
+
+impl From<&v1::Node> for NodeLabel {
+    fn from(node: &v1::Node) -> Self {
+        Self { id: NodeId(node.node_id), name: node.name.clone() }
+    }
+}
+
+impl fmt::Display for NodeLabel {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "node {} {:?}", self.id.0, self.name)
+    }
+}
+
+impl FailureCause {
+    /// Returns the cause of a call whose connection has ended.
+    pub(crate) fn closed() -> Self {
+        Self::Connection("it was closed during a call".to_owned())
+    }
+
+    /// Returns the cause of a gRPC call that has ended with `status`.
+    pub(crate) fn from_status(status: &Status) -> Self {
+        // Only a status that this client has created has a source.
+        if let Some(source) = status.source() {
+            return Self::from_connection_error(source);
+        }
+        let message = status.message().to_owned();
+        if let Some(port) = status.metadata().get(LISTEN_PORT_HEADER) {
+            let listen_port = port.to_str().ok().and_then(|port| port.parse().ok());
+            return Self::HttpPort { listen_port };
+        }
+        // tonic reports a response that is not gRPC only in this text.
+        if message.starts_with("grpc-status header missing") {
+            return Self::HttpPort { listen_port: None };
+        }
+        if status.metadata().contains_key(REFUSAL_HEADER) {
+            return Self::Refused(message);
+        }
+        match status.code() {
+            Code::Unavailable => Self::Unavailable(message),
+            Code::Unimplemented if message.is_empty() => {
+                Self::OtherBuild("it does not have this call".to_owned())
+            }
+            Code::Unimplemented => Self::OtherBuild(message),
+            code if message.is_empty() => Self::Failed(code.description().to_owned()),
+            _ => Self::Failed(message),
+        }
+    }
+
+    /// Returns the cause of a failed attempt to connect to a block service.
+    pub(crate) fn from_connect_error(error: &ConnectError) -> Self {
+        match error {
+            ConnectError::DeadlineExceeded => Self::ConnectTimeout,
+            ConnectError::Refused { reason: GoodbyeReason::WrongVersion, text } => {
+                Self::OtherBuild(text.clone())
+            }
+            ConnectError::Refused { reason, text } => Self::Refused(format!("{reason} ({text})")),
+            ConnectError::Handshake(ConnectionError::Frame(
+                error @ (FrameError::Version { .. } | FrameError::BadMagic(_)),
+            )) => Self::OtherBuild(error.to_string()),
+            // The message of the device's error states the fix, and its source does not.
+            ConnectError::NoRdma(error) => Self::Connection(error.to_string()),
+            _ => Self::from_connection_error(error),
+        }
+    }
+
+    /// Returns the cause that the sources of an error name.
+    fn from_connection_error(error: &(dyn Error + 'static)) -> Self {
+        if let Some(refusal) = CertificateRefusal::find(error) {
+            return Self::Certificate(refusal);
+        }
+        let innermost = iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
+        if innermost.is::<TimeoutExpired>() {
+            return Self::Timeout;
+        }
+        match innermost.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(io::ErrorKind::ConnectionRefused) => Self::ConnectionRefused,
+            _ => Self::Connection(innermost.to_string()),
+        }
+    }
+}
+
+fn listen_advice(listen_port: Option<u16>) -> String {
+    match listen_port {
+        Some(port) => format!("use port {port}, the --listen of that node"),
+        None => "use the port of a node's --listen, which is 7400 by default".to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_long_list_names_the_first_failures_and_counts_the_others() {
+        let mut failures = Vec::new();
+        for id in 1..=6 {
+            failures.push(NodeFailure {
+                node: Some(NodeLabel { id: NodeId(id), name: format!("host-{id}") }),
+                address: format!("10.0.0.{id}:7401"),
+                service: NodeService::Blocks,
+                cause: FailureCause::Timeout,
+            });
+        }
+        let text = NodeFailures::from_list(failures, None).expect("the list is not empty").to_string();
+        assert!(text.starts_with("node 1 \"host-1\" at 10.0.0.1:7401: no answer in time; node 2"), "{text}");
+        assert!(text.ends_with("10.0.0.4:7401: no answer in time; and 2 more"), "{text}");
+        assert_eq!(NodeFailures::from_list(Vec::new(), None), None);
+    }
+}

@@ -1,0 +1,87 @@
+//! The health of one service of one node: its circuit breaker, and the cause of its pause.
+//!
+//! This module logs when a service begins to fail, when the cause changes, and when the service answers again.
+
+use std::mem::discriminant;
+use std::time::Instant;
+
+use parking_lot::Mutex;
+
+use crate::health::{FailureCause, NodeBreaker, NodeFailure, NodeLabel, NodeService};
+
+/// The `tracing` target of the events about single nodes. A program that reports failures itself can turn it off.
+pub const NODE_HEALTH_TARGET: &str = "hearth_client::node_health";
+
+/// Decides whether a service is called, and remembers why it is not.
+pub(crate) struct ServiceHealth {
+    service: NodeService,
+    address: String,
+    state: Mutex<ServiceState>,
+}
+
+#[derive(Default)]
+struct ServiceState {
+    node: Option<NodeLabel>,
+    breaker: NodeBreaker,
+    /// The cause of the latest failure, until the service answers again.
+    cause: Option<FailureCause>,
+}
+
+impl ServiceHealth {
+    pub(crate) fn new(service: NodeService, address: &str) -> Self {
+        Self { service, address: address.to_owned(), state: Mutex::default() }
+    }
+
+    /// Sets the node that failures name from now on.
+    pub(crate) fn set_node(&self, node: NodeLabel) {
+        self.state.lock().node = Some(node);
+    }
+
+    /// Whether a call may be sent now. At the end of a pause, only one call is admitted.
+    pub(crate) fn admits(&self, now: Instant) -> bool {
+        self.state.lock().breaker.admits(now)
+    }
+
+    /// Records that the service has answered, which ends its pause.
+    pub(crate) fn record_success(&self) {
+        let mut state = self.state.lock();
+        state.breaker.record_success();
+        let had_failed = state.cause.take().is_some();
+        drop(state);
+        if had_failed {
+            tracing::info!(target: NODE_HEALTH_TARGET, "Hearth uses {} again", self.describe());
+        }
+    }
+
+    /// Pauses the service.
+    pub(crate) fn record_failure(&self, cause: FailureCause) {
+        let mut state = self.state.lock();
+        state.breaker.record_failure(Instant::now());
+        let previous = state.cause.replace(cause.clone());
+        drop(state);
+        let is_known = previous.is_some_and(|previous| discriminant(&previous) == discriminant(&cause));
+        if !is_known {
+            tracing::warn!(target: NODE_HEALTH_TARGET, "Hearth cannot use {}", self.failure(cause));
+        }
+    }
+
+    /// Returns the latest failure, if the service has not answered since.
+    pub(crate) fn current_failure(&self) -> Option<NodeFailure> {
+        let cause = self.state.lock().cause.clone()?;
+        Some(self.failure(cause))
+    }
+
+    /// Adds the node and the address to a cause. Does not pause the service.
+    pub(crate) fn failure(&self, cause: FailureCause) -> NodeFailure {
+        let node = self.state.lock().node.clone();
+        NodeFailure { node, address: self.address.clone(), service: self.service, cause }
+    }
+
+    /// Returns the node and the address, for the log.
+    pub(crate) fn describe(&self) -> String {
+        match &self.state.lock().node {
+            Some(node) => format!("{node} at {}", self.address),
+            None => self.address.clone(),
+        }
+    }
+}

@@ -1,0 +1,60 @@
+//! Detection of a seed that has the block port of a node, and the search for the right port.
+//!
+//! The HTTP port of a node names the right port in its answer. The block port only closes a gRPC connection.
+
+use std::time::{Duration, Instant};
+
+use hearth_fabric::{Connection, PeerInfo, Transport};
+use hearth_proto::v1;
+use hearth_proto::v1::directory_client::DirectoryClient;
+
+use super::ClientState;
+use crate::health::{FailureCause, NodeFailures};
+use crate::nodes::{ControlPeer, connection_options};
+
+/// The port of `hearthd` without `--listen`.
+const LISTEN_PORT_DEFAULT: u16 = 7400;
+/// Time limit for the examination of all seeds.
+const EXAMINATION_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl ClientState {
+    /// Replaces the cause of each failure whose address is a block port. Returns by `deadline`.
+    pub(crate) async fn detect_block_ports(&self, failures: &mut NodeFailures, deadline: Instant) {
+        let deadline = deadline.min(Instant::now() + EXAMINATION_TIMEOUT);
+        let tls = self.config.tls.as_ref();
+        for failure in failures.iter_mut() {
+            // An address that has answered once has the right port.
+            if failure.node.is_some() || !matches!(failure.cause, FailureCause::Connection(_)) {
+                continue;
+            }
+            let options = connection_options(&self.config);
+            let Ok(connection) = Connection::network(&failure.address, tls, options, deadline).await else {
+                continue;
+            };
+            let peer = connection.peer();
+            let search = self.find_listen_port(&failure.address, &peer);
+            let listen_port = tokio::time::timeout_at(deadline.into(), search).await.unwrap_or(None);
+            failure.cause = FailureCause::BlockPort { listen_port };
+        }
+    }
+
+    /// Returns the port at which the node of a block port answers gRPC calls, if that is one of the usual ones.
+    async fn find_listen_port(&self, block_address: &str, node: &PeerInfo) -> Option<u16> {
+        let (host, block_port) = block_address.rsplit_once(':')?;
+        let block_port: u16 = block_port.parse().ok()?;
+        // By default the block port follows the gRPC port, and further nodes of a host usually keep this order.
+        for port in [block_port.saturating_sub(1), LISTEN_PORT_DEFAULT] {
+            let candidate = ControlPeer::new(&format!("{host}:{port}"), self.config.tls.as_ref())?;
+            let Ok(answer) =
+                DirectoryClient::new(candidate.channel).list_nodes(v1::ListNodesRequest {}).await
+            else {
+                continue;
+            };
+            let answer = answer.into_inner();
+            if answer.node_id == node.node_id.0 && answer.cluster_id[..] == node.cluster_id.0 {
+                return Some(port);
+            }
+        }
+        None
+    }
+}
