@@ -18,6 +18,7 @@ use crate::error::ClientError;
 use crate::gpu::{Gpu, GpuBlock};
 use crate::job::Job;
 use crate::jobs::{BlockMemory, BlockOperation, JobClient, JobRequest, PutJobOptions, SegmentParts};
+use crate::logs::forward_logs;
 use crate::memory::{AccessMode, FloatType, MemoryRequirements, memory_of};
 
 /// A client of one cluster, shared by all Python clients that differ only in their layout.
@@ -38,7 +39,6 @@ impl NativeClient {
         deadline_ms: u64,
         operation: BlockOperation,
     ) -> Result<Job, ClientError> {
-        self.log_outage_change(keys.py());
         Ok(Job::new(self.jobs.submit(self.request(layout, keys, deadline_ms)?, operation)?))
     }
 
@@ -48,23 +48,11 @@ impl NativeClient {
         keys: &Bound<'_, PyAny>,
         deadline_ms: u64,
     ) -> Result<JobRequest, ClientError> {
+        // This may be the first call after a fork.
+        forward_logs(keys.py());
         let mut request = job_request(layout, keys, deadline_ms)?.with_parts(self.parts.clone())?;
         request.trace = self.trace.unwrap_or(request.trace);
         Ok(request)
-    }
-
-    /// Logs a change of the store's availability, once per change.
-    fn log_outage_change(&self, py: Python<'_>) {
-        let (level, text) = match self.jobs.take_outage_change() {
-            None => return,
-            Some(Ok(())) => ("info", "Hearth is available again".to_owned()),
-            Some(Err(outage)) => {
-                ("warning", format!("{outage}; every block is a miss until this is resolved"))
-            }
-        };
-        let logger = py.import("logging").and_then(|logging| logging.call_method1("getLogger", ("hearth",)));
-        // A failure of logging must not fail the call.
-        let _logged = logger.and_then(|logger| logger.call_method1(level, (text,)));
     }
 }
 
@@ -73,11 +61,13 @@ impl NativeClient {
     #[new]
     #[pyo3(signature = (seeds, namespace, tls_dir, gpu=None))]
     fn new(
+        py: Python<'_>,
         seeds: Vec<String>,
         namespace: Option<&str>,
         tls_dir: Option<PathBuf>,
         gpu: Option<&Gpu>,
     ) -> Result<Self, ClientError> {
+        forward_logs(py);
         let mut config = ClientConfig::new(seeds);
         config.tls = tls_dir.as_deref().map(Tls::read).transpose()?;
         if let Some(name) = namespace.filter(|name| **name != *config.namespace()) {
@@ -271,7 +261,6 @@ impl NativeClient {
                 return Err(ClientError::Request(text));
             }
         };
-        self.log_outage_change(keys.py());
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Write, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;
@@ -294,7 +283,6 @@ impl NativeClient {
     ) -> Result<Job, ClientError> {
         let retention = Retention { priority: Priority::new(priority)?, duration_ms: retention_ms };
         let ack = if durable { AckLevel::Durable } else { AckLevel::Host };
-        self.log_outage_change(keys.py());
         let request = self.request(layout, keys, deadline_ms)?;
         let requirements = MemoryRequirements { access: AccessMode::Read, float: FloatType::named(dtype) };
         let memory = block_memory(&self.jobs, buffers, request.blocks(), block_bytes, requirements)?;

@@ -13,6 +13,7 @@ use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
 use crate::error::ClientError;
+use crate::logs::forward_logs;
 
 /// A CUDA GPU with the memory that its blocks pass through: a ring on the GPU, and pinned staging memory on the host.
 ///
@@ -36,11 +37,10 @@ impl Gpu {
         staging_bytes: usize,
         step_bytes: usize,
     ) -> Result<Self, ClientError> {
+        forward_logs(py);
         py.detach(|| {
-            let (gpu, memory) = (
-                hearth_client::Gpu::open_for_steps(ordinal, ring_bytes, step_bytes)?,
-                TransferMemory::new(staging_bytes),
-            );
+            let gpu = hearth_client::Gpu::open_for_steps(ordinal, ring_bytes, step_bytes)?;
+            let memory = TransferMemory::new(staging_bytes);
             memory.attach(&gpu);
             // Copies to memory that is not pinned would make the engine's thread wait for its stream.
             memory.wait_until_pinned(Instant::now())?;

@@ -11,7 +11,7 @@
 //! | `jobs/` | execution of jobs on threads of this library |
 //! | `memory/` | buffers, DLPack tensors and CUDA arrays |
 //! | `gpu.rs` | GPUs, their paged caches, and snapshots of blocks |
-//! | `error.rs` | exceptions |
+//! | `error.rs`, `logs.rs` | exceptions, and events for Python's `logging` |
 
 mod block_results;
 mod client;
@@ -19,6 +19,7 @@ mod error;
 mod gpu;
 mod job;
 mod jobs;
+mod logs;
 mod memory;
 
 /// The module `hearth._hearth`.

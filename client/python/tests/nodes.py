@@ -80,15 +80,18 @@ class Node:
         join: str | None = None,
         host_capacity: str = "256MiB",
         nvme_capacity: str = "256MiB",
+        data_host: str = "127.0.0.1",
     ) -> None:
         folder.mkdir()
-        self.addr, data, self.http = (f"127.0.0.1:{free_port()}" for _ in range(3))
+        self.addr = f"127.0.0.1:{free_port()}"
+        self.data_port = free_port()
+        self.http = f"127.0.0.1:{free_port()}"
         self._log = folder / "hearthd.log"
         self._command = [
             str(hearthd),
             *("--data-dir", str(folder / "data")),
             *("--listen", self.addr),
-            *("--data-listen", data),
+            *("--data-listen", f"{data_host}:{self.data_port}"),
             *("--http-listen", self.http),
             *("--host-capacity", host_capacity),
             *("--nvme-capacity", nvme_capacity),

@@ -50,11 +50,11 @@ class LookupOnLog(logging.Handler):
         self.lookup([b"k" * 32])
 
 
-def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog):
+def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog, monkeypatch):
     caplog.set_level(logging.INFO, "hearth")
     keys, put = blocks(4)
     client = hearth.Client(node.addr, deadline_ms=300)
-    logging.getLogger("hearth").addHandler(LookupOnLog(client))
+    monkeypatch.setattr(logging.getLogger("hearth"), "handlers", [LookupOnLog(client)])
     until(lambda: client.put_from(keys, put).prefix == 4)
     assert client.get_into(keys, buffers(4)).prefix == 4
     node.pause()
@@ -69,7 +69,10 @@ def test_a_silent_store_costs_one_deadline_and_comes_back(node, blocks, caplog):
     until(lambda: client.get_into(keys, buffers(4)).prefix == 4)
     until(lambda: all(client.get_into(keys, buffers(4)).prefix == 4 for _ in range(8)))
     assert not any(map(any, late)), "late blocks are not written to the buffers"
-    assert [record.levelname for record in caplog.records] == ["WARNING", "INFO"]
+    until(lambda: "Hearth is available again" in caplog.text)
+    changes = [record for record in caplog.records if record.getMessage().startswith("Hearth is ")]
+    assert [record.levelname for record in changes] == ["WARNING", "INFO"]
+    assert f"at {node.addr}: no answer in time" in changes[0].getMessage()
 
 
 def test_a_killed_node_comes_back_with_its_blocks(node, blocks):

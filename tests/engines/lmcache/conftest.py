@@ -1,5 +1,6 @@
 """Fixtures: two nodes, and LMCache adapters that use them."""
 
+import logging
 import os
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -10,6 +11,13 @@ from adapters import Adapter, adapter_config
 from nodes import Node
 
 CAPACITIES = "1GiB", "1GiB"
+
+
+@pytest.fixture
+def caplog(caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch) -> pytest.LogCaptureFixture:
+    """pytest's fixture reads the root logger, so LMCache's logger must pass Hearth's records on to it."""
+    monkeypatch.setattr(logging.getLogger("lmcache"), "propagate", True)
+    return caplog
 
 
 @pytest.fixture(scope="session")

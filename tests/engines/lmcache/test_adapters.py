@@ -2,6 +2,7 @@
 only a miss.
 """
 
+import re
 import sys
 import time
 from functools import partial
@@ -11,6 +12,7 @@ from unittest.mock import MagicMock
 import pytest
 import torch
 from adapters import LAYOUT, SHAPE, Adapter, adapter_config, content, new_chunks, new_keys
+from engine_log import client_lines
 from lmcache.v1.distributed.api import MemoryLayoutDesc
 from lmcache.v1.distributed.storage_manager import StorageManager
 from nodes import until
@@ -142,9 +144,17 @@ def test_lmcache_starts_and_ends_without_a_store(caplog):
         assert not any(call_within(lambda: ours.lookup(keys), 0.1))
         assert not any(call_within(lambda: ours.load(keys, new_chunks(COUNT)), 2))
         assert not call_within(lambda: ours.store(keys, new_chunks(COUNT)), 0.5)
+    outage = "every block is a miss: 127.0.0.1:1: connection refused"
+    until(lambda: outage in caplog.text)
     ours.close()
-    assert [record.levelname for record in caplog.records if record.name == "hearth"] == ["WARNING"]
+    assert {record.levelname for record in caplog.records if outage in record.getMessage()} == {"WARNING"}
     assert "ERROR" not in {record.levelname for record in caplog.records}
+
+
+def test_the_log_of_lmcache_has_the_lines_of_the_client_with_time_and_level(node):
+    failure, connection = client_lines("import lmcache, hearth.lmcache", node)
+    assert re.search(r"\d\d:\d\d:\d\d,\d+\] LMCache WARNING:", failure), failure
+    assert re.search(r"\d\d:\d\d:\d\d,\d+\] LMCache INFO:", connection), connection
 
 
 def test_a_killed_node_causes_misses_and_nothing_else(adapter, node):

@@ -3,6 +3,7 @@ the store is only a miss.
 """
 
 import logging
+import re
 import time
 from threading import Thread, Timer
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 from engine import PROMPT_TOKENS, hashes_of, prompt
+from engine_log import client_lines
 from models import PAGE_TOKENS
 from nodes import until
 from prometheus_client import REGISTRY
@@ -151,10 +153,22 @@ def test_a_silent_store_is_a_miss_on_time(engine, node, caplog):
             assert not any(call())
             assert time.monotonic() - began < seconds + GRACE_SECONDS
         assert ours.load(tokens) == ({}, 0)
+        until(lambda: any("every block is a miss" in line and node.addr in line for line in caplog.messages))
     finally:
         node.resume()
-    assert len([record for record in caplog.records if record.name == "hearth"]) == 1
+    assert len([line for line in caplog.messages if "every block is a miss" in line and node.addr in line]) == 1
     until(lambda: ours.load(tokens) == stored)
+
+
+def test_the_log_of_sglang_has_the_lines_of_the_client_with_time_and_level(node):
+    setup = """
+import types, hearth.sglang
+from sglang.srt.utils import configure_logger
+configure_logger(types.SimpleNamespace(log_level="info"))
+"""
+    failure, connection = client_lines(setup, node)
+    assert re.search(r"\d\d:\d\d:\d\d\] WARNING: ", failure), failure
+    assert re.search(r"\d\d:\d\d:\d\d\] INFO: ", connection), connection
 
 
 def test_pages_are_saved_after_a_short_stall(engine, node):

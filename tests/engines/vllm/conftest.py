@@ -11,7 +11,11 @@ from typing import Any
 import pytest
 from nodes import Node, three_nodes
 
+from hearth import logs
 from hearth.engine.settings import EngineSettings
+
+# `caplog` reads the root logger, which receives nothing from vLLM's logger. Engines in other processes are not affected.
+logs.join_logger = lambda name: None
 
 ENGINE = Path(__file__).parent / "support" / "engine.py"
 HASH_SEED = "7"

@@ -44,7 +44,7 @@ class Client:
 
     **If the store is unavailable**, blocks are misses by the deadline. After the first call without a response, the
     client probes the store in the background, and all calls return at once until it responds. The logger `hearth`
-    reports each change once.
+    reports each change once, with the node, its address and the cause.
 
     The client is thread-safe. After a fork, the child process opens its own connections.
     """

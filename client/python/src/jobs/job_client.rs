@@ -3,11 +3,10 @@
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, Outage, ProbeError,
+    Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, ProbeError,
     RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
 use hearth_proto::{Urgency, router};
@@ -36,8 +35,6 @@ pub(crate) struct JobClient {
     state: Mutex<Option<ProcessState>>,
     /// The worker whose load throughput is reported, if any.
     worker: Mutex<Option<router::ReportMeasurementsRequest>>,
-    /// The availability that [`JobClient::take_outage_change`] last returned.
-    was_unavailable: AtomicBool,
 }
 
 /// Connections and threads, which belong to one process.
@@ -114,7 +111,7 @@ impl JobClient {
     /// [`ClientError::Config`] if no address is valid, or the system cannot start threads.
     pub(crate) fn new(config: ClientConfig) -> Result<Self, ClientError> {
         let state = Mutex::new(Some(ProcessState::new(&config)?));
-        Ok(Self { config, state, worker: Mutex::default(), was_unavailable: AtomicBool::new(false) })
+        Ok(Self { config, state, worker: Mutex::default() })
     }
 
     /// Closes the connections after the running jobs have ended.
@@ -124,15 +121,12 @@ impl JobClient {
 
     /// Whether the store is unavailable, so that every block is a miss.
     pub(crate) fn is_unavailable(&self) -> bool {
-        self.with_breaker(StoreBreaker::outage).flatten().is_some()
-    }
-
-    /// Returns a change of availability since the last call: `Ok` if the store is available again, or the
-    /// reason of the outage.
-    pub(crate) fn take_outage_change(&self) -> Option<Result<(), Outage>> {
-        let outage = self.with_breaker(StoreBreaker::outage).flatten();
-        let has_changed = self.was_unavailable.swap(outage.is_some(), Ordering::Relaxed) != outage.is_some();
-        has_changed.then(|| outage.map_or(Ok(()), Err))
+        let state = self.state.lock();
+        match state.as_ref() {
+            Some(state) if state.process_id == std::process::id() => state.executor.breaker.is_open(),
+            // A breaker from before a fork is not used, because the parent process may have held its lock.
+            _ => false,
+        }
     }
 
     /// Returns the GPU with this ordinal. The first call takes as long as
@@ -293,15 +287,6 @@ impl JobClient {
             Ok(_) if !executor.breaker.admits() => Err(MissReason::Unreachable),
             Ok(permit) => Ok(JobResources { executor: Arc::clone(executor), runtime, permit }),
         })
-    }
-
-    /// Reads the breaker of this process, if there is one. A breaker from before a fork is not used, because
-    /// the parent process may have held its lock during the fork.
-    fn with_breaker<T>(&self, read: impl FnOnce(&StoreBreaker) -> T) -> Option<T> {
-        let state = self.state.lock();
-        let current_state =
-            state.as_ref().filter(|current_state| current_state.process_id == std::process::id());
-        current_state.map(|current_state| read(&current_state.executor.breaker))
     }
 
     /// Returns the state of this process, and creates it after a fork.

@@ -96,7 +96,8 @@ def test_hints_of_finished_requests_reach_the_store(client, blocks, caplog, monk
         ("submit_prefetch", 4, True),
         ("submit_retain", 4, True),
     ]
-    assert not caplog.text
+    # The native library may also log, for example about a slow node.
+    assert not [record for record in caplog.records if record.module == "hints"]
     finished.execute(Hints(envelope("kv.prefetch")), client, [bytes(32)], BLOCK_TOKENS)
     until(lambda: "no effect on some blocks: not_stored" in caplog.text)
     finished.close()

@@ -81,10 +81,15 @@ def test_both_paths_store_the_same_bytes_in_every_layout(start, layout: str):
     assert ours.take_loaded_bytes(0) == {"shm": portable.numel(), "gpudirect": 0, "rdma_host": 0, "tcp": 0}
 
 
+def transport_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Returns the lines of the Python code. Those of the native library arrive at any time, also from earlier tests."""
+    return [record.getMessage() for record in caplog.records if not record.filename.endswith(".rs")]
+
+
 def test_the_log_and_the_doctor_show_the_paths(start, cluster: list[Node], caplog: pytest.LogCaptureFixture):
     with caplog.at_level(logging.INFO, "hearth"):
         ours = start(has_child=True)
-    assert caplog.messages == ["cpu loads from Hearth through shm, tcp"]
+    assert transport_lines(caplog) == ["cpu loads from Hearth through shm, tcp"]
     command = [Path(os.environ["HEARTHD"]).with_name("hearth"), "--addr", cluster[0].addr, "doctor"]
     assert f"the worker {os.getpid()} on cpu loads through shm" in subprocess.run(command, capture_output=True, text=True).stdout
     ours.gpu.disable_gpudirect("turn off ACS")
@@ -110,7 +115,7 @@ def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, ca
     if fault == "Hangs":
         monkeypatch.setattr(self_test, "CHILD_SECONDS_MAX", 1)
     ours = start(has_child=True)
-    (line,) = caplog.messages
+    (line,) = transport_lines(caplog)
     assert ours.gpu is None and "the portable path" in line and text in line
     assert ours.take_loaded_bytes(7) == {"portable": 7}
 
@@ -127,7 +132,7 @@ def test_a_failure_in_the_child_selects_the_portable_path(start, monkeypatch, ca
 def test_a_lack_of_memory_names_the_fix(start, fake_gpu: FakeGpu, caplog, fault: str, blocks: int, is_direct: bool, text: str):
     fake_gpu.inject(fault)
     assert (start(blocks=blocks).gpu is not None) == is_direct
-    (line,) = caplog.messages
+    (line,) = transport_lines(caplog)
     assert text in line and text in reports()[0]["problem"]
 
 
@@ -136,7 +141,7 @@ def test_a_gpu_without_read_only_pins_reads_a_writable_arena(start, fake_gpu: Fa
     monkeypatch.setenv("HEARTH_WRITABLE_ARENA", "true")
     node = Node(Path(os.environ["HEARTHD"]), tmp_path / "node")
     try:
-        assert start(addr=node.addr).gpu.wait_until_pinned(0) and not caplog.messages
+        assert start(addr=node.addr).gpu.wait_until_pinned(0) and not transport_lines(caplog)
     finally:
         node.kill()
 

@@ -1,6 +1,7 @@
 """Tests of a worker's loads without an engine."""
 
 import os
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -11,6 +12,7 @@ from unittest.mock import Mock
 
 import pytest
 import torch
+from engine_log import client_lines
 from nodes import Node, until
 
 import hearth
@@ -203,3 +205,16 @@ def test_an_error_of_the_device_is_a_miss_and_later_loads_work(loads: Loads):
     del loads.stream.to_device
     loads.submit(("later", "normal"))
     assert loads.wait(2)[1] == ("later", BLOCKS)
+
+
+def test_the_log_of_vllm_has_the_lines_of_the_client_with_time_and_level(cluster: list[Node]):
+    # vLLM may load its plugins before it configures the log.
+    setup = """
+import hearth.vllm
+from vllm.config.logging import LoggingConfig
+from vllm.logger import configure_logging
+configure_logging(LoggingConfig())
+"""
+    failure, connection = client_lines(setup, cluster[0])
+    assert re.search(r"WARNING \d\d-\d\d \d\d:\d\d:\d\d ", failure), failure
+    assert re.search(r"INFO \d\d-\d\d \d\d:\d\d:\d\d ", connection), connection

@@ -7,9 +7,12 @@
 """
 
 from ..engine.interface import Guard
+from ..logs import join_logger
 from .settings import Settings
 
 __all__ = ["Settings"]
+
+join_logger("lmcache")
 
 
 def __getattr__(name: str) -> type:

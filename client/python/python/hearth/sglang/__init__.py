@@ -12,12 +12,16 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
+from ..logs import prefix_levels
 from .settings import Settings
 
 if TYPE_CHECKING:
     from .storage import HearthHiCache
 
 __all__ = ["HearthHiCache", "Settings"]
+
+# SGLang configures the root logger, whose lines then have a time but no level.
+prefix_levels()
 
 
 def __getattr__(name: str) -> Any:

@@ -17,6 +17,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 from ..engine.interface import Guard
+from ..logs import join_logger
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -29,6 +30,8 @@ __all__ = ["HearthConnector", "HearthTier", "OffloadingConnector", "Settings"]
 CLASSES = {"HearthConnector": ".connector", "HearthTier": ".tier.tier", "OffloadingConnector": ".tier.offloading"}
 """The module of each class."""
 WITHOUT_RESERVATION = "reserves no GPU memory for Hearth's transport"
+
+join_logger("vllm")
 
 
 def install_plugin() -> None:

@@ -74,8 +74,7 @@ def with_weights(layout: Layout, weights: str) -> Layout:
 
 @lru_cache(maxsize=16)
 def _log_model(model: str) -> None:
-    # vLLM prints only the INFO lines of its own loggers.
-    logging.getLogger("vllm.hearth").info("`hearth purge --model %r` erases the blocks of these weights", model)
+    log.info("`hearth purge --model %r` erases the blocks of these weights", model)
 
 
 def worker_registration(

@@ -8,6 +8,7 @@ it checks a host without an engine:
 
 import argparse
 import json
+import logging
 import os
 import signal
 import sys
@@ -161,6 +162,8 @@ def main() -> None:
         client = Client(arguments.addr, tls_dir=arguments.tls_dir, gpu=gpu)
         print(json.dumps(asdict(check_paths(gpu, client, arguments.device))), flush=True)
     except (Error, RuntimeError) as error:
+        # No warning of the native library may follow the reason.
+        logging.disable()
         print(str(error).partition("\n")[0], file=sys.stderr, flush=True)
         os._exit(1)
     # An orderly end would wait until a large arena is pinned and unpinned.

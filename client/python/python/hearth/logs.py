@@ -1,0 +1,78 @@
+"""The logger `hearth`: the events of the native library, and their way into the log of an engine.
+
+The native library never takes the interpreter's lock to log. It sends each event as a datagram, which a thread of this
+module reads.
+"""
+
+import atexit
+import logging
+import socket
+import threading
+from contextlib import suppress
+
+log = logging.getLogger("hearth")
+
+EVENT_BYTES_MAX = 8 << 10
+"""Longest event of the native library."""
+EXIT_SECONDS_MAX = 1
+"""How long the exit of the interpreter waits for events that are not logged yet."""
+LEVELS = {"ERROR": logging.ERROR, "WARN": logging.WARNING, "INFO": logging.INFO}
+
+
+def join_logger(name: str) -> None:
+    """Makes `hearth` a child of an engine's logger, so that its lines have the engine's level, format and destination.
+
+    vLLM and LMCache configure only their own loggers. Python would drop Hearth's `INFO` lines, and print its warnings
+    without a time or a level.
+    """
+    log.parent = logging.getLogger(name)
+    # This clears the levels that the logger has cached from its previous parent.
+    log.setLevel(log.level)
+
+
+def prefix_levels() -> None:
+    """Begins each line of `hearth` with its level, for an engine whose format has none."""
+    log.addFilter(_prefix_level)
+
+
+def _prefix_level(record: logging.LogRecord) -> bool:
+    record.msg = f"{record.levelname}: {record.msg}"
+    return True
+
+
+def start_reader(descriptor: int) -> None:
+    """Starts the thread that logs the events of a datagram socket. The native library calls this once in each process."""
+    events = socket.socket(fileno=descriptor)
+    # The program may have set a default timeout for all sockets.
+    events.setblocking(True)
+    reader = threading.Thread(target=_read_events, args=(events,), name="hearth-log", daemon=True)
+    reader.start()
+    atexit.register(_stop_reader, reader, events)
+
+
+def _stop_reader(reader: threading.Thread, events: socket.socket) -> None:
+    """Logs the remaining events and ends the thread, which must not hold the lock of a stream when the interpreter ends."""
+    # A forked process inherits this function and shares the socket with its parent, but does not have the thread.
+    if not reader.is_alive():
+        return
+    events.shutdown(socket.SHUT_RD)
+    reader.join(EXIT_SECONDS_MAX)
+
+
+def _read_events(events: socket.socket) -> None:
+    while event := events.recv(EVENT_BYTES_MAX):
+        # An error of one handler must not end the log.
+        with suppress(Exception):
+            _log_event(event.decode(errors="replace"))
+
+
+def _log_event(event: str) -> None:
+    level_name, seconds, file, line, text = event.split("\t", 4)
+    level = LEVELS[level_name]
+    if not log.isEnabledFor(level):
+        return
+    record = log.makeRecord(log.name, level, file, int(line), text, (), None)
+    # The line has the time of the event, even if this thread has waited for the interpreter.
+    record.created = float(seconds)
+    record.msecs = record.created % 1 * 1_000
+    log.handle(record)
