@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use hearth_client::Client;
+use hearth_client::{Client, DiscoveryError};
 use hearth_proto::v1::NodeState;
 
 use crate::engines::EngineTraits;
@@ -27,7 +27,15 @@ impl StoreCapacity {
 
     /// Asks the nodes again. The previous figures stay if they do not answer.
     pub(super) async fn refresh(&self, hearth: &Client) {
-        let Ok(mut listed) = hearth.nodes().await else { return };
+        let mut listed = match hearth.nodes().await {
+            Ok(listed) => listed,
+            // The client has logged the failure of each node.
+            Err(DiscoveryError::Unreachable(_) | DiscoveryError::Certificate { .. }) => return,
+            Err(error) => {
+                tracing::warn!(%error, "cannot read the capacity of the nodes");
+                return;
+            }
+        };
         listed.nodes.retain(|node| node.state() == NodeState::Up);
         // A node with a disk writes all blocks of its memory to it, so the two capacities do not add up.
         let sizes = listed.nodes.iter().map(|node| node.host_capacity_bytes.max(node.nvme_capacity_bytes));

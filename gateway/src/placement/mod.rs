@@ -351,7 +351,7 @@ impl Placement {
                 Some((EngineRank::by_number(engine, placed.dp_rank)?, (placed, reservation)))
             }
             Err(error) => {
-                tracing::debug!(%error, "placed by the session instead");
+                log_fallback(&error);
                 if matches!(error, RouteError::Unknown { .. } | RouteError::Full { .. }) {
                     // The block size is requested again, because the engines may have restarted with another one.
                     self.block_tokens.store(0, Ordering::Relaxed);
@@ -372,8 +372,7 @@ impl Placement {
         };
         if chain.block_size == 0 {
             let found = hearth.routing().lookup(chain.clone(), Some(self.router_timeout())).await;
-            let found = found.inspect_err(|error| tracing::debug!(%error, "placed by the session instead"));
-            chain.block_size = found.ok()?.block_size;
+            chain.block_size = found.inspect_err(log_fallback).ok()?.block_size;
             self.block_tokens.store(chain.block_size, Ordering::Relaxed);
         }
         let salt = request.hints.cache_salt.as_deref();
@@ -381,6 +380,19 @@ impl Placement {
             chain.block_hashes = local_hashes(request.tokens, chain.block_size, Some(&self.adapter), salt);
         }
         Some(chain)
+    }
+}
+
+/// Logs why the router has not placed a request.
+fn log_fallback(error: &RouteError) {
+    match error {
+        // Engines need not be registered, and full ones are no fault.
+        RouteError::Unknown { .. } | RouteError::Full { .. } => {
+            tracing::debug!(%error, "placed by the session instead");
+        }
+        RouteError::Refused { .. } | RouteError::Unanswered(_) => {
+            tracing::warn!(%error, "placed by the session instead");
+        }
     }
 }
 
