@@ -4,27 +4,31 @@
 //! |---|---|
 //! | `args/` | command line arguments and help texts |
 //! | `commands/` | one module per group of commands |
+//! | `connect.rs` | the wait for a node that is starting |
 //! | `output.rs`, `exit.rs` | tables, JSON and exit statuses |
 
 mod args;
 mod commands;
+mod connect;
 mod exit;
 mod output;
 #[cfg(test)]
 mod reference_tests;
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser};
-use hearth_client::{Client, ClientConfig, Tls};
+use hearth_client::{Client, ClientConfig, NODE_HEALTH_TARGET, Tls};
 
-use crate::args::{Arguments, Command, FabricCommand};
+use crate::args::{Arguments, Command, FabricCommand, OutputFormat};
 use crate::exit::ExitStatus;
 
 fn main() -> ExitCode {
     let arguments = Arguments::parse();
+    // Commands report the failures of nodes themselves, if these affect the result.
     let filter = tracing_subscriber::EnvFilter::try_from_env("HEARTH_LOG")
-        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new("warn"));
+        .unwrap_or_else(|_| tracing_subscriber::EnvFilter::new(format!("warn,{NODE_HEALTH_TARGET}=off")));
     tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr).init();
     if let Command::Completion { shell } = arguments.command {
         let mut script = Vec::new();
@@ -69,33 +73,47 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
     if let Some(problem) = config.tls.as_ref().and_then(Tls::problem) {
         eprintln!("hearth: warning: {problem}");
     }
-    let client = Client::connect(config).await?;
-    match command {
-        Command::Status => commands::status(&client, output).await,
-        Command::Nodes => commands::nodes(&client, output).await,
-        Command::Put(put) => commands::put(&client, output, put).await,
-        Command::Get(get) => commands::get(&client, output, get).await,
-        Command::Locate(locate) => commands::locate(&client, output, locate).await,
-        Command::Lookup(lookup) => commands::lookup(&client, output, lookup).await,
-        Command::Place(place) => commands::place(&client, output, *place).await,
-        Command::Explain(explain) => commands::explain(&client, output, explain).await,
-        Command::Complete(complete) => commands::complete(&client, output, complete).await,
-        Command::Pin(pin) => commands::pin(&client, output, pin).await,
-        Command::Unpin { id } => commands::unpin(&client, output, id).await,
-        Command::Pins => commands::pins(&client, output).await,
-        Command::Retain(retain) => commands::retain(&client, output, retain).await,
-        Command::Demote(demote) => commands::demote(&client, output, demote).await,
-        Command::Prefetch(prefetch) => commands::prefetch(&client, output, prefetch).await,
-        Command::Namespace { command } => commands::namespace(&client, output, command).await,
-        Command::Purge(purge) => commands::purge(&client, output, purge).await,
-        Command::Policy { command } => commands::policy(&client, output, command).await,
-        Command::Node(command) => commands::node(&client, output, command).await,
-        Command::Directory(command) => commands::directory(&client, output, command).await,
-        Command::Fabric(FabricCommand::Probe(probe)) => commands::probe(&client, output, probe).await,
-        Command::EngineConfig(command) => {
-            commands::engine_config(&client, output, command, connection.tls_dir.as_deref()).await
+    let client = connect::connect(config).await?;
+    let status = run_with_client(&client, output, command, connection.tls_dir.as_deref()).await?;
+    if status == ExitStatus::Missed {
+        // The result of a block names only the kind of its failure, such as `unreachable`.
+        for failure in client.failures() {
+            eprintln!("hearth: cannot use {failure}");
         }
-        Command::Upgrade(command) => commands::upgrade(&client, output, command).await,
+    }
+    Ok(status)
+}
+
+async fn run_with_client(
+    client: &Client,
+    output: OutputFormat,
+    command: Command,
+    tls_dir: Option<&Path>,
+) -> anyhow::Result<ExitStatus> {
+    match command {
+        Command::Status => commands::status(client, output).await,
+        Command::Nodes => commands::nodes(client, output).await,
+        Command::Put(put) => commands::put(client, output, put).await,
+        Command::Get(get) => commands::get(client, output, get).await,
+        Command::Locate(locate) => commands::locate(client, output, locate).await,
+        Command::Lookup(lookup) => commands::lookup(client, output, lookup).await,
+        Command::Place(place) => commands::place(client, output, *place).await,
+        Command::Explain(explain) => commands::explain(client, output, explain).await,
+        Command::Complete(complete) => commands::complete(client, output, complete).await,
+        Command::Pin(pin) => commands::pin(client, output, pin).await,
+        Command::Unpin { id } => commands::unpin(client, output, id).await,
+        Command::Pins => commands::pins(client, output).await,
+        Command::Retain(retain) => commands::retain(client, output, retain).await,
+        Command::Demote(demote) => commands::demote(client, output, demote).await,
+        Command::Prefetch(prefetch) => commands::prefetch(client, output, prefetch).await,
+        Command::Namespace { command } => commands::namespace(client, output, command).await,
+        Command::Purge(purge) => commands::purge(client, output, purge).await,
+        Command::Policy { command } => commands::policy(client, output, command).await,
+        Command::Node(command) => commands::node(client, output, command).await,
+        Command::Directory(command) => commands::directory(client, output, command).await,
+        Command::Fabric(FabricCommand::Probe(probe)) => commands::probe(client, output, probe).await,
+        Command::EngineConfig(command) => commands::engine_config(client, output, command, tls_dir).await,
+        Command::Upgrade(command) => commands::upgrade(client, output, command).await,
         Command::Doctor(_) | Command::Size(_) | Command::Recover(_) | Command::Completion { .. } => {
             Ok(ExitStatus::Done)
         }

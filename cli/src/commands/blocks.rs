@@ -6,7 +6,7 @@ use std::io::Read;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use bytes::Bytes;
 use hearth_client::{
     BlockBuf, Chain, Client, Freshness, GetOptions, GetResult, LookupResult, MissReason, NotStoredReason,
@@ -245,9 +245,7 @@ pub(crate) async fn locate(
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
     let freshness = if args.linearizable { Freshness::Linearizable } else { Freshness::Any };
     let lookup = client.lookup_fresh(&chain, &freshness, Some(Duration::from_secs(5))).await?;
-    let Some(source) = lookup.source() else {
-        bail!("no node of the cluster answered the lookup in time; see `hearth status`");
-    };
+    let source = lookup.source().expect("a lookup without an error has a source");
     let names: BTreeMap<u64, String> =
         client.nodes().await?.nodes.into_iter().map(|node| (node.node_id, node.name)).collect();
     let name = |id: u64| names.get(&id).cloned().unwrap_or_default();

@@ -70,6 +70,10 @@ async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     let nodes = client.nodes().await?.nodes.into_iter();
     let listed = nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Down));
     let mut addresses: Vec<String> = listed.map(|node| node.control_address).collect();
+    if addresses.is_empty() {
+        // The first node of the cluster has not registered yet.
+        addresses.clone_from(&client.config().seeds);
+    }
     addresses.sort_by_key(|address| !client.config().seeds.contains(address));
     addresses.truncate(ADDRESSES_MAX);
     Ok(addresses)

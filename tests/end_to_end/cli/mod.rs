@@ -1,5 +1,6 @@
 //! Tests of the program `hearth` with a real cluster: text output, JSON output and exit statuses.
 
+mod connect;
 mod doctor;
 
 use std::process::Command;

@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use hearth_client::{Client, ClientConfig, Tls};
+use hearth_client::{ClientConfig, Tls};
 use hearth_cluster::DataDir;
 use hearth_server::config::Config;
 use serde_json::json;
@@ -181,7 +181,7 @@ impl Examination {
             return self.findings.push(Finding::skipped("cluster", reason));
         }
         let addresses = config.seeds.join(", ");
-        let facts = match Client::new(config) {
+        let facts = match crate::connect::connect(config).await {
             Ok(client) => ClusterFacts::gather(&client).await,
             Err(error) => Err(error),
         };

@@ -1,0 +1,47 @@
+//! The connection to a cluster, which waits for a node that is starting.
+
+use std::time::{Duration, Instant};
+
+use hearth_client::{Client, ClientConfig, DiscoveryError, FailureCause};
+
+/// Longest wait for a node that is starting. A command for a node that does not run fails after this time.
+const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// Pause between two attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Connects to a cluster. If a seed may be starting, retries for [`START_TIMEOUT`] or the deadline of `config`,
+/// whichever is shorter.
+///
+/// # Errors
+/// The error of the last attempt.
+pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryError> {
+    let timeout = START_TIMEOUT.min(config.deadline);
+    let deadline = Instant::now() + timeout;
+    let mut has_reported_wait = false;
+    loop {
+        // Each attempt has a new client, because a client pauses the nodes that have failed.
+        let client = Client::new(config.clone())?;
+        let listed = client.nodes().await;
+        let is_starting = match &listed {
+            // The first node of a cluster answers before it has registered.
+            Ok(listed) => listed.nodes.iter().all(|node| node.incarnation == 0),
+            Err(error) => may_be_starting(error),
+        };
+        if !is_starting || Instant::now() + RETRY_DELAY >= deadline {
+            return listed.map(|_| client);
+        }
+        if !has_reported_wait {
+            eprintln!("hearth: waiting up to {timeout:?} for a node at {}", config.seeds.join(", "));
+            has_reported_wait = true;
+        }
+        tokio::time::sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Whether a seed does not listen yet, or answers that it does not serve yet.
+fn may_be_starting(error: &DiscoveryError) -> bool {
+    let DiscoveryError::Unreachable(failures) = error else { return false };
+    failures.iter().any(|failure| {
+        matches!(failure.cause, FailureCause::ConnectionRefused | FailureCause::Unavailable(_))
+    })
+}
