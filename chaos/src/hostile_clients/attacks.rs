@@ -25,7 +25,6 @@ const MIB: usize = 1 << 20;
 /// Content of bodies and payloads.
 static FILLER: [u8; MIB] = [b'{'; MIB];
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// gRPC calls that accept large messages: from readers, and from every tenant.
 /// The call with the largest messages.
 const ENTRIES: &str = "hearth.v1.Raft/StreamEntries";
 const REPORT: &str = "hearth.router.v1.Router/ReportMeasurements";

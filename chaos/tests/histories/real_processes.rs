@@ -39,18 +39,36 @@ async fn assert_passes(faults: &[Fault], checks: &[Check]) -> RunOutcome {
 #[tokio::test(flavor = "multi_thread")]
 async fn kills_and_pauses_violate_no_invariant() {
     let faults = [Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
-    assert_passes(&faults, &[Check::Durability]).await;
+    // In a second round, more faults begin while the nodes still recover.
+    assert_passes(&faults.repeat(2), &[Check::Durability]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn faults_during_moves_lose_no_durable_block() {
-    let faults = [Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll, Fault::Partition];
+    let mut faults = vec![Fault::Kill, Fault::Pause, Fault::KillMajority, Fault::KillAll];
+    // Each partition is of a random kind.
+    faults.extend([Fault::Partition; 4]);
     assert_passes(&faults, &[Check::Moves]).await;
 }
 
-/// Without clock jumps, the expiry times of claims and pins are checked exactly.
+/// Without clock jumps, the expiry times of claims and pins are checked exactly. The histories are short, because one
+/// late heartbeat makes a whole history inconclusive.
 #[tokio::test(flavor = "multi_thread")]
-async fn operations_are_linearizable_and_survive_the_loss_of_leaders() {
+async fn operations_are_linearizable_under_faults() {
+    assert_passes(&[Fault::KillLeader, Fault::PauseMajority, Fault::Terminate], &[Check::Linearizability])
+        .await;
+    assert_passes(&[Fault::PauseLeader, Fault::KillMajority, Fault::Partition], &[Check::Linearizability])
+        .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn operations_are_linearizable_when_clocks_jump() {
+    assert_passes(&[Fault::ClockJump, Fault::KillLeader, Fault::Pause], &[Check::Linearizability]).await;
+}
+
+/// The check runs alone, because the blocks of another workload would hide missing ones.
+#[tokio::test(flavor = "multi_thread")]
+async fn acknowledged_writes_survive_the_loss_of_leaders() {
     let faults = [
         Fault::KillLeader,
         Fault::PauseLeader,
@@ -59,7 +77,7 @@ async fn operations_are_linearizable_and_survive_the_loss_of_leaders() {
         Fault::PauseMajority,
         Fault::Partition,
     ];
-    assert_passes(&faults, &[Check::Linearizability, Check::Failover]).await;
+    assert_passes(&faults, &[Check::Failover]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

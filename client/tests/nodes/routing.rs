@@ -139,8 +139,8 @@ impl Directory for FakeRouter {
     }
 }
 
-/// Two routers, and a client that asks them in this order.
-async fn two_routers(first: Behavior, second: Behavior) -> (FakeRouter, FakeRouter, Client) {
+/// Two nodes that answer for the router, and a client that asks them in this order.
+async fn two_nodes(first: Behavior, second: Behavior) -> (FakeRouter, FakeRouter, Client) {
     let (first, first_address) = FakeRouter::start("first", first).await;
     let (second, second_address) = FakeRouter::start("second", second).await;
     let config =
@@ -167,7 +167,7 @@ async fn place_within(client: &Client, timeout: Duration) -> Result<router::Plac
 
 #[tokio::test]
 async fn the_first_router_answers_all() {
-    let (_first, second, client) = two_routers(Behavior::Answer, Behavior::Answer).await;
+    let (_first, second, client) = two_nodes(Behavior::Answer, Behavior::Answer).await;
     let routing = client.routing();
     let placed = place(&client).await.expect("the router answers");
     assert_eq!((placed.instance.as_str(), placed.request_id.len()), ("first", 32));
@@ -193,8 +193,7 @@ async fn the_first_router_answers_all() {
 async fn after_a_silent_router_the_next_places_the_same_request() {
     let (timeout, pause) = (Duration::from_millis(400), Duration::from_millis(BREAKER_PAUSE_MS_MIN));
     let (placed, first, second) = retry_if_delayed(async || {
-        let (first, second, client) =
-            two_routers(Behavior::Refuse(Code::Unavailable), Behavior::Answer).await;
+        let (first, second, client) = two_nodes(Behavior::Refuse(Code::Unavailable), Behavior::Answer).await;
         place(&client).await.expect("the second one answers");
         first.set_behavior(Behavior::Silent);
         let started = Instant::now();
@@ -206,15 +205,15 @@ async fn after_a_silent_router_the_next_places_the_same_request() {
     .await;
     assert!(placed.iter().flatten().map(|placed| placed.instance.as_str()).eq(["second"; 2]), "{placed:?}");
     assert_eq!((first.len(), second.len()), (2, 3));
-    assert_eq!(first, second[..2], "both routers receive the same request id");
+    assert_eq!(first, second[..2], "both nodes receive the same request id");
 }
 
 #[tokio::test]
 async fn without_a_router_calls_fail_by_the_deadline() {
     let error = retry_if_delayed(async || {
-        let (_first, _second, client) = two_routers(Behavior::Silent, Behavior::Silent).await;
+        let (_first, _second, client) = two_nodes(Behavior::Silent, Behavior::Silent).await;
         let (started, timeout) = (Instant::now(), Duration::from_millis(200));
-        let error = place_within(&client, timeout).await.expect_err("both routers are silent");
+        let error = place_within(&client, timeout).await.expect_err("both nodes are silent");
         (started.elapsed() < timeout + GRACE).then_some(error)
     })
     .await;
@@ -234,7 +233,7 @@ async fn a_refused_request_goes_to_no_other_node() {
         (Code::NotFound, ErrorKind::FixRequest),
         (Code::ResourceExhausted, ErrorKind::Retry),
     ] {
-        let (_first, second, client) = two_routers(Behavior::Refuse(code), Behavior::Answer).await;
+        let (_first, second, client) = two_nodes(Behavior::Refuse(code), Behavior::Answer).await;
         let error = place(&client).await.expect_err("the router refuses the request");
         assert_eq!((error.to_string().as_str(), error.kind()), ("first refuses", kind), "{code}");
         assert_eq!(second.placed_requests(), [""; 0], "{code}");
@@ -244,7 +243,7 @@ async fn a_refused_request_goes_to_no_other_node() {
 #[tokio::test]
 async fn a_node_that_cannot_answer_leaves_it_to_the_next() {
     for code in [Code::Unavailable, Code::Unimplemented, Code::Internal] {
-        let (_first, _second, client) = two_routers(Behavior::Refuse(code), Behavior::Answer).await;
+        let (_first, _second, client) = two_nodes(Behavior::Refuse(code), Behavior::Answer).await;
         assert_eq!(place(&client).await.expect("the second one answers").instance, "second", "{code}");
     }
 }

@@ -240,10 +240,7 @@ async fn a_damaged_snapshot_is_refused_and_changes_nothing() {
     let cut = [0, 1, 11, good.len() / 2, good.len() - 1].map(|size| good[..size].to_vec());
     for bad in flipped.chain(cut) {
         std::fs::write(&path, &bad).unwrap();
-        // Without a complete salt at its start, the file is not even opened.
-        let Ok(received) = super::snapshot::SnapshotFile::open(path.clone()) else {
-            continue;
-        };
+        let received = super::snapshot::SnapshotFile::open(path.clone()).unwrap();
         machine.install_snapshot(&snapshot.meta, received).await.unwrap_err();
         assert_eq!(records(&machine), before);
     }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hearth_proto::router::{LookupPrefixRequest, ReportCompletionRequest};
+use hearth_proto::router::{LookupPrefixRequest, PlacePromptRequest, ReportCompletionRequest};
 use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 use tonic::metadata::BinaryMetadataValue;
@@ -88,6 +88,11 @@ async fn calls_through_any_node_see_the_same_reservations() {
         let followed = metric(&cluster, node, "hearth_router_publishers").await;
         assert_eq!(followed, u64::from(node == chosen), "node {node}");
     }
+    let of_session = PlacePromptRequest { session: "s".into(), ..place(9) };
+    router(&cluster, 3).await.place_prompt(of_session.clone()).await.expect("a worker is chosen");
+    let again = router(&cluster, 4).await.place_prompt(of_session).await.expect("a worker is chosen");
+    let terms = again.into_inner().terms;
+    assert!(terms.is_some_and(|terms| terms.affinity_s > 0.0), "the router knows the session: {terms:?}");
     let name = cluster.status(chosen).await.expect("the node answers").node.expect("a member").name;
     let status = hearth(&cluster.nodes[4].control_address(), &["status"]).out;
     assert!(status.contains(&format!("router        {name}\n")), "{status}");

@@ -159,7 +159,7 @@ impl Sizing {
         // The context grows during a session, so the mean turn loads half of it.
         let load_rate = sessions * reloaded * session_bytes / 2.0 / turn_seconds / nodes;
         let (arena_gib, nvme_gib, router_mib) = (arena >> 30, nvme >> 30, router >> 20);
-        // A change of the number of groups needs a second copy.
+        // The estimate is for long chains. Short ones need up to twice the memory for each block.
         let directory_gib = whole_gib(2.0 * directory) >> 30;
         let flags = format!(
             "--host-capacity {arena_gib}GiB --nvme-capacity {nvme_gib}GiB --expected-block-size {block_kib}KiB"

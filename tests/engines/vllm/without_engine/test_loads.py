@@ -169,8 +169,10 @@ def slowed(cluster: list[Node]) -> Iterator[None]:
 def test_loads_from_a_slow_store_end_with_a_correct_prefix(loads: Loads, cluster: list[Node]):
     """The engine computes the blocks after that prefix, so a slow store costs it no more than the timeout."""
     with slowed(cluster):
+        began = time.monotonic()
         loads.submit(*((str(number), "normal") for number in range(16)))
         results = loads.wait(16)
+        assert time.monotonic() - began < 16 / 2 * 0.5, "the timeouts of waiting loads do not add up"
     assert sorted(int(request) for request, _ in results) == list(range(16))
     loaded = max(keys for _, keys in results)
     assert torch.equal(loads.cache[1 : 1 + loaded], loads.blocks[:loaded])

@@ -410,6 +410,9 @@ def test_hints_set_the_retention_of_chunks(memory):
     ours.add(request)
     hints = ours.manager.secondary_tiers[0]._store._origins["first"].hints
     assert list(hints.retentions(0, 1, BLOCK_TOKENS)) == [(0, 1, Retention(90, 60_000))]
+    stored = chunks(1)
+    ours.store(ReqContext("second", kv_hints=request.kv_hints), stored)
+    assert memory().lookup(ReqContext("third"), list(stored)) == [LookupResult.HIT]
 
 
 def test_the_urgency_in_the_parameters_of_an_http_request_applies_to_its_loads(memory, monkeypatch):

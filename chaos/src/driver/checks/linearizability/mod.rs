@@ -134,8 +134,11 @@ impl Checker for LinearizabilityChecker {
         if !result.verdict.is_pass() {
             report.violations.push(format!("INV-LINEAR: {:#?}{hint}", result.verdict));
         }
-        if self.valid_fault_count == 0 {
-            report.inconclusive = Some("a reporter was declared down before the first recovery".into());
+        if self.valid_fault_count < self.fault_count {
+            report.inconclusive = Some(format!(
+                "a reporter was declared down, so the history contains only {} of {} faults",
+                self.valid_fault_count, self.fault_count
+            ));
         } else if !have_enough_answers(&operations) {
             report.inconclusive = Some("the history has too few replies".into());
         }
