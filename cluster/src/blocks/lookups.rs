@@ -105,7 +105,8 @@ impl Lookups {
         deadline: Instant,
     ) -> Vec<OfflineReplica> {
         // Usually no node is down, and a storage node need not ask.
-        if !self.control.read().has_down_node() || self.roles.is_cut_off() {
+        let has_down_node = self.control.read().has_down_node();
+        if !has_down_node || self.roles.is_cut_off() {
             return Vec::new();
         }
         let details =

@@ -1,5 +1,5 @@
 //! Operations on blocks: lookups, claims on missing blocks, pins and retentions, purges, and the reports of this node's
-//! blocks. Each has one type that owns its state, and none depends on the role of the node.
+//! blocks. Each has one type that owns its state.
 
 mod announcements;
 mod claims;

@@ -24,8 +24,8 @@ pub(crate) struct RunningMember {
     pub(crate) introductions: Arc<Introductions>,
     pub(super) other_clusters: Arc<OtherClusters>,
     pub(super) heartbeats: Arc<HeartbeatReceiver>,
-    pub(super) registration: Arc<Registration>,
-    pub(super) roles: Arc<Roles>,
+    pub(crate) registration: Arc<Registration>,
+    pub(crate) roles: Arc<Roles>,
     pub(super) readiness: Readiness,
     duties: LeaderDuties,
     pub(crate) peer_proposals: Arc<PeerProposals>,
@@ -43,7 +43,7 @@ impl RunningMember {
     pub(super) async fn start(config: ClusterConfig, tuning: Tuning) -> Result<Arc<Self>, StartError> {
         let node = NodeParts::open(config, tuning).await?;
         let (member, follower) = Self::assemble(Arc::new(node));
-        if member.node.groups.was_member()
+        if member.node.groups.has_control_log()
             && let Err(error) = member.roles.start_groups().await
         {
             member.shutdown().await;

@@ -148,9 +148,7 @@ impl Introductions {
         if is_member {
             response.members = self.peers.addresses(self.leaders.other_directory_nodes().into_iter(), false);
             response.has_leader = self.leaders.leaderless_group().is_none();
-            if let Some(group) = self.groups.control() {
-                (response.last_log_term, response.last_log_index) = group.last_entry().await;
-            }
+            (response.last_log_term, response.last_log_index) = self.groups.last_control_entry().await;
         }
         let control = self.control.read();
         response.has_old_folder =

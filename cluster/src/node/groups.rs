@@ -50,6 +50,8 @@ pub(crate) struct LocalGroups {
     /// The groups that this node has left, each with a committed entry at which it was no member.
     left_groups: Mutex<Vec<v1::GroupIndex>>,
     is_directory_full: AtomicBool,
+    /// Whether the last start or update of the groups has failed.
+    has_failed_update: AtomicBool,
     /// Cancelled when the node shuts down.
     stopping: CancellationToken,
 }
@@ -102,6 +104,7 @@ impl LocalGroups {
             needed: Arc::default(),
             left_groups: Mutex::default(),
             is_directory_full: AtomicBool::new(false),
+            has_failed_update: AtomicBool::new(false),
             stopping,
         }
     }
@@ -160,6 +163,15 @@ impl LocalGroups {
         self.control()?.own_staleness()
     }
 
+    /// Term and index of the last entry of the control group in this node's folder; zeros if it has none.
+    pub(crate) async fn last_control_entry(&self) -> (u64, u64) {
+        match self.control() {
+            Some(group) => group.last_entry().await,
+            // A former directory node still has its log.
+            None => self.control.loaded().last_applied(),
+        }
+    }
+
     /// Why a group accepts no more commands on this node, with all details. `None` if it works, or runs only elsewhere.
     pub(crate) fn failure_of(&self, id: GroupId) -> Option<String> {
         match self.find(id) {
@@ -171,6 +183,9 @@ impl LocalGroups {
 
     /// Why the groups no longer work, without details such as file names. `None` while they work.
     pub(crate) fn failure(&self) -> Option<String> {
+        if self.has_failed_update.load(Ordering::Relaxed) {
+            return Some("the Raft groups cannot start; this node's log has the cause".into());
+        }
         let groups = self.all();
         let stopped = groups.iter().filter_map(|group| Some((group.id(), group.stopped()?)));
         // After the failure of one group, the others are shut down. The reason to report is that failure, which sorts
@@ -222,7 +237,7 @@ impl LocalGroups {
     }
 
     /// Whether the folder has the control group of an earlier process.
-    pub(crate) fn was_member(&self) -> bool {
+    pub(crate) fn has_control_log(&self) -> bool {
         self.control.loaded().was_stored()
     }
 
@@ -275,6 +290,11 @@ impl LocalGroups {
         }
         self.update_votes();
         Ok(())
+    }
+
+    /// Records the result of the last start or update. After an error, [`Self::failure`] keeps the node from being ready.
+    pub(crate) fn record_update(&self, result: &Result<(), StartError>) {
+        self.has_failed_update.store(result.is_err(), Ordering::Relaxed);
     }
 
     /// Stops the groups and closes the folder.

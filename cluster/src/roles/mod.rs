@@ -44,6 +44,7 @@ pub(crate) struct ClaimOutcome {
 /// Changes the role of this node when the leaders add it to the groups or remove it.
 #[derive(Debug)]
 pub(crate) struct Roles {
+    /// The parts from which a directory node is constructed at each promotion.
     parts: Arc<NodeParts>,
     storage_node: StorageNode,
     /// `None` unless the directory groups run on this node.
@@ -195,14 +196,17 @@ impl Roles {
     pub(crate) async fn keep_updated(&self) {
         let mut changed = self.parts.control.subscribe();
         loop {
-            let updated = tokio::select! {
+            let mut updated = tokio::select! {
                 biased;
                 () = self.parts.groups.needed() => self.start_groups().await,
                 _ = tokio::time::timeout(UPDATE_INTERVAL, changed.changed()) => self.update().await,
             };
-            if let Err(error) = updated {
-                tracing::warn!(error = &error as &dyn std::error::Error, "cannot update the Raft groups yet");
+            self.parts.groups.record_update(&updated);
+            while let Err(error) = &updated {
+                tracing::warn!(error = error as &dyn std::error::Error, "cannot update the Raft groups yet");
                 tokio::time::sleep(UPDATE_INTERVAL).await;
+                updated = self.start_groups().await;
+                self.parts.groups.record_update(&updated);
             }
         }
     }

@@ -197,17 +197,44 @@ fn directory_nodes_become_storage_nodes_and_return() {
     members[3].start(2, true);
     assert!(has_no_copy(&members[3]));
     eventually("a ready storage node", || members[3].cluster().is_ready());
-    assert!(directory_groups_of(&members[3]).iter().all(|group| !group.may_vote()), "INV-MEMBER");
     eventually("the end of the groups", || !runs_groups(&members[3]));
     members[3].source.add(block(202), Tier::Host);
     eventually("a report without groups", || replica_nodes(&members[3], 202) == [4]);
     assert!(members[3].cluster().is_ready());
+    // As after the message of a candidate that still takes this node for a voter.
+    members[3].block_on(async |cluster| cluster.0.roles.start_groups().await).unwrap();
+    for group in groups().ids() {
+        assert!(!members[3].group(group).may_vote(), "INV-MEMBER");
+    }
     resize(&members[3], 4);
     eventually("four directory nodes", || members.iter().all(|member| member.cluster().holds_directory()));
     eventually("the whole directory", || {
         sees_all(&members[3], &[1, 2, 3]) && sees(&members[3], 201, &[(4, Tier::Host)])
     });
     eventually("the right to vote", || directory_groups_of(&members[3]).iter().all(|group| group.may_vote()));
+}
+
+#[test]
+fn a_leader_that_becomes_a_storage_node_stays_registered() {
+    let mut members = start_filled_cluster();
+    let leader = leader_of(&members, GroupId::DIRECTORY);
+    members.push(join(&members[0], 4, |_| ()));
+    eventually("a fourth directory node", || members[3].cluster().holds_directory());
+    let former = &members[leader];
+    former
+        .block_on(async |cluster| cluster.drain_node(former.id, false, Instant::now() + LIMIT).await)
+        .unwrap();
+    resize(&members[3], 3);
+    eventually("the end of the groups", || !runs_groups(former));
+    let registration = former.cluster().0.registration.subscribe();
+    // Some of these blocks belong to the group to which the node has reported as its leader.
+    for number in 200..220 {
+        former.source.add(block(number), Tier::Host);
+    }
+    eventually("the new blocks", || {
+        (200..220).all(|number| replica_nodes(&members[3], number) == [former.id.0])
+    });
+    assert!(!registration.has_changed().unwrap());
 }
 
 #[test]

@@ -280,8 +280,10 @@ impl<'a> GroupReporter<'a> {
                             }
                         }
                     }
-                    Ok(Some(ProposalResult::Stopped(detail))) => return Err(MemberError::Stopped { detail }),
-                    Ok(Some(ProposalResult::NotLeader(_) | ProposalResult::Unknown) | None) | Err(_) => {
+                    // A stream also ends with a group that this node has left. The next pass finds out whether the group
+                    // has failed.
+                    Ok(Some(ProposalResult::Stopped(_) | ProposalResult::NotLeader(_) | ProposalResult::Unknown) | None)
+                    | Err(_) => {
                         self.stream = None;
                         leaders.back_off(group, leader).await;
                     }

@@ -19,6 +19,7 @@ use crate::raft::replicated_state::Members;
 pub(super) enum Discard {
     Idle,
     InProgress,
+    Retired,
     Failed(StopReason),
 }
 
@@ -76,7 +77,7 @@ impl Group {
 
     /// Stops a group in which this node is no member. That is no failure, so the group does not count as stopped.
     pub(crate) async fn retire(&self) {
-        *self.discard.write() = Discard::InProgress;
+        *self.discard.write() = Discard::Retired;
         self.shutdown().await;
     }
 

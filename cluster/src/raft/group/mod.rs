@@ -223,6 +223,11 @@ impl LoadedGroup {
         self.machine.apply_events()
     }
 
+    /// Term and index of the last entry that the state reflects; zeros if it is empty.
+    pub(crate) fn last_applied(&self) -> (u64, u64) {
+        self.machine.applied().map_or((0, 0), |last| (last.leader_id.term, last.index))
+    }
+
     /// Records the time of the group that a directory node has sent.
     pub(crate) fn observe_time(&self, time_ms: u64) {
         self.time.observe(time_ms, Instant::now());
@@ -608,7 +613,7 @@ impl Group {
         let discard = self.discard.read();
         match *discard {
             Discard::Idle => {}
-            Discard::InProgress => return None,
+            Discard::InProgress | Discard::Retired => return None,
             Discard::Failed(reason) => return Some(reason),
         }
         let receiver = self.raft().metrics();

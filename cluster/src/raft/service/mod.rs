@@ -40,7 +40,7 @@ pub(crate) struct RaftService {
     peers: Peers,
     /// All groups of this node, beginning with the control group. A storage node has none.
     groups: watch::Receiver<Vec<Arc<Group>>>,
-    /// Notified when a message arrives at a node that runs no group. A leader has made the node a member then.
+    /// Notified when a message arrives at a node that runs no group. The sender takes the node for a member.
     groups_needed: Arc<Notify>,
     stopping: CancellationToken,
 }
@@ -83,7 +83,8 @@ impl RaftService {
         let found = self.group(&request.epoch, request.group_id, request.target, request.payload_version);
         if found.is_err_and(|status| status.code() == Code::NotFound) {
             let mut groups = self.groups.clone();
-            let started = groups.wait_for(|groups| !groups.is_empty());
+            let started =
+                groups.wait_for(|groups| groups.iter().any(|group| group.id().0 == request.group_id));
             // After a timeout the append is refused, and the leader repeats it.
             let _ = tokio::time::timeout(GROUP_START_TIMEOUT, started).await;
         }
