@@ -155,7 +155,7 @@ lint-dependencies: setup
 # Checks
 
 # The parts of `make check-all` that follow `make check`. Each can run alone, on a machine of its own.
-CHECK_PARTS := check-vllm-kinds check-vllm check-neighbours check-agents check-lab check-deploy check-dist
+CHECK_PARTS := check-vllm-kinds check-vllm-sharing check-vllm check-neighbours check-agents check-lab check-deploy check-dist
 
 .PHONY: check check-all $(CHECK_PARTS)
 check:
@@ -165,6 +165,7 @@ check-all:
 	$(MAKE) --keep-going check $(CHECK_PARTS)
 
 check-vllm-kinds: test-vllm-kinds test-gpu-host
+check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm
 check-neighbours: test-indexers test-lmcache
 check-agents: test-agents

@@ -73,14 +73,18 @@ test-lmcache-adapter: lmcache-environment
 INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
-.PHONY: test-vllm-kinds test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
+.PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
 	$(VLLM_TESTS) test_kinds.py $(PYTEST_FLAGS)
 
+# Starts an engine for each of about forty settings.
+test-vllm-sharing: vllm-environment
+	$(VLLM_TESTS) test_sharing.py $(PYTEST_FLAGS)
+
 # Runs the tests of vLLM that no other target runs.
 test-vllm: vllm-environment
-	$(VLLM_TESTS) --ignore test_kinds.py --ignore without_engine --ignore gpu_host $(PYTEST_FLAGS)
+	$(VLLM_TESTS) --ignore test_kinds.py --ignore test_sharing.py --ignore without_engine --ignore gpu_host $(PYTEST_FLAGS)
 
 # Runs an engine of each kind of attention for an hour, while the nodes stall and requests are aborted.
 test-soak: vllm-environment
