@@ -9,7 +9,9 @@ use hearth_planted_bugs::assert_all_found;
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
-const KNOWN_SEEDS: [(PlantedBug, u64); 3] = [
+const KNOWN_SEEDS: [(PlantedBug, u64); 5] = [
+    (PlantedBug::OldFolderAccepted, 19),
+    (PlantedBug::RestartedNodeReady, 19),
     (PlantedBug::NonSeedForms, 38),
     (PlantedBug::CallingMembersIgnored, 182),
     (PlantedBug::OlderClusterIgnored, 30),
