@@ -21,7 +21,7 @@ fn proposals_in_flight_at_a_stop_are_unknown() {
     for (position, member) in members.iter().enumerate() {
         if position != leading {
             member.block_on(async |cluster| {
-                cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap().shutdown().await
+                cluster.0.node.groups.find(GroupId::DIRECTORY).unwrap().shutdown().await;
             });
         }
     }
