@@ -111,6 +111,19 @@ class Release:
     def kubectl(self, *arguments: str, **options: object) -> str:
         return run("kubectl", "--namespace", self.namespace, *arguments, **options)
 
+    def delete(self, *objects: str, flags: tuple[str, ...] = ()) -> None:
+        """Deletes objects such as `pod/NAME`, and waits until they are gone or replaced.
+
+        kubectl's own wait may never end if a controller creates an object with the same name at once.
+        """
+        ids = self._object_ids(objects)
+        self.kubectl("delete", "--wait=false", *flags, *objects)
+        wait(lambda: ids.isdisjoint(self._object_ids(objects)))
+
+    def _object_ids(self, objects: tuple[str, ...]) -> set[str]:
+        columns = "--output=custom-columns=ID:.metadata.uid"
+        return set(self.kubectl("get", *objects, "--ignore-not-found", "--no-headers", columns).split())
+
     def create(self, item: dict) -> None:
         self.kubectl("create", "--filename=-", input=json.dumps(item))
 

@@ -170,7 +170,7 @@ def test_all_pods_return_with_their_blocks_after_a_power_failure(release: Releas
         pods = release.pods()
         for pod in pods.values():
             freeze(pod)
-        release.kubectl("delete", "pods", *pods, "--now")
+        release.delete(*(f"pod/{name}" for name in pods), flags=("--now",))
     old_addresses = {pod["status"]["podIP"] for pod in pods.values()}
     assert old_addresses.isdisjoint(pod["status"]["podIP"] for pod in release.pods().values())
 

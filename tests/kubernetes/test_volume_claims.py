@@ -81,7 +81,7 @@ def test_an_upgrade_replaces_all_pods_and_keeps_nodes_and_blocks(release: Releas
 
 def test_pods_that_are_deleted_at_once_return_with_their_blocks(release: Release) -> None:
     hashes, ids = release.put(), release.members("node_id")
-    release.kubectl("delete", "pods", *VOTERS, *STORAGE)
+    release.delete(*(f"pod/{name}" for name in [*VOTERS, *STORAGE]))
     release.wait_complete()
     assert release.members("node_id") == ids
     release.assert_readable(hashes)
@@ -92,7 +92,7 @@ def test_a_pod_whose_volume_is_deleted_joins_as_a_new_node(release: Release, nam
     release.hearth("policy", "set", "--replicas=2")
     hashes, ids = release.put(), release.members("node_id")
     wait(lambda: all(len({r["node_name"] for r in b["replicas"]}) > 1 for b in release.hearth("locate", *hashes)["blocks"]))
-    release.kubectl("delete", f"persistentvolumeclaim/data-{name}", f"pod/{name}")
+    release.delete(f"persistentvolumeclaim/data-{name}", f"pod/{name}")
     release.wait_complete()
     assert [node for node, node_id in release.members("node_id").items() if node_id != ids[node]] == [name]
     release.assert_readable(hashes)
