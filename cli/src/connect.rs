@@ -25,6 +25,8 @@ pub(crate) async fn connect(config: ClientConfig) -> Result<Client, DiscoveryErr
         let is_starting = match &listed {
             // The first node of a cluster answers before it has registered.
             Ok(listed) => listed.nodes.iter().all(|node| node.incarnation == 0),
+            // A node that was starting a moment ago may close a connection when its real listener takes over.
+            Err(DiscoveryError::Unreachable(_)) if has_reported_wait => true,
             Err(error) => may_be_starting(error),
         };
         if !is_starting || Instant::now() + RETRY_DELAY >= deadline {

@@ -12,8 +12,8 @@ use parking_lot::Mutex;
 
 use crate::client::Client;
 use crate::health::{
-    BreakerState, CallOutcome, FailureCause, LATENESS_VALID_MS, LateBlock, NodeFailure, NodeFailures,
-    RESPONSE_MS_MIN,
+    BreakerState, CallOutcome, FailureCause, LATENESS_VALID_MS, LateBlock, LoggedCauses, NodeFailure,
+    NodeFailures, RESPONSE_MS_MIN,
 };
 use crate::nodes::{ControlPeer, DataPeer, TransferSpec};
 use crate::rpc::ClientState;
@@ -86,8 +86,9 @@ impl StoreBreaker {
             // The task ends when a probe succeeds or the breaker is dropped.
             tokio::spawn(async move {
                 let mut pause = Duration::from_millis(BREAKER_PAUSE_MS_MIN);
+                let mut logged = LoggedCauses::default();
                 while let Some(shared) = shared.upgrade() {
-                    if shared.probe_store().await {
+                    if shared.probe_store(&mut logged).await {
                         return;
                     }
                     drop(shared);
@@ -101,18 +102,31 @@ impl StoreBreaker {
 
 impl SharedBreaker {
     /// Probes the store, updates the breaker, and returns whether the store is available.
-    async fn probe_store(&self) -> bool {
+    async fn probe_store(&self, logged: &mut LoggedCauses) -> bool {
         let until = Instant::now() + Duration::from_millis(PROBE_MS_MAX);
-        let Err(outage) = self.client.state.check_health(until).await else {
+        let Err(mut outage) = self.client.state.check_health(until).await else {
             if let Some(downtime) = self.state.lock().recover(Instant::now()) {
                 tracing::info!("Hearth is available again after {downtime:.1?}; calls resume in steps");
             }
             return true;
         };
-        let reason = outage.to_string();
-        if self.state.lock().open(outage, Instant::now()) {
-            tracing::warn!("Hearth is unavailable, so every block is a miss: {reason}");
+        // The breaker opens before the diagnosis, which may take a second.
+        let is_beginning = self.state.lock().outage().is_none();
+        if is_beginning {
+            self.state.lock().open(outage.clone(), Instant::now());
         }
+        let client = &self.client.state;
+        client.detect_block_ports(&mut outage, client.deadline(None)).await;
+        let mut has_new_cause = false;
+        for failure in outage.iter() {
+            has_new_cause |= logged.insert(&failure.cause);
+        }
+        if is_beginning {
+            tracing::warn!("Hearth is unavailable, so every block is a miss: {outage}");
+        } else if has_new_cause {
+            tracing::warn!("Hearth still serves no block: {outage}");
+        }
+        self.state.lock().open(outage, Instant::now());
         false
     }
 }
@@ -123,10 +137,7 @@ impl ClientState {
         let control_peers = self.topology.control_peers();
         let checks =
             control_peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_control_peer(peer, until));
-        if let Err(mut failures) = any_healthy(checks).await {
-            self.detect_block_ports(&mut failures, self.deadline(None)).await;
-            return Err(failures);
-        }
+        any_healthy(checks).await?;
         let peers = self.topology.write_targets(self.topology.next_rotation() as u64);
         any_healthy(peers.iter().take(PROBE_NODES_MAX).map(|peer| self.check_peer(peer, until))).await
     }

@@ -4,9 +4,10 @@
 //! [`NodeFailures`] is never empty. An error about unanswered calls therefore always names its causes.
 
 use std::error::Error;
+use std::mem::{Discriminant, discriminant};
 use std::{fmt, io, iter};
 
-use hearth_fabric::{ConnectError, ConnectionError};
+use hearth_fabric::{ConnectError, ConnectionError, VerbsError};
 use hearth_proto::frame::{FrameError, GoodbyeReason};
 use hearth_proto::{ClusterId, NodeId, TraceId, v1};
 use hearth_tls::CertificateRefusal;
@@ -105,6 +106,23 @@ pub enum FailureCause {
     BlockPort { listen_port: Option<u16> },
 }
 
+/// The kinds of causes that the log has named since a service last worked. Causes may alternate, so a comparison with
+/// only the previous one would repeat the same lines.
+#[derive(Debug, Default)]
+pub(crate) struct LoggedCauses(Vec<Discriminant<FailureCause>>);
+
+impl LoggedCauses {
+    /// Records the kind of a cause. Returns false if it was recorded before.
+    pub(crate) fn insert(&mut self, cause: &FailureCause) -> bool {
+        let kind = discriminant(cause);
+        if self.0.contains(&kind) {
+            return false;
+        }
+        self.0.push(kind);
+        true
+    }
+}
+
 impl NodeFailures {
     /// Returns `None` for an empty list.
     pub(crate) fn from_list(failures: Vec<NodeFailure>, trace_id: Option<TraceId>) -> Option<Self> {
@@ -164,6 +182,9 @@ impl NodeFailure {
                 Some(
                     "check that the address is the --listen of a node, and that both ends use TLS or neither",
                 )
+            }
+            (NodeService::Control, FailureCause::ConnectTimeout) => {
+                Some("check that the host is up and that no firewall blocks its --listen")
             }
             (NodeService::Blocks, FailureCause::ConnectionRefused | FailureCause::ConnectTimeout) => {
                 Some("check that hearthd runs there and that no firewall blocks its --data-listen")
@@ -244,6 +265,9 @@ impl FailureCause {
             ConnectError::Handshake(ConnectionError::Frame(
                 error @ (FrameError::Version { .. } | FrameError::BadMagic(_)),
             )) => Self::OtherBuild(error.to_string()),
+            ConnectError::NoRdma(error @ VerbsError::Call { source, .. }) => {
+                Self::Connection(format!("{error}: {source}"))
+            }
             // The message of the device's error states the fix, and its source does not.
             ConnectError::NoRdma(error) => Self::Connection(error.to_string()),
             _ => Self::from_connection_error(error),
@@ -261,6 +285,7 @@ impl FailureCause {
         }
         match innermost.downcast_ref::<io::Error>().map(io::Error::kind) {
             Some(io::ErrorKind::ConnectionRefused) => Self::ConnectionRefused,
+            Some(io::ErrorKind::TimedOut) => Self::ConnectTimeout,
             _ => Self::Connection(innermost.to_string()),
         }
     }
@@ -276,6 +301,15 @@ fn listen_advice(listen_port: Option<u16>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn causes_that_alternate_are_logged_once_each() {
+        let mut logged = LoggedCauses::default();
+        assert!(logged.insert(&FailureCause::Timeout));
+        assert!(logged.insert(&FailureCause::ConnectTimeout));
+        assert!(!logged.insert(&FailureCause::Timeout));
+        assert!(!logged.insert(&FailureCause::ConnectTimeout));
+    }
 
     #[test]
     fn a_long_list_names_the_first_failures_and_counts_the_others() {

@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use hearth_proto::frame::BlockStatus;
 
 pub(crate) use breaker_state::BreakerState;
-pub(crate) use failure::REFUSAL_HEADER;
 pub use failure::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService};
+pub(crate) use failure::{LoggedCauses, REFUSAL_HEADER};
 pub(crate) use late_blocks::{LateBlock, LateBlocks};
 pub(crate) use node_breaker::NodeBreaker;
 

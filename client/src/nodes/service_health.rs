@@ -1,13 +1,12 @@
 //! The health of one service of one node: its circuit breaker, and the cause of its pause.
 //!
-//! This module logs when a service begins to fail, when the cause changes, and when the service answers again.
+//! This module logs when a service begins to fail, when it fails for another kind of cause, and when the service answers again.
 
-use std::mem::discriminant;
 use std::time::Instant;
 
 use parking_lot::Mutex;
 
-use crate::health::{FailureCause, NodeBreaker, NodeFailure, NodeLabel, NodeService};
+use crate::health::{FailureCause, LoggedCauses, NodeBreaker, NodeFailure, NodeLabel, NodeService};
 
 /// The `tracing` target of the events about single nodes. A program that reports failures itself can turn it off.
 pub const NODE_HEALTH_TARGET: &str = "hearth_client::node_health";
@@ -25,6 +24,7 @@ struct ServiceState {
     breaker: NodeBreaker,
     /// The cause of the latest failure, until the service answers again.
     cause: Option<FailureCause>,
+    logged: LoggedCauses,
 }
 
 impl ServiceHealth {
@@ -46,6 +46,7 @@ impl ServiceHealth {
     pub(crate) fn record_success(&self) {
         let mut state = self.state.lock();
         state.breaker.record_success();
+        state.logged = LoggedCauses::default();
         let had_failed = state.cause.take().is_some();
         drop(state);
         if had_failed {
@@ -57,10 +58,10 @@ impl ServiceHealth {
     pub(crate) fn record_failure(&self, cause: FailureCause) {
         let mut state = self.state.lock();
         state.breaker.record_failure(Instant::now());
-        let previous = state.cause.replace(cause.clone());
+        state.cause = Some(cause.clone());
+        let is_new = state.logged.insert(&cause);
         drop(state);
-        let is_known = previous.is_some_and(|previous| discriminant(&previous) == discriminant(&cause));
-        if !is_known {
+        if is_new {
             tracing::warn!(target: NODE_HEALTH_TARGET, "Hearth cannot use {}", self.failure(cause));
         }
     }

@@ -147,7 +147,7 @@ def test_lmcache_starts_and_ends_without_a_store(caplog):
     outage = "every block is a miss: 127.0.0.1:1: connection refused"
     until(lambda: outage in caplog.text)
     ours.close()
-    assert {record.levelname for record in caplog.records if outage in record.getMessage()} == {"WARNING"}
+    assert [record.levelname for record in caplog.records if outage in record.getMessage()] == ["WARNING"]
     assert "ERROR" not in {record.levelname for record in caplog.records}
 
 

@@ -26,6 +26,8 @@ def join_logger(name: str) -> None:
     without a time or a level.
     """
     log.parent = logging.getLogger(name)
+    # A configuration of the engine's log disables all other loggers that exist by then.
+    log.disabled = False
     # This clears the levels that the logger has cached from its previous parent.
     log.setLevel(log.level)
 

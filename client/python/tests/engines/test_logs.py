@@ -85,6 +85,15 @@ def test_a_refused_connection_is_named(caplog):
     assert f"{address}: connection refused" in outage_line(address, caplog, address)
 
 
+def test_a_cause_that_changes_during_an_outage_is_named(caplog):
+    port = free_port()
+    with hearth.Client(f"127.0.0.1:{port}") as client:
+        assert not any(client.put_from(KEYS, BLOCKS))
+        wait_for_line(caplog, OUTAGE, "connection refused")
+        with socket.create_server(("127.0.0.1", port)):
+            wait_for_line(caplog, "still serves no block", f"127.0.0.1:{port}: no answer in time")
+
+
 def test_a_wrong_port_names_the_right_one(node, caplog):
     advice = f"use port {node.addr.rpartition(':')[2]}"
     block_address = f"127.0.0.1:{node.data_port}"
