@@ -412,7 +412,10 @@ def test_hints_set_the_retention_of_chunks(memory):
     assert list(hints.retentions(0, 1, BLOCK_TOKENS)) == [(0, 1, Retention(90, 60_000))]
     stored = chunks(1)
     ours.store(ReqContext("second", kv_hints=request.kv_hints), stored)
-    assert memory().lookup(ReqContext("third"), list(stored)) == [LookupResult.HIT]
+    other = memory()
+    later = ReqContext("third")
+    other.add(later)
+    assert other.lookup(later, list(stored)) == [LookupResult.HIT]
 
 
 def test_the_urgency_in_the_parameters_of_an_http_request_applies_to_its_loads(memory, monkeypatch):
