@@ -28,7 +28,8 @@ fn channel(member: &Member) -> Channel {
 }
 
 fn forger(member: &Member, group: GroupId) -> Forger {
-    let (group, sender) = (member.group(group), NodeId(member.id.0 % 3 + 1));
+    let group = member.group(group);
+    let sender = NodeId(member.id.0 % 3 + 1);
     Forger { epoch: ClusterEpoch(CLUSTER.0), group, target: member.id, sender }
 }
 

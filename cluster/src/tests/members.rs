@@ -93,7 +93,8 @@ fn a_removed_node_leaves_all_groups_and_cannot_rejoin() {
     // Messages from the removed node are refused, while the same message from a member is accepted.
     let send_pre_vote = |from: u64| {
         let address = format!("http://{}", members[0].addresses.control);
-        let (epoch, group) = (ClusterEpoch(CLUSTER.0), members[0].group(GroupId::DIRECTORY));
+        let epoch = ClusterEpoch(CLUSTER.0);
+        let group = members[0].group(GroupId::DIRECTORY);
         let request = Forger { epoch, group, target: NodeId(1), sender: NodeId(from) }.candidacy();
         members[1]
             .block_on(async |_| RaftClient::connect(address).await.unwrap().request_pre_vote(request).await)

@@ -117,7 +117,8 @@ impl Node {
             routing.await;
             Ok(())
         });
-        let (health, stop) = (Arc::clone(&self.frontend.health), self.stop.clone());
+        let health = Arc::clone(&self.frontend.health);
+        let stop = self.stop.clone();
         self.tasks.spawn(async move {
             stop.run_until_cancelled(health.follow_faults()).await;
             Ok(())

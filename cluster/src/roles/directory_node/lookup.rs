@@ -281,7 +281,8 @@ mod tests {
 
     #[test]
     fn replicas_count_only_under_the_current_incarnation() {
-        let (mut control, mut directory) = (State::new(GroupId::CONTROL), State::new(GroupId::DIRECTORY));
+        let mut control = State::new(GroupId::CONTROL);
+        let mut directory = State::new(GroupId::DIRECTORY);
         let node_uuid = vec![1; 16].into();
         let first_node = Some(v1::AdmitNode { node_uuid, ..Default::default() });
         let cluster_id = vec![9; 16].into();

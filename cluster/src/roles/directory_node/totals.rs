@@ -86,7 +86,9 @@ impl DirectoryScan {
     }
 
     fn add_missing(&self, group: &Group, missing: &mut v1::NodeTotals) -> Option<()> {
-        let (mut stride, mut blocks, mut bytes) = (1, 0, 0);
+        let mut stride = 1;
+        let mut blocks = 0;
+        let mut bytes = 0;
         let sample = |directory: &Directory| {
             stride = directory.page_count().div_ceil(SAMPLE_PAGES).max(1);
             (0..directory.page_count()).step_by(stride).collect()
