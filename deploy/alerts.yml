@@ -1,5 +1,7 @@
 # Alerting rules for Prometheus. docs/operations/monitoring.md explains how to load them.
 # `critical`: engines or agents are affected, or will be after one more fault. `warning`: act within a working day.
+# The nodes decide what is wrong and export it as `hearth_finding`; `hearth doctor` shows the facts. A rule only adds how
+# long a finding must last. The other rules need what no node has: the history of a day, or the metrics of gateways.
 groups:
   - name: hearth-cluster
     rules:
@@ -11,11 +13,11 @@ groups:
           summary: "Prometheus cannot scrape {{ $labels.instance }}."
           runbook_url: docs/operations/runbook.md#hearthtargetdown
       - alert: HearthNodeDown
-        expr: max by (job) (hearth_nodes{state="down"}) > 0
+        expr: max by (job) (hearth_finding{code="node_down"}) == 1
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value }} nodes send no heartbeats. Blocks that only they have are misses."
+          summary: "Nodes send no heartbeats. Blocks that only they have are misses."
           runbook_url: docs/operations/runbook.md#hearthnodedown
       - alert: HearthNodeNotReady
         expr: hearth_ready == 0
@@ -31,25 +33,32 @@ groups:
         annotations:
           summary: "No node of the cluster is ready, usually for lack of a leader. New blocks are not shared between nodes."
           runbook_url: docs/operations/runbook.md#hearthnonodeready
+      - alert: HearthIdentityConflict
+        expr: max by (job, code) (hearth_finding{code=~"two_clusters|foreign_seed|duplicate_name"}) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "An address or a name is in use by another node or cluster ({{ $labels.code }})."
+          runbook_url: docs/operations/runbook.md#hearthidentityconflict
       - alert: HearthDirectoryFull
-        expr: changes(hearth_last_fault_timestamp_seconds{kind="directory_full"}[5m]) > 0
+        expr: max_over_time(hearth_finding{code="directory_full"}[5m]) == 1
         labels: { severity: critical }
         annotations:
           summary: "The directory on {{ $labels.instance }} has reached its memory limit. New blocks may not be listed."
           runbook_url: docs/operations/runbook.md#hearthdirectoryfull
       - alert: HearthBlocksUnderReplicated
-        expr: sum by (job) (hearth_under_replicated_blocks) > 0
+        expr: max by (job) (hearth_finding{code="replicas_missing"}) == 1
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanize }} blocks have too few replicas."
+          summary: "Blocks have too few replicas."
           runbook_url: docs/operations/runbook.md#hearthblocksunderreplicated
       - alert: HearthCertificateExpiring
-        expr: hearth_certificate_expires_seconds - time() < 7 * 86400
+        expr: hearth_finding{code=~"certificate_expiring|certificate_refused"} == 1
         for: 5m
-        labels: { severity: critical }
+        labels: { severity: warning }
         annotations:
-          summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+          summary: "The certificate of {{ $labels.instance }} expires within 14 days, or is refused."
           runbook_url: docs/operations/runbook.md#hearthcertificateexpiring
 
   - name: hearth-blocks
@@ -73,70 +82,70 @@ groups:
           summary: "1% of the gets of {{ $labels.instance }} take more than {{ $value | humanizeDuration }}."
           runbook_url: docs/operations/runbook.md#hearthgetsslow
       - alert: HearthPutsRefused
-        expr: sum by (job, instance) (rate(hearth_put_failures_total{reason=~"full|overloaded"}[5m])) > 0
+        expr: hearth_finding{code="puts_refused"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} refuses {{ $value | humanize }} blocks per second for lack of memory."
+          summary: "{{ $labels.instance }} refuses blocks for lack of memory."
           runbook_url: docs/operations/runbook.md#hearthputsrefused
       - alert: HearthPutConflicts
-        expr: rate(hearth_put_conflicts_total[5m]) > 0
+        expr: hearth_finding{code="put_conflicts"} == 1
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "Engines keep offering {{ $labels.instance }} blocks that it stores with another length."
           runbook_url: docs/operations/runbook.md#hearthputconflicts
       - alert: HearthPinQuotaNearlyFull
-        expr: max by (job, namespace) (hearth_namespace_pinned_bytes / hearth_namespace_pin_quota_bytes) > 0.9
+        expr: max by (job) (hearth_finding{code="pin_quota_nearly_full"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "Namespace {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its pin quota."
+          summary: "A namespace uses more than 90% of its pin quota."
           runbook_url: docs/operations/runbook.md#hearthpinquotanearlyfull
 
   - name: hearth-disks
     rules:
       - alert: HearthDiskErrors
-        expr: hearth_nvme_failed_drives + hearth_nvme_failed_extents > 0
+        expr: hearth_finding{code=~"drive_failed|extents_failed"} == 1
         labels: { severity: critical }
         annotations:
           summary: "A drive of {{ $labels.instance }}, or a part of one, is out of service."
           runbook_url: docs/operations/runbook.md#hearthdiskerrors
       - alert: HearthCorruptBlocks
-        expr: increase(hearth_corrupt_blocks_total[1h]) > 0
+        expr: hearth_finding{code="blocks_corrupt"} == 1
         labels: { severity: warning }
         annotations:
           summary: "Blocks of {{ $labels.instance }} failed their checksum."
           runbook_url: docs/operations/runbook.md#hearthcorruptblocks
       - alert: HearthDiskFull
-        expr: increase(hearth_nvme_growth_failures_total[15m]) > 0
+        expr: max_over_time(hearth_finding{code="disk_full"}[15m]) == 1
         labels: { severity: warning }
         annotations:
           summary: "The file system of {{ $labels.instance }} is too full for its --nvme-capacity."
           runbook_url: docs/operations/runbook.md#hearthdiskfull
       - alert: HearthDiskWritesDropped
-        expr: rate(hearth_nvme_dropped_writes_total[5m]) / rate(hearth_puts_total[5m]) > 0.1
+        expr: hearth_finding{code="writes_dropped"} == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the new blocks of {{ $labels.instance }} do not reach its disk."
+          summary: "More than 10% of the new blocks of {{ $labels.instance }} do not reach its disk."
           runbook_url: docs/operations/runbook.md#hearthdiskwritesdropped
 
   - name: hearth-routing
     rules:
       - alert: HearthEngineEventsDisconnected
-        expr: max by (job) (hearth_router_publishers{state="disconnected"}) > 0
+        expr: max by (job) (hearth_finding{code="engine_events_disconnected"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The router receives no KV events from {{ $value }} registered engines."
+          summary: "The router receives no KV events from some registered engines."
           runbook_url: docs/operations/runbook.md#hearthengineeventsdisconnected
       - alert: HearthRouterMemoryFull
-        expr: max by (job) (rate(hearth_router_evicted_blocks_total[5m])) > 0
+        expr: max by (job) (hearth_finding{code="router_memory_full"}) == 1
         for: 15m
         labels: { severity: warning }
         annotations:
-          summary: "The router forgets {{ $value | humanize }} blocks per second that engines still hold."
+          summary: "The router forgets blocks that engines still hold."
           runbook_url: docs/operations/runbook.md#hearthroutermemoryfull
       - alert: HearthGatewayEngineDown
         expr: hearth_gateway_engines{state="down"} > 0

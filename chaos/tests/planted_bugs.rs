@@ -1,5 +1,6 @@
 //! Proof that the cluster simulation finds bugs: it must find the planted ones.
 
+use std::fmt::Debug;
 use std::path::Path;
 
 use hearth_chaos::simulation_runner::run_seed;
@@ -9,18 +10,18 @@ use hearth_planted_bugs::assert_all_found;
 /// Number of seeds within which each bug must be found.
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
-const KNOWN_SEEDS: [(PlantedBug, u64); 5] = [
-    (PlantedBug::OldFolderAccepted, 19),
-    (PlantedBug::RestartedNodeReady, 19),
-    (PlantedBug::NonSeedForms, 38),
-    (PlantedBug::CallingMembersIgnored, 182),
-    (PlantedBug::OlderClusterIgnored, 30),
+const KNOWN_SEEDS: &[(&str, u64)] = &[
+    ("OldFolderAccepted", 19),
+    ("RestartedNodeReady", 19),
+    ("NonSeedForms", 38),
+    ("CallingMembersIgnored", 182),
+    ("OlderClusterIgnored", 30),
 ];
 
-fn find_violation(bug: PlantedBug) -> Option<String> {
+fn find_violation(bug: impl Debug) -> Option<String> {
     let program = Path::new(env!("CARGO_BIN_EXE_hearth-chaos-cluster"));
     let name = format!("{bug:?}");
-    let known = KNOWN_SEEDS.into_iter().filter(|(of, _)| *of == bug).map(|(_, seed)| seed);
+    let known = KNOWN_SEEDS.iter().filter(|(of, _)| *of == name).map(|(_, seed)| *seed);
     known.chain(0..SEEDS).find_map(|seed| {
         let history = run_seed(program, seed, &["--planted-bug", &name]).expect("the simulation runs");
         Some(format!("seed {seed}, {}", history.violation?))
@@ -37,6 +38,11 @@ fn the_simulation_finds_the_first_half_of_the_planted_bugs() {
 #[test]
 fn the_simulation_finds_the_second_half_of_the_planted_bugs() {
     assert_all_found(&PlantedBug::ALL[PlantedBug::ALL.len() / 2..], find_violation);
+}
+
+#[test]
+fn the_simulation_finds_the_planted_bugs_of_the_client() {
+    assert_all_found(hearth_client::planted_bugs::PlantedBug::ALL, find_violation);
 }
 
 #[test]

@@ -59,7 +59,7 @@ impl Client {
     ///
     /// # Errors
     /// [`DiscoveryError::Unreachable`] names each node that was tried, and the cause;
-    /// [`DiscoveryError::OtherCluster`] names both clusters.
+    /// [`DiscoveryError::OtherCluster`] and [`DiscoveryError::TwoClusters`] name both clusters.
     pub async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
         self.state.nodes().await
     }
@@ -69,7 +69,15 @@ impl Client {
         self.state.topology.current_failures()
     }
 
-    /// Returns the status that one node reports about itself.
+    /// Returns the status of a node from [`Client::nodes`].
+    ///
+    /// # Errors
+    /// [`StatusError`] if the node does not answer within the default deadline, or another node has its address.
+    pub async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
+        self.state.node_status(node).await
+    }
+
+    /// Returns the status of whichever node has this address.
     ///
     /// # Errors
     /// [`StatusError`] if the node does not answer within the default deadline.

@@ -16,7 +16,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct ClientConfig {
     /// `HOST:PORT` of the gRPC services of one or more nodes, the caller's own node first.
     pub seeds: Vec<String>,
-    /// The cluster that every node must belong to; `None` accepts that of the seeds.
+    /// The cluster that every node must belong to; `None` accepts that of the seeds. The client then
+    /// follows a new cluster of the same name once no node of the old one answers.
     pub cluster: Option<ClusterId>,
     /// Deadline of a call without a timeout.
     pub deadline: Duration,

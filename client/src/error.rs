@@ -1,9 +1,9 @@
 //! Errors of requests and of discovery. A failure of the store is a miss and no error.
 
 use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
-use hearth_proto::{Classified, ClusterId, ErrorKind, IdError, NodeId, Tier};
+use hearth_proto::{Classified, ClusterId, ClusterLabel, ErrorKind, IdError, NodeId, Tier};
 
-use crate::health::NodeFailures;
+use crate::health::{NodeFailures, SeedConflict};
 
 /// An invalid request. Fix it; retrying cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -99,10 +99,13 @@ pub enum DiscoveryError {
         /// The address.
         seed: String,
         /// The cluster of the node.
-        found: ClusterId,
+        found: ClusterLabel,
         /// The configured cluster.
         wanted: ClusterId,
     },
+    /// The seeds belong to two clusters.
+    #[error(transparent)]
+    TwoClusters(Box<SeedConflict>),
 }
 
 impl Classified for DiscoveryError {
@@ -112,6 +115,7 @@ impl Classified for DiscoveryError {
             | Self::BadSeed { .. }
             | Self::Certificate { .. }
             | Self::Refused { .. }
+            | Self::TwoClusters(_)
             | Self::OtherCluster { .. } => ErrorKind::FixRequest,
             Self::Unreachable(_) => ErrorKind::Retry,
         }

@@ -55,7 +55,9 @@ pub use chain::Chain;
 pub use client::Client;
 pub use config::ClientConfig;
 pub use error::{DiscoveryError, LookupError, RequestError, StatusError};
-pub use health::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService};
+#[doc(hidden)]
+pub use health::planted_bugs;
+pub use health::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedConflict};
 pub use hearth_fabric::{
     BlockBuf, DeviceMemory, EngineBuf, Gpu, GpuError, GpuPath, PageRun, PagedCache, ProcessCounters,
     RING_BYTES_DEFAULT, RdmaDevices, ScatterList, Snapshot, TransferMemory, TransportKind,

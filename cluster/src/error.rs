@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::{fmt, io};
 
 use hearth_proto::{
-    Classified, ClusterId, ErrorKind, GroupId, Incarnation, LogIndex, NamespaceId, NodeId, v1,
+    Classified, ClusterId, ClusterLabel, ClusterName, ErrorKind, GroupId, Incarnation, LogIndex, NamespaceId,
+    NodeId, v1,
 };
 use v1::RefusalReason;
 use v1::outcome::Kind;
@@ -460,6 +461,18 @@ pub enum JoinError {
         /// The cluster that was to be joined.
         expected: ClusterId,
     },
+    /// The seed belongs to a cluster with another name than the configured one.
+    #[error(
+        "the seed {seed} belongs to cluster {found}, not to \"{expected}\"; correct --join or --cluster-name"
+    )]
+    OtherClusterName {
+        /// The seed's address.
+        seed: String,
+        /// The seed's cluster.
+        found: ClusterLabel,
+        /// The name in the configuration.
+        expected: ClusterName,
+    },
     /// The seed answered, but its cluster could not admit the node before the deadline, for example without a leader.
     #[error("the cluster behind seed {seed} cannot admit this node yet: {detail}")]
     NotAdmittedYet {
@@ -492,6 +505,7 @@ impl Classified for JoinError {
         match self {
             Self::BadAddress { .. }
             | Self::OtherCluster { .. }
+            | Self::OtherClusterName { .. }
             | Self::OldFolder { .. }
             | Self::Refused { .. } => ErrorKind::FixRequest,
             Self::Unreachable { .. } => ErrorKind::Reroute,
@@ -514,6 +528,19 @@ pub enum MemberError {
         node: NodeId,
         /// The incarnation of the other process.
         newer: Incarnation,
+    },
+    /// The registered process of this node still runs, so this process has a copy of its folder. The copy must stop.
+    #[error(
+        "node {node} runs at {original}, and the data folder of this process at {copy} is a copy of its folder; to add \
+         a node, start this process with an empty --data-dir and another --name; to move the node, stop it at \
+         {original} first"
+    )]
+    CopiedFolder {
+        node: NodeId,
+        /// The address of the registered process.
+        original: String,
+        /// The address of this process.
+        copy: String,
     },
     /// The node was removed permanently, and no group needs its vote any more. It must stop serving. To join again it
     /// needs an empty folder.

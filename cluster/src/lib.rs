@@ -79,7 +79,7 @@ pub use error::{
 pub use membership::discovery::{
     DiscoveryResult, JoinGrant, JoinRequest, JoiningNode, SeedFailure, WaitReason, request_join,
 };
-pub use membership::{FormerMember, Survivor};
+pub use membership::{ForeignMembers, FormerMember, Survivor};
 pub use node::Freshness;
 pub use node::replicas::{
     ChainReplicas, LookupResult, OfflineReplica, ReplicaLocation, ReplicaTotals, ReplicationPolicy,

@@ -86,7 +86,7 @@ data:
         sleep 1
       done
       cluster=$(echo "$nodes" | awk '$1 == "cluster" { print $2 }')
-      states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name { print $3 }' | sort -u)
+      states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "replaced" { print $3 }' | sort -u)
     }
     # A volume outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.
     check_owner() {
@@ -148,7 +148,7 @@ data:
     # A hook cannot distinguish a restart from the end of a host. It therefore neither waits for all blocks nor removes the
     # node, and start.sh cancels the drain.
     set -eu
-    state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" { print $3 }')
+    state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" && $3 != "replaced" { print $3 }')
     # An operator drains this node already, or the node does not serve.
     [ "$state" = up ] || exit 0
     # The file comes first, because a drain without an answer may have begun.
@@ -430,7 +430,7 @@ spec:
             - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: HEARTH_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: HEARTH_SOCKET_DIR, value: "off"}
-            # With the same name and address, a voter that has lost its volume replaces its old record at once.
+            # A voter keeps its address, so that the other nodes and the clients find it after a restart.
             - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.hearth.svc.cluster.local"}
             - {name: HEARTH_EXPECT, value: "3"}
             - {name: HEARTH_DIRECTORY_MEMORY, value: "2Gi"}

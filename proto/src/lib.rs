@@ -40,8 +40,8 @@ pub use block::{BlockDelta, BlockId, BlockKey, PrefixHash};
 pub use directory::{DirectoryGroups, DirectoryGroupsError, Fingerprint};
 pub use error::{Classified, ErrorKind};
 pub use ids::{
-    ClusterEpoch, ClusterId, Generation, GroupId, IdError, Incarnation, LogIndex, NamespaceId, NodeId,
-    TraceId, TraceParent,
+    ClusterEpoch, ClusterId, ClusterLabel, ClusterName, Generation, GroupId, IdError, Incarnation, LogIndex,
+    NamespaceId, NodeId, TraceId, TraceParent, WrongCluster,
 };
 pub use layout::{Layout, LayoutId};
 pub use prefetch::{prefetch, prefetch_address};
@@ -53,6 +53,13 @@ pub use urgency::Urgency;
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 pub mod v1 {
     tonic::include_proto!("hearth.v1");
+}
+
+impl v1::Node {
+    /// Whether the cluster no longer waits for this node: it was removed, or is down and was replaced.
+    pub fn is_retired(&self) -> bool {
+        self.state() == v1::NodeState::Removed || self.is_replaced
+    }
 }
 
 /// Generated code refers to the other package by a relative path, so the modules are nested like the packages.

@@ -5,6 +5,7 @@
 //! | `config` | flags, environment and settings file |
 //! | `node` | start, listeners, threads and stop of a node |
 //! | `callers` | connections, memory and permissions of callers |
+//! | `findings` | what is wrong with the node or its cluster, with the fix |
 //! | `grpc` | metadata services: lookups, claims, pins, administration |
 //! | `http` | health, the export of metrics, and the web console |
 //! | `telemetry` | metrics, logs and traces |
@@ -43,6 +44,7 @@
 
 pub mod callers;
 pub mod config;
+pub mod findings;
 mod grpc;
 mod http;
 mod node;

@@ -182,10 +182,16 @@ def cells(page: Page, section: str, row: str) -> Locator:
     return page.locator(f"#{section} tbody tr", has=page.locator("th", has_text=row)).locator("td")
 
 
+def expect_only_missing_voter(page: Page) -> None:
+    """A healthy cluster of two nodes has this one problem."""
+    expect(page.locator("#verdict")).to_have_text("1 problem")
+    expect(page.locator("#problems")).to_contain_text("only 2 of 3 voters")
+
+
 def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     node = used[0]
     page = visit(node.url)
-    expect(page.locator("#verdict")).to_have_text("No problems")
+    expect_only_missing_voter(page)
     expect(page.locator("#serving")).to_contain_text("2 of 2 responding")
     # The page begins with the capacity of the cache, which is that of the disks.
     expect(page.locator("#overview dl > :first-child .figure")).to_have_text(page.locator("#nvme .figure").inner_text())
@@ -242,20 +248,18 @@ def test_charts_show_the_rates_of_the_history(used: list[ConsoleNode], visit: Ca
     expect(page.locator("#throughput dd").first).to_contain_text("1 MiB/s at")
 
 
-def test_faults_are_problems_with_fixes(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
+def test_findings_are_problems_with_fixes(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
     page = visit(used[0].url)
     expect(page.locator("#serving")).to_contain_text("2 of 2 responding")
     status = page.request.get(used[0].url + "console/status").json()
-    for values in status["history"]["counters"].values():
-        values[-1] += 1
-    status["cluster"]["nodes"][1]["status"] = status["cluster"]["nodes"][0]["status"] | {
-        "failed_extents": 1,
-        "stopped": "no space left",
-        "version": "99.0.0",
-    }
+    # The page has no rules of its own, so it also shows a finding that no build knows.
+    status["findings"] = [
+        {"code": "hot", "level": "error", "title": "Too hot", "facts": "node-2 (<b>90 C</b>)", "fix": "run `fan`"},
+        {"code": "loud", "level": "warning", "title": "Too loud", "facts": "node-1", "fix": "wait"},
+    ]
     page.route("**/status", lambda route: route.fulfill(json=status))
-    titles = ["metadata", "disk errors", "versions", "checksum", "is full", "memory only", "no free memory", "length"]
-    expect(page.locator("#problems li")).to_have_text([re.compile(f"{title}.*Fix: .+") for title in titles])
+    expected = ["ErrorToo hotnode-2 (<b>90 C</b>)Fix: Run fan.", "WarningToo loudnode-1Fix: Wait."]
+    expect(page.locator("#problems li")).to_have_text(expected)
 
 
 def test_names_of_tenants_are_text(used: list[ConsoleNode], visit: Callable[..., Page]) -> None:
@@ -316,7 +320,7 @@ def test_other_sites_may_link_to_the_page_but_not_read_it(used: list[ConsoleNode
     page.route("http://wiki.example/", lambda route: route.fulfill(content_type="text/html", body=f"<a href={url}>x</a>"))
     page.goto("http://wiki.example/")
     page.get_by_role("link").click()
-    expect(page.locator("#verdict")).to_have_text("No problems")
+    expect_only_missing_voter(page)
     for path in ["console/status", "console/explain?reason=evicted"]:
         for headers in [{"origin": "http://wiki.example"}, {"sec-fetch-site": "cross-site"}, {"host": "rebound.example"}]:
             with pytest.raises(urllib.error.HTTPError, match="403"):
@@ -330,6 +334,7 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
     page = visit(first.url)
     problems, transfers = page.locator("#problems"), page.locator("#transfers")
     expect(page.locator("#first-steps")).to_contain_text(f"hearth put - --ack host --addr {first.addr}")
+    expect(page.locator("#verdict")).to_have_text("No problems")
     check_accessibility(page, "empty")
 
     first.run("policy", "set", "--repair-rate", "1KiB")
@@ -345,12 +350,12 @@ def test_page_follows_a_cluster_from_its_start_through_failures(
     expect(transfers).to_contain_text(re.compile(r"\d+ replicas \(.*\) left to copy"))
     Engine(first, "engine-0", "llama").socket.close()
     third.kill()
-    for text in ["Node node-3 is down", "hearth node remove 3 --force", "Too few nodes", "engine engine-0"]:
+    for text in ["Nodes are downnode-3 (node 3)", "hearth node remove ID --force", "Too few nodes", "engine engine-0"]:
         expect(problems).to_contain_text(text)
     check_accessibility(page, "problems")
 
     second.pause()
-    expect(problems).to_contain_text("Node node-2 does not answer")
+    expect(problems).to_contain_text("Nodes do not answernode-2")
     expect(problems).to_contain_text("has no leader")
     second.resume()
 
@@ -370,7 +375,7 @@ def test_node_without_a_cluster_names_what_it_waits_for(
     node = ConsoleNode(hearthd, tmp_path / "node", seed)
     stack.callback(node.kill)
     until(lambda: http_status(node.url) == 200)
-    expect(visit(node.url).locator("#problems")).to_contain_text(re.compile(f"This node is not ready.*{seed}"))
+    expect(visit(node.url).locator("#problems")).to_contain_text(re.compile(f"A node is not ready.*{seed}"))
 
 
 def test_tls_requires_the_role_reader_or_operator(
@@ -398,7 +403,7 @@ def test_tls_requires_the_role_reader_or_operator(
         certificates = [{"origin": origin, "certPath": folder / "tls.crt", "keyPath": folder / "tls.key"}] if role else []
         page = visit(origin, ignore_https_errors=True, client_certificates=certificates)
         if role in ["reader", "operator"]:
-            expect(page.locator("#problems")).to_contain_text("The certificate of this node expires in 2 days")
+            expect(page.locator("#problems")).to_contain_text(re.compile("A certificate expires soon.*in 2 days"))
         else:
             expect(page.locator("body")).to_contain_text("needs a certificate with the role reader or operator")
             for path in ["status", "explain?reason=evicted"]:

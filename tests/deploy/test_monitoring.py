@@ -149,6 +149,12 @@ class Deployment:
         slab = ("--nvme-slab", f"{self.slab}:256MiB")
         self.disk_node = self.start_node("disk", self.disk_addr, self.disk_http, *slab, *flags)
 
+    def restart_disk_node(self, *flags: str) -> None:
+        self.disk_node.terminate()
+        self.disk_node.wait()
+        self.start_disk_node(*flags)
+        self.wait('hearth_ready{job="hearth-disk"} == 1')
+
     def openssl(self, arguments: str) -> None:
         subprocess.run(["openssl", *arguments.split()], cwd=self.folder, check=True, capture_output=True)
 
@@ -369,17 +375,18 @@ def test_old_certificate_conflicts_and_memory_full_of_pins(deployment: Deploymen
 
 @provokes("HearthDirectoryFull")
 def test_the_directory_reaches_its_memory_limit(deployment: Deployment, alerts: ExpectedAlerts) -> None:
-    def restart(*flags: str) -> None:
-        deployment.disk_node.terminate()
-        deployment.disk_node.wait()
-        deployment.start_disk_node(*flags)
-        deployment.wait('hearth_ready{job="hearth-disk"} == 1')
-
-    restart("--directory-memory", "1KiB")
+    deployment.restart_disk_node("--directory-memory", "1KiB")
     with hearth.Client(deployment.disk_addr, deadline_ms=10_000) as client:
         with repeating(lambda: client.put_from(new_keys(64), [bytes(4096)] * 64)):
             alerts.wait_firing()
-    restart()
+    deployment.restart_disk_node()
+
+
+@provokes("HearthIdentityConflict")
+def test_a_seed_belongs_to_another_cluster(deployment: Deployment, alerts: ExpectedAlerts) -> None:
+    deployment.restart_disk_node("--join", deployment.nodes[0].addr)
+    alerts.wait_firing()
+    deployment.restart_disk_node()
 
 
 @provokes("HearthGetsSlow")

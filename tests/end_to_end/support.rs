@@ -1,5 +1,7 @@
 //! Helpers that the end-to-end tests share. Unlike the harness they panic on failure.
 
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use hearth_client::{Chain, Client};
@@ -111,4 +113,10 @@ pub(crate) fn hearth_ok(address: &str, arguments: &[&str]) -> CommandOutput {
     let output = hearth(address, arguments);
     assert_eq!(output.code, Some(0), "hearth {arguments:?}: {}", output.all_text());
     output
+}
+
+/// Copies a folder to a path that does not exist yet.
+pub(crate) fn copy_folder(from: &Path, to: &Path) {
+    let status = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp exists");
+    assert!(status.success(), "{} cannot be copied", from.display());
 }

@@ -156,8 +156,8 @@ class Release:
         return json.loads(self.kubectl("exec", pod, "--", "hearth", "--deadline-ms=30000", "--output=json", *arguments))
 
     def members(self, field: str) -> dict[str, object]:
-        """Returns a field of `hearth nodes` for each node that is not removed."""
-        return {node["name"]: node[field] for node in self.hearth("nodes")["nodes"] if node["state"] != "removed"}
+        """Returns a field of `hearth nodes` for each node that is neither removed nor replaced."""
+        return {node["name"]: node[field] for node in self.hearth("nodes")["nodes"] if node["state"] not in ("removed", "replaced")}
 
     def is_ready(self) -> bool:
         """Whether the pods of all nodes are ready, and none is being deleted."""

@@ -198,6 +198,7 @@ async fn start(
         dir: args.dir.clone(),
         node_id,
         cluster_id,
+        cluster_name: hearth_proto::ClusterName::default(),
         epoch: ClusterEpoch(cluster_id.0),
         seeds: args.join.iter().cloned().collect(),
         expected_nodes: 1,

@@ -232,8 +232,7 @@ impl Faults {
         let crashed = &world.machines[machine];
         match rng.below(10) {
             0..2 | 7.. if has_voters => crashed.back_up(),
-            // A new node at another address than the lost one of its name has to wait for a minute. A restored folder
-            // becomes a new node too.
+            // Only a member moves. A node that was admitted and has not registered is known only by its address.
             2..5 if crashed.node_id().is_some() && crashed.may_vote() => {
                 crashed.change_port();
                 world.record_event(&format!("{} gets port {}", crashed.name, crashed.port()));

@@ -38,6 +38,8 @@ pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
         }
         StartPlan {
             seeds,
+            // Different lists of seeds would give different names.
+            cluster_name: is_varied.then(|| "varied".to_owned().into()),
             expected_nodes: COMMON_SEEDS,
             storage_only: index > COMMON_SEEDS && rng.chance(30),
             delay_ms: rng.below(delay_ms_max),
@@ -53,7 +55,6 @@ pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
 /// The violated invariant, and how it is violated.
 pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     let (seeds, others) = world.machines.split_at(COMMON_SEEDS);
-    let links = || seeds.iter().flat_map(|seed| others.iter().map(|other| (&*seed.name, &*other.name)));
     wait(sim, world, "INV-RECOVER: a new node is not ready", || all(&world.machines, Cluster::is_ready))?;
     let clients = [seeds, others].map(|machines| {
         let seed = machines[world.rng().index(machines.len())].clone();
@@ -80,12 +81,21 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
         return wait(sim, world, "the time stands still", || world.now_ms() > end_ms);
     }
     world.allows_second_cluster.store(true, Ordering::Relaxed);
-    links().for_each(|(seed, other)| sim.partition(seed, other));
+    // The client of the seeds is on their side of the partition. It would keep to the old cluster otherwise.
+    let mut links = Vec::new();
+    for host in seeds.iter().map(|seed| &*seed.name).chain(["client0"]) {
+        links.extend(others.iter().map(|other| (host, &*other.name)));
+    }
+    for &(host, other) in &links {
+        sim.partition(host, other);
+    }
     wait(sim, world, "INV-RECOVER: an empty seed is not ready", || all(seeds, Cluster::is_ready))?;
     clients.iter().for_each(|client| client.is_current.store(false, Ordering::Relaxed));
     wait(sim, world, "INV-RECOVER: a client does not follow its seed", are_current)?;
     world.record_event("the partition ends");
-    links().for_each(|(seed, other)| sim.repair(seed, other));
+    for (host, other) in links {
+        sim.repair(host, other);
+    }
     // A single remaining node does not stop the newer cluster.
     let yielding = if others.len() > 1 { seeds } else { others };
     wait(sim, world, "INV-MEMBER: two clusters serve", || {
@@ -124,7 +134,16 @@ fn all(machines: &[Arc<Machine>], condition: impl Fn(&Cluster) -> bool) -> bool 
     machines.iter().all(|machine| machine.cluster().as_ref().is_some_and(&condition))
 }
 
-fn wait(sim: &mut Sim<'_>, world: &World, violation: &str, is_done: impl Fn() -> bool) -> Result<(), String> {
+/// Runs the simulation until `is_done`.
+///
+/// # Errors
+/// A violation that the world has found, the error of a node that has stopped, or `violation` after a timeout.
+pub(crate) fn wait(
+    sim: &mut Sim<'_>,
+    world: &World,
+    violation: &str,
+    is_done: impl Fn() -> bool,
+) -> Result<(), String> {
     let deadline_ms = world.now_ms() + TIMEOUT_MS;
     while !is_done() {
         sim.step().map_err(|error| format!("PANIC: {error}"))?;

@@ -3,6 +3,7 @@
 //! `hearth-chaos cluster` runs many histories. Each has its own process, because the simulation replaces the clock and
 //! the random numbers of the whole process.
 
+mod exchange;
 mod faults;
 mod formation;
 mod invariants;
@@ -13,6 +14,7 @@ mod world;
 use std::process::ExitCode;
 
 use clap::Parser;
+use hearth_client::planted_bugs::PlantedBug as ClientBug;
 use hearth_cluster::planted_bugs::PlantedBug;
 
 /// Simulates a cluster of metadata nodes under faults, and checks every invariant during the run.
@@ -40,11 +42,14 @@ fn main() -> ExitCode {
         tracing_subscriber::fmt().with_env_filter(filter).without_time().with_writer(std::io::stderr).init();
     }
     if let Some(name) = &arguments.planted_bug {
-        let Some(bug) = PlantedBug::ALL.iter().find(|bug| format!("{bug:?}") == *name) else {
+        if let Some(bug) = PlantedBug::ALL.iter().find(|bug| format!("{bug:?}") == *name) {
+            bug.switch_on();
+        } else if let Some(bug) = ClientBug::ALL.iter().find(|bug| format!("{bug:?}") == *name) {
+            bug.switch_on();
+        } else {
             eprintln!("unknown planted bug {name}; cluster/PLANTED_BUGS.md lists them");
             return ExitCode::FAILURE;
-        };
-        bug.switch_on();
+        }
     }
     // A new thread, because this one may have drawn random numbers already, which do not depend on the seed.
     let history = move || run::run(arguments.seed, arguments.faults_ms, arguments.verbose);

@@ -8,13 +8,13 @@ use rand_010::SeedableRng;
 use turmoil::Sim;
 
 use crate::faults::{FaultCounts, Faults};
-use crate::formation;
 use crate::invariants::InvariantChecks;
 use crate::workload::{Clients, WorkloadCounts};
 use crate::world::World;
 use crate::world::machine::{Machine, StartPlan};
 use crate::world::rng::Rng;
 use crate::world::trace::Trace;
+use crate::{exchange, formation};
 
 /// Virtual time in which the machines form the cluster, before the first fault.
 const FOUNDING_MS: u64 = 7_000;
@@ -24,6 +24,15 @@ pub(crate) const HEALING_MS: u64 = 20_000;
 const CHECK_EVERY_MS: u64 = 3;
 /// Interval between recovery checks, which cost more.
 const HEALED_EVERY_MS: u64 = 50;
+
+/// What happens in a history.
+#[derive(Clone, Copy)]
+enum HistoryKind {
+    /// One cluster under load and faults.
+    Workload,
+    Formation,
+    Exchange,
+}
 
 /// The result of a history, printed as JSON.
 #[derive(Debug, serde::Serialize)]
@@ -49,11 +58,19 @@ impl Outcome {
     }
 }
 
-/// Runs the history of a seed. Every eighth one is a history of [`formation`].
+/// Runs the history of a seed. Of eight seeds, one has a history of [`formation`] and one of [`exchange`].
 pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     let mut rng = Rng::new(seed);
-    let is_formation = seed % 8 == 6;
-    let plans = if is_formation { formation::draw_plans(&mut rng) } else { draw_plans(seed, &mut rng) };
+    let kind = match seed % 8 {
+        2 => HistoryKind::Exchange,
+        6 => HistoryKind::Formation,
+        _ => HistoryKind::Workload,
+    };
+    let plans = match kind {
+        HistoryKind::Exchange => exchange::draw_plans(&mut rng),
+        HistoryKind::Formation => formation::draw_plans(&mut rng),
+        HistoryKind::Workload => draw_plans(seed, &mut rng),
+    };
     let nodes = plans.len();
     // The system draws a random folder name, so create the folder before the simulation replaces random numbers.
     let folder = tempfile::tempdir().expect("the system can create a temporary folder");
@@ -81,13 +98,16 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     }
     let mut faults = Faults::new(seed, FOUNDING_MS);
     let mut checks = InvariantChecks::new(clients.clone());
-    let violation = if is_formation {
-        formation::run(&mut sim, world).err()
-    } else {
-        let of_host = clients.clone();
-        sim.host("clients", move || of_host.clone().run());
-        run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms).err()
+    let result = match kind {
+        HistoryKind::Exchange => exchange::run(&mut sim, world),
+        HistoryKind::Formation => formation::run(&mut sim, world),
+        HistoryKind::Workload => {
+            let of_host = clients.clone();
+            sim.host("clients", move || of_host.clone().run());
+            run_until_healed(&mut sim, world, &mut faults, &mut checks, faults_ms)
+        }
     };
+    let violation = result.err();
     if let Some(violation) = &violation {
         world.record_event(&format!("VIOLATION: {violation}"));
         for machine in &world.machines {
@@ -121,6 +141,7 @@ fn draw_plans(seed: u64, rng: &mut Rng) -> Vec<StartPlan> {
     let nodes = directory_nodes + if seed % 5 == 4 { 1 + (seed / 5 % 2) as usize } else { 0 };
     let plan = |index| StartPlan {
         seeds: (0..directory_nodes).collect(),
+        cluster_name: None,
         expected_nodes: directory_nodes,
         storage_only: index >= directory_nodes,
         delay_ms: rng.below(1_000),

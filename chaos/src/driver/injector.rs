@@ -283,7 +283,12 @@ impl<'a> Injector<'a> {
 
     async fn meet_second_cluster(&mut self) -> anyhow::Result<()> {
         let folder = tempfile::tempdir_in(self.cluster.processes.folder())?;
-        let options = NodeOptions { network: self.cluster.unused_namespace(), ..NodeOptions::minimal(&[]) };
+        // A cluster with another name would keep serving.
+        let name = self.cluster.processes.client(0).await?.nodes().await?.cluster_name;
+        let options = NodeOptions {
+            network: self.cluster.unused_namespace(),
+            ..NodeOptions::minimal(&["--cluster-name", &name])
+        };
         let mut stray = NodeProcess::start(folder.path().to_owned(), None, options)?;
         stray.wait_ready(READY_TIMEOUT).await?;
         stray.kill()?;
@@ -317,9 +322,14 @@ impl<'a> Injector<'a> {
         let channel = self.cluster.channels().borrow().channels[node].clone();
         let is_finished = async || {
             let listed = OperateClient::new(channel.clone()).list_purges(ListPurgesRequest {}).await;
-            // Some checks register nodes without a process and an address, which never finish a purge.
+            // Some checks register nodes without a process and an address, which never finish a purge. A replaced
+            // node has lost its disk.
             listed.is_ok_and(|listed| {
-                listed.get_ref().pending_nodes.iter().all(|node| node.control_address.is_empty())
+                listed
+                    .get_ref()
+                    .pending_nodes
+                    .iter()
+                    .all(|node| node.control_address.is_empty() || node.is_replaced)
             })
         };
         TestCluster::wait_until("all nodes have finished the purge", READY_TIMEOUT, is_finished).await?;

@@ -181,6 +181,7 @@ impl Host {
             dir: self.dir.clone(),
             node_id,
             cluster_id: CLUSTER_ID,
+            cluster_name: hearth_proto::ClusterName::default(),
             epoch: ClusterEpoch(CLUSTER_ID.0),
             seeds: (0..DIRECTORY_NODES).map(address).collect(),
             expected_nodes: 1,

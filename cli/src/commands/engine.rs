@@ -68,7 +68,8 @@ fn flag((name, value): &(String, Value)) -> String {
 /// Returns the addresses of the cluster's nodes, starting with the configured ones.
 async fn addresses(client: &Client) -> anyhow::Result<Vec<String>> {
     let nodes = client.nodes().await?.nodes.into_iter();
-    let listed = nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Down));
+    let listed =
+        nodes.filter(|node| matches!(node.state(), NodeState::Up | NodeState::Down) && !node.is_replaced);
     let mut addresses: Vec<String> = listed.map(|node| node.control_address).collect();
     if addresses.is_empty() {
         // The first node of the cluster has not registered yet.

@@ -1,6 +1,5 @@
 //! `node drain`, `node undrain`, `node progress`, `node remove` and `upgrade finalize`.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -168,18 +167,17 @@ async fn find_node_id(client: &Client, name: &str) -> anyhow::Result<u64> {
     if let Ok(id) = name.parse() {
         return Ok(id);
     }
-    let nodes = client.nodes().await?.nodes;
+    let mut nodes = client.nodes().await?.nodes;
     // The name of a removed node may be used again.
-    let members = nodes.into_iter().filter(|node| node.state() != v1::NodeState::Removed);
-    let mut ids: BTreeMap<String, Vec<u64>> = BTreeMap::new();
-    members.for_each(|node| ids.entry(node.name).or_default().push(node.node_id));
-    match ids.get(name).map(Vec::as_slice) {
-        Some([id]) => Ok(*id),
-        Some(several) => {
-            let problem = format!("several nodes are called {name:?}: {several:?}; use the id");
-            Err(BadRequest(problem).into())
-        }
-        None => Err(BadRequest(format!("no node is called {name:?}; see `hearth nodes`")))
+    nodes.retain(|node| node.name == name && node.state() != v1::NodeState::Removed);
+    if nodes.iter().any(|node| !node.is_replaced) {
+        nodes.retain(|node| !node.is_replaced);
+    }
+    let ids: Vec<u64> = nodes.iter().map(|node| node.node_id).collect();
+    match ids[..] {
+        [id] => Ok(id),
+        [] => Err(BadRequest(format!("no node is called {name:?}; see `hearth nodes`")))
             .context("cannot find the node"),
+        _ => Err(BadRequest(format!("several nodes are called {name:?}: {ids:?}; use the id")).into()),
     }
 }

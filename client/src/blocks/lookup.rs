@@ -204,7 +204,7 @@ impl ClientState {
         control_peer: &ControlPeer,
         answer: v1::LookupBlocksResponse,
     ) -> ControlFlow<LookupResult, FailureCause> {
-        if let Err(cause) = self.check_cluster(control_peer, &answer.cluster_id, false) {
+        if let Err(cause) = self.check_cluster(&answer.cluster_id, &answer.cluster_name) {
             control_peer.health.record_failure(cause.clone());
             return ControlFlow::Continue(cause);
         }

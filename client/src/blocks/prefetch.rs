@@ -11,7 +11,7 @@ use hearth_proto::{NodeId, Tier};
 
 use crate::chain::Chain;
 use crate::error::RequestError;
-use crate::rpc::{ClientState, attempt_deadline, call_peer};
+use crate::rpc::{ClientState, attempt_deadline};
 
 /// Where blocks will be needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl ClientState {
     ) -> Vec<i32> {
         let Some(control_peer) = self.topology.control_peer(node) else { return Vec::new() };
         let call = async |channel, request| RetentionClient::new(channel).prefetch_blocks(request).await;
-        call_peer(&control_peer, request, deadline, &call, |_, answer| match answer {
+        self.call_peer(&control_peer, request, deadline, &call, |_, answer| match answer {
             Ok(answer) => answer.outcomes,
             Err(_) => Vec::new(),
         })

@@ -9,9 +9,11 @@ use std::{fmt, io, iter};
 
 use hearth_fabric::{ConnectError, ConnectionError, VerbsError};
 use hearth_proto::frame::{FrameError, GoodbyeReason};
-use hearth_proto::{ClusterId, NodeId, TraceId, v1};
+use hearth_proto::{ClusterId, ClusterLabel, NodeId, TraceId, WrongCluster, v1};
 use hearth_tls::CertificateRefusal;
 use tonic::{Code, Status, TimeoutExpired};
+
+use super::planted_bugs::PlantedBug;
 
 /// Number of failures that a message lists. A longer line would be hard to read, and the causes usually repeat.
 const LISTED_FAILURES_MAX: usize = 4;
@@ -93,8 +95,11 @@ pub enum FailureCause {
     #[error("it runs another build than this client: {0}")]
     OtherBuild(String),
     /// A node of another cluster has the address.
-    #[error("the address belongs to cluster {found}, not {wanted}")]
-    OtherCluster { found: ClusterId, wanted: ClusterId },
+    #[error("{0}")]
+    OtherCluster(Box<WrongCluster>),
+    /// The seeds belong to two clusters, and the client knew neither of them before.
+    #[error("{0}")]
+    TwoClusters(Box<SeedConflict>),
     /// Another node has the address.
     #[error("the address belongs to node {node} of cluster {cluster}")]
     OtherNode { node: NodeId, cluster: ClusterId },
@@ -104,6 +109,19 @@ pub enum FailureCause {
     /// The address has the block port of a node.
     #[error("this is the block port of a node, its --data-listen; {}", listen_advice(*listen_port))]
     BlockPort { listen_port: Option<u16> },
+}
+
+/// Two seeds of a client that belong to different clusters.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the addresses belong to different clusters: {} to cluster {}, and {} to cluster {}; keep only the addresses of one",
+    one.0, one.1, other.0, other.1
+)]
+pub struct SeedConflict {
+    /// The address of a seed, and its cluster.
+    pub one: (String, ClusterLabel),
+    /// The address of a seed in the other cluster, and that cluster.
+    pub other: (String, ClusterLabel),
 }
 
 /// The kinds of causes that the log has named since a service last worked. Causes may alternate, so a comparison with
@@ -155,6 +173,9 @@ impl From<NodeFailure> for NodeFailures {
 
 impl fmt::Display for NodeFailures {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if PlantedBug::CausesDropped.is_on() {
+            return formatter.write_str("any node");
+        }
         write!(formatter, "{}", self.first())?;
         for failure in self.iter().take(LISTED_FAILURES_MAX).skip(1) {
             write!(formatter, "; {failure}")?;
@@ -189,6 +210,9 @@ impl NodeFailure {
             (NodeService::Blocks, FailureCause::ConnectionRefused | FailureCause::ConnectTimeout) => {
                 Some("check that hearthd runs there and that no firewall blocks its --data-listen")
             }
+            (_, FailureCause::OtherCluster(wrong)) if !wrong.has_same_name() => Some(
+                "remove the address from this client's list; to use that cluster instead, restart this client",
+            ),
             _ => None,
         }
     }
@@ -230,6 +254,9 @@ impl FailureCause {
         // Only a status that this client has created has a source.
         if let Some(source) = status.source() {
             return Self::from_connection_error(source);
+        }
+        if let Some(wrong) = WrongCluster::from_status(status) {
+            return Self::OtherCluster(Box::new(wrong));
         }
         let message = status.message().to_owned();
         if let Some(port) = status.metadata().get(LISTEN_PORT_HEADER) {

@@ -5,13 +5,14 @@ mod breaker_state;
 mod failure;
 mod late_blocks;
 mod node_breaker;
+pub mod planted_bugs;
 
 use std::time::{Duration, Instant};
 
 use hearth_proto::frame::BlockStatus;
 
 pub(crate) use breaker_state::BreakerState;
-pub use failure::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService};
+pub use failure::{FailureCause, NodeFailure, NodeFailures, NodeLabel, NodeService, SeedConflict};
 pub(crate) use failure::{LoggedCauses, REFUSAL_HEADER};
 pub(crate) use late_blocks::{LateBlock, LateBlocks};
 pub(crate) use node_breaker::NodeBreaker;

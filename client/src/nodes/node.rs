@@ -8,7 +8,7 @@ use hearth_fabric::{
     ConnectError, Connection, ConnectionOptions, Locality, RdmaDevices, Transport, TransportKind, socket_path,
 };
 use hearth_proto::limits::RDMA_CONNECT_MS_MAX;
-use hearth_proto::{ClusterId, NodeId};
+use hearth_proto::{ClusterLabel, NodeId};
 use hearth_tls::Tls;
 use parking_lot::{Mutex, MutexGuard};
 use tonic::transport::Channel;
@@ -56,7 +56,7 @@ pub(crate) struct UsedTransports(Mutex<HashSet<TransportKind>>);
 pub(crate) struct DataPeer {
     pub(crate) node: NodeId,
     /// The cluster that has listed the node. Every cluster has nodes with the same ids.
-    cluster: Option<ClusterId>,
+    cluster: Option<ClusterLabel>,
     pub(crate) address: String,
     pub(crate) health: ServiceHealth,
     used_transports: Arc<UsedTransports>,
@@ -75,7 +75,7 @@ impl DataPeer {
     pub(crate) fn new(
         node: NodeLabel,
         address: String,
-        cluster: Option<ClusterId>,
+        cluster: Option<ClusterLabel>,
         used_transports: Arc<UsedTransports>,
     ) -> Self {
         let id = node.id;
@@ -244,7 +244,7 @@ impl DataPeer {
     fn check_node(&self, connected: Result<Connection, ConnectError>) -> Result<Connection, FailureCause> {
         let connection = connected.map_err(|error| FailureCause::from_connect_error(&error))?;
         let peer = connection.peer();
-        let is_other_cluster = self.cluster.is_some_and(|cluster| cluster != peer.cluster_id);
+        let is_other_cluster = self.cluster.as_ref().is_some_and(|cluster| cluster.id != peer.cluster_id);
         if peer.node_id != self.node || is_other_cluster {
             return Err(FailureCause::OtherNode { node: peer.node_id, cluster: peer.cluster_id });
         }
@@ -256,9 +256,10 @@ impl DataPeer {
         let transport = connection.transport_kind();
         let is_first = self.used_transports.0.lock().insert(transport);
         if is_first {
+            let name = self.cluster.as_ref().map(|cluster| cluster.name.clone()).unwrap_or_default();
             tracing::info!(
                 "connected to Hearth cluster {} through {}: {}",
-                connection.peer().cluster_id,
+                ClusterLabel { id: connection.peer().cluster_id, name },
                 transport.as_str(),
                 self.health.describe()
             );

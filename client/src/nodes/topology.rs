@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use hearth_pool::is_only_voter;
 use hearth_proto::limits::NODES_MAX;
-use hearth_proto::{ClusterId, Incarnation, NodeId, v1};
+use hearth_proto::{ClusterId, ClusterLabel, ClusterName, Incarnation, NodeId, v1};
 use hearth_tls::Tls;
 use parking_lot::RwLock;
 
@@ -41,8 +41,8 @@ pub(crate) struct Topology {
 
 #[derive(Default)]
 struct KnownNodes {
-    /// The cluster of the seed that has answered last.
-    cluster: Option<ClusterId>,
+    /// The configured cluster, or the one that has answered first.
+    cluster: Option<ClusterLabel>,
     nodes: BTreeMap<NodeId, KnownNode>,
     /// The node at the first seed address: the caller's own, preferred for puts.
     local_node: Option<NodeId>,
@@ -78,35 +78,41 @@ struct KnownNode {
 }
 
 impl Topology {
-    pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, tls: Option<Tls>) -> Self {
+    pub(crate) fn new(seeds: Vec<Arc<ControlPeer>>, cluster: Option<ClusterId>, tls: Option<Tls>) -> Self {
+        let cluster = cluster.map(|id| ClusterLabel { id, name: ClusterName::default() });
         Self {
             seeds,
             tls,
-            known: RwLock::default(),
+            known: RwLock::new(KnownNodes { cluster, ..KnownNodes::default() }),
             rotations: AtomicUsize::new(uuid::Uuid::new_v4().as_bytes()[0].into()),
         }
     }
 
-    /// Returns the cluster to which answers must belong, after `peer` has answered for `found`.
-    ///
-    /// Only the seeds decide, because any other address may have passed to an unrelated cluster. If a seed is in a new
-    /// cluster, the nodes of the old one are forgotten: the new nodes have the same ids. A seed that
-    /// `is_detached` does not decide, because its cluster may be suspended.
-    pub(crate) fn follow_cluster(
-        &self,
-        peer: &ControlPeer,
-        found: ClusterId,
-        is_detached: bool,
-    ) -> ClusterId {
+    /// The configured addresses.
+    pub(crate) fn seeds(&self) -> &[Arc<ControlPeer>] {
+        &self.seeds
+    }
+
+    /// The cluster to which all answers must belong; `None` before the first answer.
+    pub(crate) fn cluster(&self) -> Option<ClusterLabel> {
+        self.known.read().cluster.clone()
+    }
+
+    /// Keeps to `found` from now on, unless the client has a cluster already. Returns the client's cluster.
+    pub(crate) fn adopt_cluster(&self, found: &ClusterLabel) -> ClusterLabel {
+        self.known.write().cluster.get_or_insert_with(|| found.clone()).clone()
+    }
+
+    /// Changes to the successor of the cluster `old`, unless another call has done so. The nodes of the old cluster are
+    /// forgotten, because the new nodes have the same ids.
+    pub(crate) fn replace_cluster(&self, old: &ClusterLabel, successor: ClusterLabel) {
         let mut known = self.known.write();
-        if !is_detached
-            && known.cluster.is_some_and(|cluster| cluster != found)
-            && self.seeds.iter().any(|seed| seed.address == peer.address)
-        {
-            tracing::warn!(seed = %peer.address, cluster = %found, "a seed belongs to another cluster now");
-            *known = KnownNodes::default();
+        if known.cluster.as_ref() == Some(old) {
+            tracing::warn!(
+                "Hearth cluster {old} no longer serves; this client uses its successor {successor}"
+            );
+            *known = KnownNodes { cluster: Some(successor), ..KnownNodes::default() };
         }
-        *known.cluster.get_or_insert(found)
     }
 
     /// Updates the known nodes from a response, but skips a node if the client already knows a later registration of
@@ -308,7 +314,8 @@ impl Topology {
 impl KnownNodes {
     fn new_data_peer(&self, node: &v1::Node) -> Arc<DataPeer> {
         let used_transports = Arc::clone(&self.used_transports);
-        let data_peer = DataPeer::new(node.into(), node.data_address.clone(), self.cluster, used_transports);
+        let data_peer =
+            DataPeer::new(node.into(), node.data_address.clone(), self.cluster.clone(), used_transports);
         data_peer.set_rdma_addresses(&node.rdma_address);
         Arc::new(data_peer)
     }
@@ -373,7 +380,7 @@ mod tests {
 
     fn topology() -> Topology {
         let seed = ControlPeer::new("127.0.0.1:7400", None).map(Arc::new).expect("the address is valid");
-        let topology = Topology::new(vec![seed.clone()], None);
+        let topology = Topology::new(vec![seed.clone()], None, None);
         topology.update_nodes(&[
             node(1, v1::NodeState::Up, 7400),
             node(2, v1::NodeState::Up, 7410),

@@ -8,11 +8,11 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hearth_proto::v1::admin_client::AdminClient;
 use hearth_proto::v1::directory_client::DirectoryClient;
-use hearth_proto::{ClusterId, NodeId, v1};
+use hearth_proto::{NodeId, v1};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, call_peer, record_read_failure};
+use super::{CallFailure, ClientState, RetryPolicy, attempt_deadline, record_read_failure};
 use crate::error::{DiscoveryError, StatusError};
 use crate::health::{FailureCause, NodeFailures};
 use crate::nodes::{ControlPeer, Failover};
@@ -26,7 +26,9 @@ impl ClientState {
     /// Refreshes the known nodes. The client leaves a node that is detached from its cluster, and returns when the node
     /// has recovered. If no other node is better, it stays, because a detached node still serves its own blocks.
     pub(crate) async fn nodes(&self) -> Result<v1::ListNodesResponse, DiscoveryError> {
-        let (deadline, failover) = (self.deadline(None), self.topology.failover());
+        let deadline = self.deadline(None);
+        self.follow_successor(deadline).await;
+        let failover = self.topology.failover();
         let shortly = || attempt_deadline(deadline, 2).min(Instant::now() + SUBSTITUTE_TIMEOUT);
         if let Some(Failover { detached, .. }) = &failover
             && let Ok(answer @ v1::ListNodesResponse { is_detached: false, .. }) =
@@ -72,15 +74,10 @@ impl ClientState {
         let on_result = |control_peer: &ControlPeer,
                          result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
             let seed = control_peer.address.clone();
-            // The configuration contradicts itself if it names both this seed and another cluster.
-            let is_configured = self.config.cluster.is_some() && self.config.seeds.contains(&seed);
             match self.accept_nodes(control_peer, result) {
                 Ok(answer) => ControlFlow::Break(Ok((seed, answer))),
                 Err(FailureCause::Refused(detail)) => {
                     ControlFlow::Break(Err(DiscoveryError::Refused { seed, detail }))
-                }
-                Err(FailureCause::OtherCluster { found, wanted }) if is_configured => {
-                    ControlFlow::Break(Err(DiscoveryError::OtherCluster { seed, found, wanted }))
                 }
                 Err(cause) => ControlFlow::Continue(cause),
             }
@@ -91,7 +88,7 @@ impl ClientState {
             Err(mut failures) => {
                 // Without the box, the futures of callers nest deeper than the compiler's default limit.
                 self.detect_block_ports(&mut failures, deadline).boxed().await;
-                Err(discovery_error(failures))
+                Err(discovery_error(failures, self.config.cluster.is_some()))
             }
         }
     }
@@ -106,7 +103,7 @@ impl ClientState {
                          result: Result<v1::ListNodesResponse, CallFailure<'_>>| {
             self.accept_nodes(control_peer, result)
         };
-        call_peer(control_peer, v1::ListNodesRequest {}, until, &request_nodes, on_result).await
+        self.call_peer(control_peer, v1::ListNodesRequest {}, until, &request_nodes, on_result).await
     }
 
     /// Updates the known nodes from a response, and records the outcome in the node's health.
@@ -116,7 +113,10 @@ impl ClientState {
         result: Result<v1::ListNodesResponse, CallFailure<'_>>,
     ) -> Result<v1::ListNodesResponse, FailureCause> {
         let answer = result.map_err(|failure| record_read_failure(control_peer, failure))?;
-        self.check_cluster(control_peer, &answer.cluster_id, answer.is_detached)?;
+        if let Err(cause) = self.check_cluster(&answer.cluster_id, &answer.cluster_name) {
+            control_peer.health.record_failure(cause.clone());
+            return Err(cause);
+        }
         control_peer.health.record_success();
         // The list of a detached node is frozen, and names that node as up.
         if !answer.is_detached || self.topology.failover().is_none() {
@@ -139,6 +139,17 @@ impl ClientState {
         }
     }
 
+    /// Returns the status of a node, and fails if another node has its address.
+    pub(crate) async fn node_status(&self, node: &v1::Node) -> Result<v1::ReadStatusResponse, StatusError> {
+        let error = |problem: String| StatusError { address: node.control_address.clone(), problem };
+        let status = self.status(&node.control_address).await?;
+        self.check_cluster(&status.cluster_id, "").map_err(|cause| error(cause.to_string()))?;
+        if status.node_id != node.node_id {
+            return Err(error(format!("the address belongs to node {}", status.node_id)));
+        }
+        Ok(status)
+    }
+
     /// Refreshes the list of nodes in the background if it is old, so that no call waits for it.
     pub(crate) fn refresh_nodes_if_old(self: &Arc<Self>) {
         if self.topology.begin_refresh(Instant::now()) {
@@ -150,40 +161,31 @@ impl ClientState {
             });
         }
     }
-
-    /// Rejects a response from another cluster than the configured one, or than that of the seeds.
-    pub(crate) fn check_cluster(
-        &self,
-        control_peer: &ControlPeer,
-        found: &[u8],
-        is_detached: bool,
-    ) -> Result<(), FailureCause> {
-        // A missing or malformed id cannot match.
-        let found = ClusterId::try_from(found).unwrap_or(ClusterId([0; 16]));
-        let wanted =
-            self.topology.follow_cluster(control_peer, self.config.cluster.unwrap_or(found), is_detached);
-        if found == wanted {
-            return Ok(());
-        }
-        Err(FailureCause::OtherCluster { found, wanted })
-    }
 }
 
 /// Leaves the deadline out of the request. With it, a call that times out could end with an error of tonic, which counts
 /// as a failure of the node however short the time was.
 async fn request_nodes(
     channel: Channel,
-    request: Request<v1::ListNodesRequest>,
+    mut request: Request<v1::ListNodesRequest>,
 ) -> Result<Response<v1::ListNodesResponse>, Status> {
-    DirectoryClient::new(channel).list_nodes(request.into_inner()).await
+    request.metadata_mut().remove("grpc-timeout");
+    DirectoryClient::new(channel).list_nodes(request).await
 }
 
-/// Returns the error of a discovery in which no node has answered.
-fn discovery_error(failures: NodeFailures) -> DiscoveryError {
+/// Returns the error of a discovery in which no node of the client's cluster has answered.
+fn discovery_error(failures: NodeFailures, has_configured_cluster: bool) -> DiscoveryError {
     // A retry can succeed unless certificates are the only cause.
     let has_other_cause =
         failures.iter().any(|failure| !matches!(failure.cause, FailureCause::Certificate(_)));
-    match failures.first().cause {
+    match failures.first().cause.clone() {
+        // The configuration contradicts itself if it names both this seed and another cluster.
+        FailureCause::OtherCluster(wrong) if has_configured_cluster => DiscoveryError::OtherCluster {
+            seed: failures.first().address.clone(),
+            found: wrong.found,
+            wanted: wrong.wanted.id,
+        },
+        FailureCause::TwoClusters(conflict) => DiscoveryError::TwoClusters(conflict),
         FailureCause::Certificate(refusal) if !has_other_cause => {
             DiscoveryError::Certificate { seed: failures.first().address.clone(), refusal }
         }

@@ -4,9 +4,11 @@
 //! (INV-IDEMPOTENT).
 
 mod claims;
+mod cluster_choice;
 mod discovery;
 mod operate;
 mod retention;
+mod seed_comparison;
 mod state;
 mod wrong_port;
 
@@ -20,6 +22,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::error::RequestError;
+use crate::health::planted_bugs::PlantedBug;
 use crate::health::{FailureCause, NodeFailures, REFUSAL_HEADER, had_time_to_answer};
 use crate::nodes::ControlPeer;
 use crate::trace::{self, current_trace, with_trace};
@@ -179,6 +182,7 @@ impl ClientState {
             RetryPolicy::FewNodes | RetryPolicy::LongPoll => CALL_ATTEMPTS_MAX as usize,
             RetryPolicy::AllNodes => control_peers.len(),
         };
+        let mut has_compared_seeds = false;
         for (position, control_peer) in control_peers.iter().enumerate() {
             let now = Instant::now();
             if attempts == 0 || now >= deadline {
@@ -189,6 +193,10 @@ impl ClientState {
                 failures.extend(control_peer.health.current_failure());
                 continue;
             }
+            if !has_compared_seeds {
+                has_compared_seeds = true;
+                self.choose_cluster(deadline).await?;
+            }
             let until = match policy {
                 RetryPolicy::FewNodes | RetryPolicy::AllNodes => attempt_deadline(
                     deadline,
@@ -197,7 +205,7 @@ impl ClientState {
                 RetryPolicy::LongPoll => deadline,
             };
             attempts -= 1;
-            match call_peer(control_peer, request.clone(), until, &call, &mut on_result).await {
+            match self.call_peer(control_peer, request.clone(), until, &call, &mut on_result).await {
                 ControlFlow::Break(result) => return Ok(result),
                 ControlFlow::Continue(cause) => failures.push(control_peer.health.failure(cause)),
             }
@@ -209,35 +217,43 @@ impl ClientState {
             None => Err(control_peers[0].health.failure(FailureCause::Timeout).into()),
         }
     }
-}
 
-/// Calls one node, even if it failed a moment ago, and passes the answer or the failure to `on_result`.
-/// Records a timeout in the node's health.
-pub(crate) async fn call_peer<Q, A, T>(
-    control_peer: &ControlPeer,
-    request: Q,
-    until: Instant,
-    call: &impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
-    on_result: impl FnOnce(&ControlPeer, Result<A, CallFailure<'_>>) -> T,
-) -> T {
-    let started = Instant::now();
-    let mut request = Request::new(request);
-    request.set_timeout(until.saturating_duration_since(started));
-    if let Some(Ok(mut value)) = current_trace().map(|trace| AsciiMetadataValue::try_from(trace.to_string()))
-    {
-        // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
-        // indexing it would only displace useful entries.
-        value.set_sensitive(true);
-        request.metadata_mut().insert(TraceParent::HEADER, value);
-    }
-    match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
-        Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
-        Ok(Err(status)) => on_result(control_peer, Err(CallFailure::Status(&status))),
-        Err(_) => {
-            if had_time_to_answer(started, until) {
-                control_peer.health.record_failure(FailureCause::Timeout);
+    /// Calls one node, even if it failed a moment ago, and passes the answer or the failure to `on_result`.
+    /// Records a timeout in the node's health.
+    pub(crate) async fn call_peer<Q, A, T>(
+        &self,
+        control_peer: &ControlPeer,
+        request: Q,
+        until: Instant,
+        call: &impl AsyncFn(Channel, Request<Q>) -> Result<Response<A>, Status>,
+        on_result: impl FnOnce(&ControlPeer, Result<A, CallFailure<'_>>) -> T,
+    ) -> T {
+        let started = Instant::now();
+        let mut request = Request::new(request);
+        request.set_timeout(until.saturating_duration_since(started));
+        // The address may have passed to another cluster, which then refuses the call (INV-MEMBER).
+        if let Some(cluster) = self.topology.cluster()
+            && !PlantedBug::CallNotMarked.is_on()
+        {
+            cluster.mark_call(request.metadata_mut());
+        }
+        if let Some(Ok(mut value)) =
+            current_trace().map(|trace| AsciiMetadataValue::try_from(trace.to_string()))
+        {
+            // A sensitive header is not added to the header table of HTTP/2. Each request has a different trace value, so
+            // indexing it would only displace useful entries.
+            value.set_sensitive(true);
+            request.metadata_mut().insert(TraceParent::HEADER, value);
+        }
+        match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
+            Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
+            Ok(Err(status)) => on_result(control_peer, Err(CallFailure::Status(&status))),
+            Err(_) => {
+                if had_time_to_answer(started, until) {
+                    control_peer.health.record_failure(FailureCause::Timeout);
+                }
+                on_result(control_peer, Err(CallFailure::Timeout))
             }
-            on_result(control_peer, Err(CallFailure::Timeout))
         }
     }
 }

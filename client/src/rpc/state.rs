@@ -10,6 +10,7 @@ use hearth_fabric::RdmaDevices;
 use hearth_proto::limits::CALL_DEADLINE_MS_MAX;
 use hearth_tls::Tls;
 
+use super::seed_comparison::SeedComparison;
 use crate::config::ClientConfig;
 use crate::error::DiscoveryError;
 use crate::nodes::{ControlPeer, Topology, TransferLog};
@@ -19,6 +20,7 @@ pub(crate) struct ClientState {
     pub(crate) config: ClientConfig,
     pub(crate) topology: Topology,
     pub(crate) transfer_log: TransferLog,
+    pub(super) seed_comparison: SeedComparison,
 }
 
 impl ClientState {
@@ -34,8 +36,9 @@ impl ClientState {
         let seeds = config.seeds.iter().map(|seed| parse_seed(seed, config.tls.as_ref()));
         let seeds = seeds.collect::<Result<_, _>>()?;
         Ok(Self {
-            topology: Topology::new(seeds, config.tls.clone()),
+            topology: Topology::new(seeds, config.cluster, config.tls.clone()),
             transfer_log: TransferLog::default(),
+            seed_comparison: SeedComparison::default(),
             config,
         })
     }

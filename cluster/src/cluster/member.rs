@@ -57,7 +57,7 @@ impl RunningMember {
     fn assemble(node: Arc<NodeParts>) -> (Self, Follower) {
         let failure_detector = Arc::new(FailureDetector::default());
         let introductions = Arc::new(Introductions::new(&node));
-        let other_clusters = Arc::new(OtherClusters::new(node.config.clone(), introductions.clone()));
+        let other_clusters = Arc::new(OtherClusters::new(&node, introductions.clone()));
         let heartbeats = Arc::new(HeartbeatReceiver::new(&node, failure_detector.clone()));
         let registration = Arc::new(Registration::new(
             &node,

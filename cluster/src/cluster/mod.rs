@@ -16,7 +16,9 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use hearth_proto::v1::command::Body;
-use hearth_proto::{BlockId, BlockKey, ClusterId, GroupId, Incarnation, NamespaceId, NodeId, Retention, v1};
+use hearth_proto::{
+    BlockId, BlockKey, ClusterId, ClusterLabel, GroupId, Incarnation, NamespaceId, NodeId, Retention, v1,
+};
 use hearth_tls::Tls;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
@@ -30,6 +32,7 @@ use crate::blocks::{
 };
 use crate::config::{ClusterConfig, Tuning};
 use crate::error::{BootstrapError, CommandError, MemberError, OperateError, ReadError, StartError};
+use crate::membership::ForeignMembers;
 use crate::node::Freshness;
 use crate::node::replicas::assignment::{NodeReplica, ReplicaAssignment};
 use crate::node::replicas::{LookupResult, OfflineReplica, ReplicaTotals, ReplicationPolicy, assignment_of};
@@ -135,6 +138,11 @@ impl Cluster {
         self.0.node.config.cluster_id
     }
 
+    /// The id and the name of the cluster that this node belongs to.
+    pub fn label(&self) -> ClusterLabel {
+        self.0.node.config.cluster_label()
+    }
+
     /// Returns the id that identifies the local node among the members of the cluster.
     pub fn node_id(&self) -> NodeId {
         self.0.node.config.node_id
@@ -194,7 +202,7 @@ impl Cluster {
             || node.leaders.leaderless_group().is_some()
     }
 
-    /// Why this cluster must not serve: its seeds connect it with another one that takes precedence (INV-MEMBER). `None`
+    /// Why this cluster must not serve: its seeds connect it with one of the same name that takes precedence (INV-MEMBER). `None`
     /// again some seconds after the last contact.
     pub fn suspension(&self) -> Option<String> {
         self.0.other_clusters.suspension()
@@ -226,9 +234,9 @@ impl Cluster {
         self.0.registration.exhausted_node()
     }
 
-    /// Describes a member of another cluster that is a seed of this node or has it as a seed, if there is one.
-    pub fn foreign_member(&self) -> Option<String> {
-        self.0.other_clusters.foreign_member()
+    /// The members of other clusters that are seeds of this node or have it as a seed.
+    pub fn foreign_members(&self) -> ForeignMembers {
+        self.0.other_clusters.foreign_members()
     }
 
     /// Why the metadata on this node no longer works, for example after a disk error or a command of a newer version.

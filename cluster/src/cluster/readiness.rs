@@ -12,7 +12,7 @@ use crate::node::{ControlState, Leaders, NodeParts};
 use crate::planted_bugs::PlantedBug;
 use crate::raft::Members;
 use crate::roles::{Role, Roles};
-use crate::state::is_serving;
+use crate::state::{is_retired, is_serving};
 
 /// Decides whether this node has everything that it needs from its own cluster.
 #[derive(Debug)]
@@ -93,9 +93,9 @@ impl Readiness {
                 return Some(format!("group {group} {problem}"));
             }
         }
-        // A removed member does not count. Its replacement would otherwise be ready as a storage node, while a directory
+        // A retired member does not count. Its replacement would otherwise be ready as a storage node, while a directory
         // group still lacks the lost voter.
-        let directory_nodes = control.members().all().filter(|member| !control.is_removed(*member)).count();
+        let directory_nodes = control.members().all().filter(|member| !control.is_retired(*member)).count();
         let is_wanted = !own.storage_only && directory_nodes < control.wanted_directory_nodes() as usize;
         let needs_directory = is_wanted || control.has_member(self.config.node_id);
         if needs_directory && matches!(role, Role::Storage(_)) {
@@ -130,13 +130,13 @@ fn find_missing_voters(
     }
     let is_voter = |node: &v1::NodeRecord| voters.contains(&NodeId(node.node_id));
     let candidates = nodes.iter().filter(|node| match node.state() {
-        v1::NodeState::Removed => false,
+        _ if is_retired(node) => false,
         v1::NodeState::Up => !node.storage_only,
         _ => is_voter(node),
     });
     let present = nodes.iter().filter(|node| is_voter(node)).filter(|node| {
         if has_restarted {
-            return node.state() != v1::NodeState::Removed;
+            return !is_retired(node);
         }
         // A voter with the address of this node is the lost node that this one replaces. It may still be listed as up.
         let is_replaced = node.node_id != own.node_id && node.control_address == own.control_address;

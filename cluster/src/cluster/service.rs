@@ -92,6 +92,7 @@ impl ClusterRpc for ClusterService {
         let mut response = v1::JoinClusterResponse {
             cluster_id: own.0.to_vec().into(),
             epoch: node.peers.epoch_bytes(),
+            cluster_name: node.config.cluster_name.to_string(),
             result: None,
         };
         // A node that expects another cluster receives only the cluster id. It compares the id with its own and reports both.
@@ -182,9 +183,11 @@ impl Discovery for ClusterService {
         let request = request.into_inner();
         let caller = request.caller.unwrap_or_default();
         if request.is_seed {
-            self.0.other_clusters.compare(&caller);
+            self.0.other_clusters.record_caller(&caller);
         }
-        Ok(Response::new(self.0.introductions.answer(&caller).await))
+        let mut response = self.0.introductions.answer(&caller).await;
+        response.is_suspended = self.0.other_clusters.suspension().is_some();
+        Ok(Response::new(response))
     }
 }
 

@@ -8,7 +8,7 @@ use std::io::Write;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use hearth_proto::{ClusterEpoch, ClusterId, NodeId, hex};
+use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, NodeId, hex};
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -29,6 +29,9 @@ pub struct NodeIdentity {
     pub name: String,
     /// Membership of the node, once it has founded or joined a cluster.
     pub member: Option<Member>,
+    /// Name of the cluster in `member`.
+    #[serde(default)]
+    pub cluster_name: ClusterName,
     /// Whether the metadata plane has ever run, so that the node may have voted. Such a node must not start
     /// with empty metadata, because it could vote a second time in the same term.
     pub has_voted: bool,
@@ -143,6 +146,19 @@ pub enum IdentityError {
         /// Cluster in the configuration.
         wanted: ClusterId,
     },
+    /// The folder belongs to a cluster with another name.
+    #[error(
+        "the data folder {} belongs to a cluster with the name \"{found}\", not \"{wanted}\"; the name of a cluster \
+         cannot change: correct --cluster-name or use another --data-dir",
+        path.display()
+    )]
+    OtherClusterName {
+        path: PathBuf,
+        /// Name of the cluster that the folder belongs to.
+        found: ClusterName,
+        /// Name in the configuration.
+        wanted: ClusterName,
+    },
 }
 
 impl DataDir {
@@ -219,9 +235,10 @@ impl DataDir {
     ///
     /// # Errors
     /// [`IdentityError::Io`] if the file cannot be written. The file then keeps its previous content.
-    pub fn set_member(&mut self, member: Member) -> Result<(), IdentityError> {
+    pub fn set_member(&mut self, member: Member, cluster_name: ClusterName) -> Result<(), IdentityError> {
         assert!(self.identity.member.is_none(), "the membership of a node never changes");
         self.identity.member = Some(member);
+        self.identity.cluster_name = cluster_name;
         self.identity.last_members.clear();
         self.save()
     }
@@ -266,6 +283,22 @@ impl DataDir {
         self.identity =
             NodeIdentity { last_cluster, ..NodeIdentity::new(self.identity.name.clone(), members) };
         self.save()
+    }
+
+    /// Checks that the node belongs to no cluster yet, or to one with this name.
+    ///
+    /// # Errors
+    /// [`IdentityError::OtherClusterName`].
+    pub fn check_cluster_name(&self, wanted: &ClusterName) -> Result<(), IdentityError> {
+        let found = &self.identity.cluster_name;
+        if self.identity.member.is_none() || found == wanted {
+            return Ok(());
+        }
+        Err(IdentityError::OtherClusterName {
+            path: self.root.clone(),
+            found: found.clone(),
+            wanted: wanted.clone(),
+        })
     }
 
     /// Checks that the metadata exists if the node may have voted.
@@ -317,6 +350,7 @@ impl NodeIdentity {
             node_uuid,
             name,
             member: None,
+            cluster_name: ClusterName::default(),
             has_voted: false,
             start_count: 0,
             last_members,
@@ -407,7 +441,7 @@ mod tests {
         let mut dir = open(root.path(), None, None).expect("a new folder");
         let uuid = dir.identity().node_uuid.clone();
         let member = Member { cluster_id: CLUSTER, epoch: EPOCH, node_id: NodeId(3), founder: false };
-        dir.set_member(member).expect("the folder is writable");
+        dir.set_member(member, ClusterName::default()).expect("the folder is writable");
         drop(dir);
         let dir = open(root.path(), Some("node-1"), Some(CLUSTER)).expect("the same folder");
         assert_eq!((dir.identity().node_uuid.clone(), dir.identity().member), (uuid, Some(member)));
@@ -444,8 +478,13 @@ mod tests {
     fn folder_of_another_owner_is_refused_unchanged() {
         let root = tempfile::tempdir().expect("a temporary folder");
         let mut dir = open(root.path(), Some("a"), None).expect("a new folder");
-        dir.set_member(Member { cluster_id: CLUSTER, epoch: EPOCH, node_id: NodeId(1), founder: true })
-            .expect("written");
+        dir.set_member(
+            Member { cluster_id: CLUSTER, epoch: EPOCH, node_id: NodeId(1), founder: true },
+            "blue".to_owned().into(),
+        )
+        .expect("written");
+        let refused = dir.check_cluster_name(&"green".to_owned().into());
+        assert!(matches!(refused, Err(IdentityError::OtherClusterName { .. })), "{refused:?}");
         assert!(matches!(open(root.path(), None, None), Err(IdentityError::InUse { .. })));
         drop(dir);
         let file = root.path().join(IDENTITY_FILE);

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId};
+use hearth_proto::{ClusterEpoch, ClusterId, ClusterLabel, ClusterName, DirectoryGroups, NodeId};
 use hearth_tls::Tls;
 
 pub use self::data_dir::{DATA_FORMAT, DataDir, IdentityError, Member, NodeIdentity};
@@ -79,6 +79,8 @@ pub struct ClusterConfig {
     pub node_id: NodeId,
     /// The cluster that the node belongs to.
     pub cluster_id: ClusterId,
+    /// The name of that cluster, which joining returned.
+    pub cluster_name: ClusterName,
     /// The cluster's epoch, which joining returned.
     pub epoch: ClusterEpoch,
     /// Addresses, as `host:port`, at which the node looks for members when it has no leader.
@@ -115,6 +117,12 @@ pub struct ClusterConfig {
     pub host_capacity_bytes: u64,
     /// Solid-state storage for blocks.
     pub nvme_capacity_bytes: u64,
+}
+
+impl ClusterConfig {
+    pub(crate) fn cluster_label(&self) -> ClusterLabel {
+        ClusterLabel { id: self.cluster_id, name: self.cluster_name.clone() }
+    }
 }
 
 /// Limits that tests and simulations change.

@@ -49,8 +49,10 @@ hearth_planted_bugs::planted_bugs! {
     AdmittedTwice,
     /// A node without its folder gets the identity of the lost node with its name.
     IdentityReused,
-    /// The record of a lost node stays when a node with its name joins.
+    /// A lost node keeps its votes when a node with its name joins.
     NamesakeKept,
+    /// An absent node is removed when a node with its name joins.
+    NamesakeRemoved,
     /// A new node is ready although a group lacks voters.
     MissingVotersIgnored,
     /// A removed node keeps its vote.
@@ -69,4 +71,8 @@ hearth_planted_bugs::planted_bugs! {
     CallingMembersIgnored,
     /// A cluster continues to serve after it has met an older one.
     OlderClusterIgnored,
+    /// An older cluster stops a newer one that has another name.
+    StrangerTakesPrecedence,
+    /// A new node joins any cluster that answers at one of its seeds.
+    StrangerJoined,
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use hearth_proto::{GroupId, NodeId, v1};
+use hearth_proto::{ClusterName, GroupId, NodeId, v1};
 use tokio_util::sync::CancellationToken;
 
 use crate::config::ClusterConfig;
@@ -34,6 +34,8 @@ pub(crate) struct Introductions {
     groups: Arc<LocalGroups>,
     leaders: Arc<Leaders>,
     peers: Peers,
+    /// The name that the seeds of this node would give a new cluster.
+    seeds_name: ClusterName,
     /// The start counter of the data folder, which also advances while the node runs.
     start_count: AtomicU64,
     /// Whether another member of this cluster has answered the last round of introductions.
@@ -52,6 +54,7 @@ impl Introductions {
             groups: parts.groups.clone(),
             leaders: parts.leaders.clone(),
             peers: parts.peers.clone(),
+            seeds_name: ClusterName::from_seeds(&parts.config.seeds),
             start_count: AtomicU64::new(parts.config.start_count),
             has_contact: AtomicBool::new(false),
             old_folder: CancellationToken::new(),
@@ -135,6 +138,35 @@ impl Introductions {
         answered
     }
 
+    /// Resolves if another process with the identity of this node runs at the node's registered address. This process
+    /// then has a copy of its folder.
+    pub(super) async fn find_original(&self) -> MemberError {
+        loop {
+            tokio::time::sleep(INTRODUCTION_PAUSE).await;
+            let Some(record) = self.control.read().node(self.config.node_id).cloned() else { continue };
+            if record.boot_id.is_empty() || record.boot_id == self.config.boot_id[..] {
+                continue;
+            }
+            // The request names no caller, so that the original does not record the address of the copy.
+            let request = v1::IntroduceNodeRequest::default();
+            let addresses = [record.control_address.clone()];
+            for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
+                let Answer::Node(response) = answer else { continue };
+                let node = response.node.unwrap_or_default();
+                if self.is_in_own_cluster(&node)
+                    && node.node_id == record.node_id
+                    && node.boot_id != self.config.boot_id[..]
+                {
+                    return MemberError::CopiedFolder {
+                        node: self.config.node_id,
+                        original: record.control_address,
+                        copy: self.config.addresses.control.clone(),
+                    };
+                }
+            }
+        }
+    }
+
     /// Answers the introduction of another node, which may be a stranger.
     pub(crate) async fn answer(&self, caller: &v1::Introduction) -> v1::IntroduceNodeResponse {
         let caller_id = NodeId(caller.node_id);
@@ -173,6 +205,8 @@ impl Introductions {
             boot_id: config.boot_id.to_vec().into(),
             is_candidate: false,
             is_alone: self.is_alone(),
+            cluster_name: config.cluster_name.to_string(),
+            seeds_name: self.seeds_name.to_string(),
         }
     }
 

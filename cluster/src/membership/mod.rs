@@ -2,7 +2,7 @@
 //!
 //! - [`discovery`]: how a new node finds the others through seeds, and forms a cluster or joins one
 //! - [`Introductions`]: finds the other members after addresses have changed, and verifies the data folder
-//! - [`OtherClusters`]: detects a second cluster among the seeds
+//! - [`OtherClusters`]: detects other clusters among the seeds
 //! - [`Registration`]: registers this process with the control leader, and sends its heartbeats
 //! - [`HeartbeatReceiver`]: the control leader's end of the heartbeats
 //! - [`Survivor`]: continues a cluster that has lost its majority
@@ -18,6 +18,7 @@ mod registration;
 pub(crate) use self::failure_detector::{DownNodes, FailureDetector};
 pub(crate) use self::heartbeats::HeartbeatReceiver;
 pub(crate) use self::introductions::Introductions;
+pub use self::other_clusters::ForeignMembers;
 pub(crate) use self::other_clusters::OtherClusters;
 pub use self::recovery::{FormerMember, Survivor};
 pub(crate) use self::registration::Registration;

@@ -1,8 +1,13 @@
-//! Detection of a second cluster among nodes that are meant to be one (INV-MEMBER).
+//! Contacts with other clusters through the seeds (INV-MEMBER).
 //!
-//! Members keep calling their seeds. A seed without a cluster then joins instead of forming one. If a seed belongs to
-//! another cluster, the older cluster takes precedence, and the newer one does not serve while the contact lasts. No
-//! metadata is discarded, because only an operator knows which cluster has the right one.
+//! Members keep calling their seeds. A seed without a cluster then joins instead of forming one. A seed that belongs to
+//! another cluster is one of two things:
+//!
+//! - A *stranger*, if its cluster has another name or this cluster has removed the node that was there. The address has
+//!   passed to an unrelated cluster. The contact is reported, and both clusters serve.
+//! - A *rival* otherwise. The two clusters were meant to be one, as when the seeds have lost their disks behind a
+//!   partition. The older cluster takes precedence, and the newer one does not serve while the contact lasts. No metadata
+//!   is discarded, because only an operator knows which cluster has the right one.
 //!
 //! A node without contact to other members of its cluster never takes precedence over a node with such contact.
 //! Otherwise one forgotten data folder could stop a whole cluster.
@@ -11,35 +16,56 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use hearth_proto::limits::NODE_TEXT_BYTES_MAX;
-use hearth_proto::{ClusterEpoch, ClusterId, v1};
+use hearth_proto::{ClusterEpoch, ClusterLabel, v1};
 use parking_lot::Mutex;
 
 use super::introductions::Introductions;
 use crate::config::ClusterConfig;
 use crate::membership::discovery::{Answer, SEED_CALL_INTERVAL, SEED_CALL_VALID, introduce_to};
+use crate::node::{ControlState, NodeParts};
 use crate::planted_bugs::PlantedBug;
+
+/// Members of other clusters that a node has met in the last seconds. Each text names the member, its address and its
+/// cluster.
+#[derive(Clone, Debug, Default)]
+pub struct ForeignMembers {
+    /// A member of a cluster that was meant to be the same as this one.
+    pub rival: Option<String>,
+    /// A member of an unrelated cluster at the address of a seed of this node.
+    pub seed: Option<String>,
+    /// A member of an unrelated cluster that has this node as a seed.
+    pub caller: Option<String>,
+}
 
 /// The recent contacts with members of other clusters.
 #[derive(Debug)]
 pub(crate) struct OtherClusters {
     config: Arc<ClusterConfig>,
+    control: Arc<ControlState>,
     introductions: Arc<Introductions>,
-    /// The last member of any other cluster that this node has met.
-    met: RecentMember,
-    /// The last one whose cluster takes precedence over this node.
+    /// The last stranger that has answered at a seed's address.
+    foreign_seed: RecentMember,
+    /// The last stranger that has called this node as its seed.
+    foreign_caller: RecentMember,
+    /// The last rival that this node has met.
+    rival: RecentMember,
+    /// The last rival whose cluster takes precedence over this node.
     preceding: RecentMember,
-    /// The last one that also takes precedence over nodes with contact to each other.
+    /// The last rival that also takes precedence over nodes with contact to each other.
     preceding_all: RecentMember,
-    /// The one in the leader's last answer to a heartbeat.
+    /// The rival in the leader's last answer to a heartbeat.
     confirmed: RecentMember,
 }
 
 impl OtherClusters {
-    pub(crate) fn new(config: Arc<ClusterConfig>, introductions: Arc<Introductions>) -> Self {
+    pub(crate) fn new(parts: &NodeParts, introductions: Arc<Introductions>) -> Self {
         Self {
-            config,
+            config: parts.config.clone(),
+            control: parts.control.clone(),
             introductions,
-            met: RecentMember::default(),
+            foreign_seed: RecentMember::default(),
+            foreign_caller: RecentMember::default(),
+            rival: RecentMember::default(),
             preceding: RecentMember::default(),
             preceding_all: RecentMember::default(),
             confirmed: RecentMember::default(),
@@ -51,36 +77,96 @@ impl OtherClusters {
     pub(crate) async fn call_seeds(&self, follows_directory_node: impl Fn() -> bool) {
         loop {
             tokio::time::sleep(SEED_CALL_INTERVAL).await;
-            if follows_directory_node() {
-                continue;
-            }
-            let request = v1::IntroduceNodeRequest {
-                caller: Some(self.introductions.introduction()),
-                is_seed: true,
-                ..Default::default()
-            };
-            for (_, answer) in introduce_to(&self.config.seeds, &request, self.config.tls.as_ref()).await {
-                if let Answer::Node(response) = answer {
-                    self.compare(&response.node.unwrap_or_default());
-                }
+            if !follows_directory_node() {
+                futures::future::join_all(self.config.seeds.iter().map(|seed| self.call_seed(seed))).await;
             }
         }
     }
 
-    /// Records a seed, or a node that has this one as its seed, if it belongs to another cluster.
-    pub(crate) fn compare(&self, other: &v1::Introduction) {
-        let Ok(cluster) = ClusterId::try_from(&other.cluster_id[..]) else { return };
+    /// Records a node that has called this one as its seed, if it belongs to another cluster.
+    pub(crate) fn record_caller(&self, caller: &v1::Introduction) {
+        self.compare(caller, &self.foreign_caller);
+    }
+
+    /// The members of other clusters that this node has met recently.
+    pub(crate) fn foreign_members(&self) -> ForeignMembers {
+        ForeignMembers {
+            rival: self.rival.current(),
+            seed: self.foreign_seed.current(),
+            caller: self.foreign_caller.current(),
+        }
+    }
+
+    /// Why this cluster does not serve, if another one takes precedence.
+    pub(crate) fn suspension(&self) -> Option<String> {
+        let member = self.preceding.current().or_else(|| self.confirmed.current())?;
+        Some(format!(
+            "there are two clusters with one name, and this one does not serve because of {member}; correct --join, or \
+             restart the nodes of the wrong cluster with empty data folders"
+        ))
+    }
+
+    /// The member that takes precedence over this whole cluster. Heartbeats report it to the leader.
+    pub(super) fn member_to_report(&self) -> Option<String> {
+        self.preceding_all.current()
+    }
+
+    /// Records the member that the leader has named in its answer to a heartbeat. An empty text stands for none.
+    pub(super) fn record_confirmed(&self, member: &str) {
+        self.confirmed.set(member);
+    }
+
+    /// Asks which nodes are at the addresses of a seed. Nodes outside this cluster then receive a second call, which
+    /// states that this cluster expects them.
+    async fn call_seed(&self, seed: &String) {
+        let tls = self.config.tls.as_ref();
+        let mut request = v1::IntroduceNodeRequest {
+            caller: Some(self.introductions.introduction()),
+            ..Default::default()
+        };
+        let mut expected = Vec::new();
+        for (address, answer) in introduce_to(std::slice::from_ref(seed), &request, tls).await {
+            let Answer::Node(response) = answer else { continue };
+            let node = response.node.unwrap_or_default();
+            self.compare(&node, &self.foreign_seed);
+            if node.epoch != self.config.epoch.0[..] && !self.has_released(&node) {
+                expected.push(address);
+            }
+        }
+        request.is_seed = true;
+        introduce_to(&expected, &request, tls).await;
+    }
+
+    /// Records a node of another cluster as a rival, or as a stranger in `strangers`.
+    fn compare(&self, other: &v1::Introduction, strangers: &RecentMember) {
+        let Some(cluster) = ClusterLabel::from_wire(&other.cluster_id, &other.cluster_name) else { return };
         let Ok(epoch) = ClusterEpoch::try_from(&other.epoch[..]) else { return };
         let own_epoch = self.config.epoch;
         // A node from before a recovery has another epoch too, but joins again by itself.
-        if cluster == self.config.cluster_id && epoch.formed_at_ms() == own_epoch.formed_at_ms() {
+        if cluster.id == self.config.cluster_id && epoch.formed_at_ms() == own_epoch.formed_at_ms() {
             return;
         }
         let member = format!("{} at {} in cluster {cluster}", other.name, other.control_address);
-        if self.met.current().is_none() {
-            tracing::error!(member, "--join connects this node with another cluster; run `hearth doctor`");
+        let is_namesake = cluster.name == self.config.cluster_name && !self.has_released(other);
+        // Clients cannot distinguish two clusters that have got the same id from --cluster-id.
+        let is_rival = is_namesake || cluster.id == self.config.cluster_id;
+        if !is_rival && !PlantedBug::StrangerTakesPrecedence.is_on() {
+            if strangers.current().is_none() {
+                tracing::warn!(
+                    member,
+                    "--join connects this node with an unrelated cluster; run `hearth doctor`"
+                );
+            }
+            strangers.set(&member);
+            return;
         }
-        self.met.set(&member);
+        if self.rival.current().is_none() {
+            tracing::error!(
+                member,
+                "--join connects this node with another cluster of its name; run `hearth doctor`"
+            );
+        }
+        self.rival.set(&member);
         // An epoch begins with the time at which its cluster has formed.
         let is_older = epoch.0 < own_epoch.0;
         let takes_precedence =
@@ -94,28 +180,19 @@ impl OtherClusters {
         }
     }
 
-    /// Describes a member of another cluster that this node has met recently.
-    pub(crate) fn foreign_member(&self) -> Option<String> {
-        self.met.current()
-    }
-
-    /// Why this cluster does not serve, if another one takes precedence.
-    pub(crate) fn suspension(&self) -> Option<String> {
-        let member = self.preceding.current().or_else(|| self.confirmed.current())?;
-        Some(format!(
-            "there are two clusters, and this one does not serve because of {member}; correct --join, or restart the \
-             nodes of the wrong cluster with empty data folders"
-        ))
-    }
-
-    /// The member that takes precedence over this whole cluster. Heartbeats report it to the leader.
-    pub(super) fn member_to_report(&self) -> Option<String> {
-        self.preceding_all.current()
-    }
-
-    /// Records the member that the leader has named in its answer to a heartbeat. An empty text stands for none.
-    pub(super) fn record_confirmed(&self, member: &str) {
-        self.confirmed.set(member);
+    /// Whether this cluster has given up the host of a node outside it. A wrong answer can only spare that node: it is
+    /// then neither stopped nor kept from forming a cluster.
+    fn has_released(&self, other: &v1::Introduction) -> bool {
+        let control = self.control.read();
+        let Some(former) = control.latest_node_like(&other.name, &other.control_address) else {
+            return false;
+        };
+        if former.state() != v1::NodeState::Removed {
+            return false;
+        }
+        // A node that was removed without a drain was lost. It should join again when it returns with an empty disk.
+        let is_without_cluster = other.cluster_id.is_empty();
+        former.draining || !is_without_cluster
     }
 }
 

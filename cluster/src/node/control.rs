@@ -197,5 +197,6 @@ fn describe_node(node: &v1::NodeRecord, members: &Members) -> v1::Node {
         zone: node.zone.clone(),
         command_version: node.command_version,
         rdma_address: node.rdma_address.clone(),
+        is_replaced: node.is_replaced,
     }
 }

@@ -23,7 +23,7 @@ use siphasher::sip::SipHasher13;
 use crate::planted_bugs::PlantedBug;
 
 pub(crate) use control::peer_commands::{PENDING_NODES_MAX, PeerCommand, ProcessAddress, is_pending};
-pub(crate) use control::{Control, is_serving};
+pub(crate) use control::{Control, is_retired, is_serving};
 pub(crate) use directory::{
     Directory, InventoryDigests, ListedRun, Replica, ShadowCopy, SnapshotCursor, SnapshotSuperseded, tier_bit,
 };

@@ -268,6 +268,7 @@ impl Member {
             dir: self.dir().to_owned(),
             node_id: self.id,
             cluster_id: CLUSTER,
+            cluster_name: hearth_proto::ClusterName::default(),
             epoch: ClusterEpoch(CLUSTER.0),
             seeds: self.seeds.clone(),
             expected_nodes: 1,

@@ -262,17 +262,19 @@ fn a_lagging_follower_catches_up_by_snapshot() {
 }
 
 #[test]
-fn a_copy_of_a_node_waits_until_the_original_has_stopped() {
+fn a_copy_of_a_node_starts_only_after_the_original_has_stopped() {
     let mut members = start_cluster(steady());
     members[2].kill();
     let mut copy = members[2].copy();
     members[2].start(2, true);
     eventually("the original is registered", || members[2].cluster().incarnation() == Some(Incarnation(2)));
     copy.start(3, true);
-    std::thread::sleep(Duration::from_secs(2));
+    let ended = copy.member_result();
+    assert!(matches!(ended, Err(MemberError::CopiedFolder { node: NodeId(3), .. })), "{ended:?}");
     assert_eq!(members[2].cluster().incarnation(), Some(Incarnation(2)), "INV-MEMBER");
-    assert_eq!(copy.cluster().incarnation(), None);
+    copy.kill();
     members[2].kill();
+    copy.start(4, true);
     eventually("the copy is registered", || copy.cluster().incarnation() == Some(Incarnation(3)));
 }
 

@@ -17,7 +17,7 @@ read_cluster() {
     sleep 1
   done
   cluster=$(echo "$nodes" | awk '$1 == "cluster" { print $2 }')
-  states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name { print $3 }' | sort -u)
+  states=$(echo "$nodes" | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "replaced" { print $3 }' | sort -u)
 }
 
 # A volume outlives the installation that wrote it. With its data, the node would wait for voters that no longer exist.

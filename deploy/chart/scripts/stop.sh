@@ -5,7 +5,7 @@
 # node, and start.sh cancels the drain.
 set -eu
 
-state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" { print $3 }')
+state=$(hearth --deadline-ms 2000 nodes | awk -v name="$HEARTH_NAME" '$2 == name && $3 != "removed" && $3 != "replaced" { print $3 }')
 # An operator drains this node already, or the node does not serve.
 [ "$state" = up ] || exit 0
 

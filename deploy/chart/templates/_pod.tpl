@@ -189,7 +189,7 @@ spec:
 - {name: ERASE_CLUSTER, value: {{ quote .pod.eraseCluster }}}
 - {name: DRAIN_SECONDS, value: "{{ int .pod.drainSeconds }}"}
 {{- else }}
-# With the same name and address, a voter that has lost its volume replaces its old record at once.
+# A voter keeps its address, so that the other nodes and the clients find it after a restart.
 - {name: HEARTH_ADVERTISE_HOST, value: "$(HEARTH_NAME).hearth-voters.{{ include "hearth.domain" .root }}"}
 - {name: HEARTH_EXPECT, value: "3"}
 - {name: HEARTH_DIRECTORY_MEMORY, value: {{ quote $values.directoryMemory }}}

@@ -47,12 +47,7 @@ impl StoreCapacity {
         else {
             return;
         };
-        let store = hearth
-            .status(&node.control_address)
-            .await
-            .ok()
-            .and_then(|status| status.store)
-            .unwrap_or_default();
+        let store = hearth.node_status(node).await.ok().and_then(|status| status.store).unwrap_or_default();
         let on_disk = store.nvme_used_bytes.checked_div(store.nvme_blocks);
         if let Some(bytes) = on_disk.or(store.host_used_bytes.checked_div(store.host_blocks)) {
             self.block_bytes.store(bytes, Ordering::Relaxed);

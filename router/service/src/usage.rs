@@ -53,7 +53,6 @@ pub struct UsageReport {
     misses: Vec<MissExample>,
     /// Registered workers of each model.
     workers: BTreeMap<String, usize>,
-    disconnected_workers: Vec<DisconnectedWorker>,
 }
 
 /// The longest cached prefix that requests have found.
@@ -83,13 +82,6 @@ struct MissExample {
     /// The chain may contain a prompt, so it never leaves the node.
     #[serde(skip)]
     chain: Option<Arc<Chain>>,
-}
-
-#[derive(Serialize)]
-struct DisconnectedWorker {
-    instance: String,
-    endpoint: String,
-    error: Option<String>,
 }
 
 impl Routing {
@@ -150,19 +142,12 @@ impl Routing {
         }
     }
 
-    /// Returns the most used prefixes, the latest sessions and misses, and the state of the workers.
+    /// Returns the most used prefixes, the latest sessions and misses, and the number of workers.
     pub async fn usage_report(&self) -> UsageReport {
-        let (mut workers, mut disconnected_workers) = (BTreeMap::new(), Vec::new());
+        let mut workers = BTreeMap::new();
         for view in self.workers().await {
             let model = model_and_salt(&view.partition).0.to_owned();
             *workers.entry(model).or_default() += 1;
-            if !view.status.is_connected && disconnected_workers.len() < REPORTED_ROWS_MAX {
-                disconnected_workers.push(DisconnectedWorker {
-                    instance: view.worker.instance().to_owned(),
-                    endpoint: view.endpoint,
-                    error: view.status.last_error,
-                });
-            }
         }
         let now_ms = self.now_ms();
         let tables = self.0.usage.lock();
@@ -172,8 +157,26 @@ impl Routing {
             sessions: tables.sessions.top(now_ms, |row| row.last_ms),
             misses: tables.examples.values().cloned().collect(),
             workers,
-            disconnected_workers,
         }
+    }
+
+    /// Describes each registered engine whose KV events do not arrive: its name, its address and the cause.
+    pub async fn disconnected_engines(&self) -> Vec<String> {
+        // Counting is much cheaper than listing, and usually shows that all engines are connected.
+        if let Some((_, 0)) = self.count_publishers() {
+            return Vec::new();
+        }
+        let mut engines = Vec::new();
+        for view in self.workers().await.iter().filter(|view| !view.status.is_connected) {
+            let cause = view.status.last_error.as_deref().unwrap_or("not connected yet");
+            engines.push(format!("engine {} at {}: {cause}", view.worker.instance(), view.endpoint));
+        }
+        engines
+    }
+
+    /// Number of blocks that the router has evicted from its index to free memory, counted once for each worker.
+    pub fn evicted_blocks(&self) -> u64 {
+        self.0.catalog.evicted().copies
     }
 
     /// Drops the examples whose lifetime has ended, so that no prompt stays in memory for long.

@@ -5,8 +5,8 @@ use std::sync::{Arc, OnceLock};
 
 use axum::extract::Request;
 use hearth_cluster::Cluster;
-use hearth_proto::NamespaceId;
 use hearth_proto::v1::RefusalReason;
+use hearth_proto::{ClusterLabel, NamespaceId};
 use hearth_tls::CertificateRole;
 
 use super::HttpPeer;
@@ -187,6 +187,11 @@ impl AccessControl {
     pub(crate) fn set_cluster(&self, cluster: &Cluster) {
         // A node opens its cluster once.
         let _ = self.cluster.set(cluster.clone());
+    }
+
+    /// Returns the cluster of this node, once it has one.
+    pub(crate) fn cluster_label(&self) -> Option<ClusterLabel> {
+        self.cluster.get().map(Cluster::label)
     }
 
     /// Checks a call. Returns the namespace of the caller.

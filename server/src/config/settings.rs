@@ -11,7 +11,7 @@ use clap::builder::{OsStringValueParser, PathBufValueParser, TypedValueParser};
 use clap::{ArgAction, value_parser};
 use hearth_fabric::{SOCKET_DIR_VARIABLE, default_socket_dir};
 use hearth_proto::limits::{NODE_DOWN_AFTER_MS, NODES_MAX, RAFT_ELECTION_MS_MAX, VOTER_LOST_AFTER_MS};
-use hearth_proto::{ClusterId, DirectoryGroups, size};
+use hearth_proto::{ClusterId, ClusterName, DirectoryGroups, size};
 use hearth_tls::TLS_DIR_VARIABLE;
 
 use super::sources::{FIXED, RELOADED, SettingSources};
@@ -52,8 +52,8 @@ pub struct Config {
     /// TOML file with settings. The keys are the names of the flags, with underscores.
     #[arg(long, env = "HEARTH_CONFIG", value_name = "FILE", help_heading = None)]
     pub config: Option<PathBuf>,
-    /// Name of this node, fixed at the first start. A new node with the name of one that is down replaces it. Default:
-    /// the host name, a hyphen and the port of --listen.
+    /// Name of this node, fixed at the first start. A new node with the name of one that is down takes over its
+    /// votes; the old node may still return. Default: the host name, a hyphen and the port of --listen.
     #[arg(long, env = "HEARTH_NAME", value_name = "NAME", value_parser = parse::name)]
     pub name: Option<String>,
     /// Folder for all data of this node. Default: $XDG_DATA_HOME/hearth or ~/.local/share/hearth.
@@ -126,6 +126,10 @@ pub struct Config {
     /// cluster that it forms gets this id.
     #[arg(long, env = "HEARTH_CLUSTER_ID", value_name = "HEX")]
     pub cluster_id: Option<ClusterId>,
+    /// Name of the cluster that this node forms or must belong to. Engines follow a new cluster of the same name once the
+    /// old one is lost. Default: derived from --join when the cluster forms, or without it from the address of this node.
+    #[arg(long, env = "HEARTH_CLUSTER_NAME", value_name = "NAME")]
+    pub cluster_name: Option<ClusterName>,
     /// Number of Raft groups that share the directory, 1 to 64, if this node forms the cluster. It cannot be changed
     /// later.
     #[arg(long, env = "HEARTH_DIRECTORY_GROUPS", value_name = "N")]

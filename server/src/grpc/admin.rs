@@ -22,13 +22,8 @@ impl Admin for DirectoryService {
             groups: self.cluster.groups(),
             purge_progress: self.purger.progress(),
             drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
-            not_ready_reason: self
-                .cluster
-                .failure()
-                .or_else(|| self.cluster.not_ready_reason())
-                .unwrap_or_default(),
-            exhausted_node: self.cluster.exhausted_node().unwrap_or_default(),
-            foreign_member: self.cluster.foreign_member().unwrap_or_default(),
+            findings: self.observer.findings(),
+            node_id: self.member.node_id.0,
             is_router: self.cluster.is_router(),
             store: Some(v1::StoreStatus {
                 host_capacity_bytes: s.host_capacity_bytes,

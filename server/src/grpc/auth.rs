@@ -5,6 +5,7 @@ use axum::middleware::Next;
 use axum::response::Response;
 use hearth_proto::NamespaceId;
 use hearth_service_common::grpc::status::refused;
+use tonic::metadata::MetadataMap;
 
 use crate::callers::AccessControl;
 
@@ -18,12 +19,20 @@ pub(crate) fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
     request.extensions().get::<CallerNamespace>().map_or(NamespaceId::DEFAULT, |caller| caller.0)
 }
 
-/// Middleware that identifies the caller, and refuses calls to which its role has no access (INV-TENANT).
+/// Middleware that refuses calls that are meant for another cluster (INV-MEMBER). It then identifies the caller, and
+/// refuses calls to which its role has no access (INV-TENANT).
 pub(crate) async fn authorize(
     State(access): State<AccessControl>,
     mut request: Request,
     next: Next,
 ) -> Response {
+    if let Some(cluster) = access.cluster_label() {
+        let metadata = MetadataMap::from_headers(std::mem::take(request.headers_mut()));
+        if let Err(refusal) = cluster.check_call(&metadata) {
+            return refusal.into_http();
+        }
+        *request.headers_mut() = metadata.into_headers();
+    }
     match access.check(&request) {
         Ok(namespace) => drop(request.extensions_mut().insert(CallerNamespace(namespace))),
         Err(error) => return refused(error.reason, error.detail).into_http(),

@@ -14,6 +14,7 @@ use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
 use super::auth::namespace_of;
+use crate::findings::NodeObserver;
 use crate::replication::pool::Pool;
 use crate::replication::purge::Purger;
 use crate::telemetry::metrics::lookups::{LookupOutcome, miss_reason};
@@ -30,6 +31,7 @@ pub(crate) struct DirectoryService {
     pub(crate) store: Store,
     pub(crate) pool: Arc<Pool>,
     pub(crate) purger: Arc<Purger>,
+    pub(crate) observer: Arc<NodeObserver>,
     pub(crate) member: Member,
     pub(crate) started_at: Instant,
 }
@@ -92,6 +94,7 @@ impl Directory for DirectoryService {
             nodes,
             overflow,
             cluster_id: self.member.cluster_id.0.to_vec().into(),
+            cluster_name: self.cluster.label().name.into(),
         }))
     }
 
@@ -101,8 +104,10 @@ impl Directory for DirectoryService {
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         Ok(Response::new(v1::ListNodesResponse {
             cluster_id: self.member.cluster_id.0.to_vec().into(),
+            cluster_name: self.cluster.label().name.into(),
             nodes: self.cluster.nodes(),
             applied_index: self.cluster.control_index(),
+            is_suspended: self.cluster.suspension().is_some(),
             is_detached: self.cluster.failure().is_some()
                 || self.cluster.is_detached() && self.started_at.elapsed() > START_TIME,
             node_id: self.member.node_id.0,

@@ -81,6 +81,10 @@ impl Operate for OperateService {
         &self,
         request: Request<v1::CountUnreportedBlocksRequest>,
     ) -> Result<Response<v1::CountUnreportedBlocksResponse>, Status> {
+        let own = self.cluster.node_id();
+        if request.get_ref().node_id != own.0 {
+            return Err(Status::unavailable(format!("its address belongs to node {own}")));
+        }
         let held = self.handoff.count_unreported_here(deadline_of(request.metadata())).await;
         let BlockTotals { blocks, bytes } = held.map_err(|error| Status::unavailable(error.to_string()))?;
         Ok(Response::new(v1::CountUnreportedBlocksResponse { blocks, bytes }))

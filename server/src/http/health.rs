@@ -11,6 +11,7 @@ use hearth_store::Store;
 use metrics::gauge;
 use parking_lot::Mutex;
 
+use crate::findings::NodeObserver;
 use crate::replication::ReplicationCounters;
 use crate::replication::pool::Pool;
 use crate::telemetry::metrics::NodeMetrics;
@@ -23,6 +24,8 @@ const FAULT_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) struct NodeHealth {
     /// Set once the block store and the metadata plane are open.
     parts: OnceLock<(Cluster, NodeMetrics)>,
+    /// Set together with `parts`.
+    observer: OnceLock<Arc<NodeObserver>>,
     is_stopping: AtomicBool,
     /// What a node without a cluster waits for.
     waiting: Mutex<Option<String>>,
@@ -36,10 +39,12 @@ impl NodeHealth {
         cluster: &Cluster,
         replication: &Arc<ReplicationCounters>,
         pool: &Arc<Pool>,
+        observer: &Arc<NodeObserver>,
     ) {
         let metrics =
             NodeMetrics::new(store.clone(), cluster.clone(), Arc::clone(replication), Arc::clone(pool));
         let parts = (cluster.clone(), metrics);
+        assert!(self.observer.set(Arc::clone(observer)).is_ok(), "a node opens its parts once");
         assert!(self.parts.set(parts).is_ok(), "a node opens its parts once");
     }
 
@@ -102,8 +107,12 @@ impl NodeHealth {
     pub(crate) fn refresh_metrics(&self) {
         gauge!("hearth_ready").set(u8::from(self.not_ready_reason().is_none()));
         gauge!("hearth_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1);
+        metrics_process::Collector::default().collect();
         if let Some((_, metrics)) = self.parts.get() {
             metrics.refresh();
+        }
+        if let Some(observer) = self.observer.get() {
+            observer.refresh_metrics();
         }
     }
 }

@@ -81,6 +81,7 @@ impl RenderedMetrics {
 pub(crate) fn routes(state: HttpState) -> Router {
     // Descriptions are lost before the exporter is installed.
     crate::telemetry::metrics::describe_metrics();
+    crate::findings::describe_metrics();
     hearth_router_service::describe_metrics();
     let offload = middleware::from_fn_with_state(state.handler_threads.clone(), offload);
     let router = state

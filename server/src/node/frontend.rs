@@ -15,12 +15,12 @@ use super::threads::ThreadPool;
 use super::{NodeError, listener_failed, process};
 use crate::callers::{AccessControl, OwnHosts};
 use crate::config::{Config, SettingsFile};
+use crate::findings::CERTIFICATE_WARNING;
 use crate::http::{Console, HttpState, NodeHealth, RenderedMetrics};
 
 /// Time between two checks of the files with settings and certificates.
 const FILE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// Remaining validity of a certificate below which the log mentions it, and how often.
-const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
+/// How often the log mentions a certificate that is refused or expires soon.
 const CERTIFICATE_REPORT_INTERVAL: Duration = Duration::from_secs(3_600);
 
 /// The state that HTTP shares with the services that start later.

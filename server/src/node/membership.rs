@@ -3,7 +3,7 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses};
-use hearth_proto::{ClusterEpoch, ClusterId, NodeId};
+use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, NodeId};
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
@@ -45,20 +45,15 @@ pub(super) async fn resolve(
             expected_cluster: config.cluster_id.or(identity.last_cluster),
             storage_only: config.storage_only,
         };
-        find_cluster(
-            // A storage node cannot form a cluster, so it only joins one.
-            JoiningNode::new(
-                request,
-                seeds,
-                config.expected_nodes.filter(|_| !config.storage_only),
-                tls.cloned(),
-            ),
-            tls,
-            control,
-            health,
-            access,
-        )
-        .await?
+        // A storage node cannot form a cluster, so it only joins one.
+        let expected_nodes = config.expected_nodes.filter(|_| !config.storage_only);
+        let joining_node =
+            JoiningNode::new(request, seeds, config.cluster_name.clone(), expected_nodes, tls.cloned());
+        find_cluster(joining_node, tls, control, health, access).await?
+    };
+    let cluster_name = match &found {
+        DiscoveryResult::Admitted(grant) => grant.cluster_name.clone(),
+        DiscoveryResult::NoCluster => new_cluster_name(config, addresses),
     };
     let member = match found {
         DiscoveryResult::Admitted(grant) => Member {
@@ -80,8 +75,20 @@ pub(super) async fn resolve(
             }
         }
     };
-    data_dir.set_member(member)?;
+    data_dir.set_member(member, cluster_name)?;
     Ok(member)
+}
+
+/// Returns the name of a cluster that this node forms.
+fn new_cluster_name(config: &Config, addresses: &NodeAddresses) -> ClusterName {
+    if let Some(name) = &config.cluster_name {
+        return name.clone();
+    }
+    if config.join.is_empty() {
+        // The first node of such a cluster is the seed of the later ones.
+        return ClusterName::from_seeds(&[&addresses.control]);
+    }
+    ClusterName::from_seeds(&config.join)
 }
 
 /// Looks for a cluster, and answers other nodes that do the same.

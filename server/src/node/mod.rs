@@ -26,7 +26,6 @@ use hearth_cluster::{
     BootstrapError, Cluster, ClusterConfig, DataDir, IdentityError, JoinError, Member, MemberError,
     NodeAddresses, ProposeError, StartError,
 };
-use hearth_proto::v1::NodeState;
 use hearth_store::{NumaNode, Store, StoreConfig};
 use hearth_tls::{CertificateRole, Tls, TlsError};
 use tokio::net::TcpListener;
@@ -39,6 +38,7 @@ use self::listeners::{BlockListeners, Listeners};
 pub use self::memory::{MemoryPlan, MemoryShortage, SystemMemory};
 use self::store_adapters::{DirectoryCopies, StoreKeeper, StoreSource};
 use crate::config::Config;
+use crate::findings::NodeObserver;
 use crate::peers::OwnRails;
 use crate::replication::drain::PutAdmission;
 use crate::replication::pool::Pool;
@@ -178,6 +178,12 @@ impl ReplicationParts {
             grace: Duration::from_millis(config.repair_grace_ms),
         }
     }
+
+    fn observer(&self, cluster: &Cluster, store: &Store, frontend: &Frontend) -> Arc<NodeObserver> {
+        let counters = Arc::clone(&self.counters);
+        let pool = Arc::clone(&self.pool);
+        Arc::new(NodeObserver::new(cluster.clone(), store.clone(), counters, pool, frontend.routing.clone()))
+    }
 }
 
 /// A running node.
@@ -191,6 +197,7 @@ pub struct Node {
     data_plane: DataPlane,
     threads: ServiceThreads,
     replication: ReplicationParts,
+    observer: Arc<NodeObserver>,
     announce_timeout: Duration,
     shutdown_timeout: Duration,
     /// Folder of the socket for clients on this host. The socket is named after `data_address`.
@@ -235,7 +242,8 @@ impl Node {
         let purger =
             Purger::open(cluster.clone(), store.clone(), data_dir.path("purged.json"), member).await?;
         let replication = ReplicationParts::connect(&config, &cluster, &store, &data_plane, own_rails);
-        frontend.health.set_open(&store, &cluster, &replication.counters, &replication.pool);
+        let observer = replication.observer(&cluster, &store, &frontend);
+        frontend.health.set_open(&store, &cluster, &replication.counters, &replication.pool, &observer);
         frontend.access.set_cluster(&cluster);
 
         let mut node = Self {
@@ -248,6 +256,7 @@ impl Node {
             data_plane,
             threads,
             replication,
+            observer,
             announce_timeout: Duration::from_millis(config.announce_timeout_ms),
             shutdown_timeout: Duration::from_millis(config.shutdown_timeout_ms),
             socket_dir: config.socket_dir,
@@ -261,7 +270,8 @@ impl Node {
             return Err(error);
         }
         tracing::info!(
-            cluster = %member.cluster_id, node = %member.node_id, name = %node.data_dir.identity().name,
+            cluster = %member.cluster_id, cluster_name = %node.cluster.label().name,
+            node = %member.node_id, name = %node.data_dir.identity().name,
             grpc = %endpoints.control, blocks = %endpoints.data, rdma = addresses.rdma, http = %endpoints.http,
             "hearthd is serving"
         );
@@ -297,9 +307,11 @@ impl Node {
                     | MemberError::LeftBehind { .. },
                 ),
             ) => {
-                let others = self.cluster.directory_nodes().into_iter().filter(|node| {
-                    node.state() != NodeState::Removed && node.node_id != self.cluster.node_id().0
-                });
+                let others = self
+                    .cluster
+                    .directory_nodes()
+                    .into_iter()
+                    .filter(|node| !node.is_retired() && node.node_id != self.cluster.node_id().0);
                 let members: Vec<String> = others.map(|node| node.control_address).collect();
                 Err(leave_cluster(&mut self.data_dir, &members, error))
             }
@@ -406,7 +418,11 @@ fn read_certificates(config: &Config) -> Result<Option<Tls>, NodeError> {
 fn open_data_dir(config: &Config, endpoints: &Endpoints) -> Result<DataDir, NodeError> {
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
     let default_name = format!("{host}-{}", endpoints.control.port());
-    Ok(DataDir::open(&config.data_dir, config.name.as_deref(), &default_name, config.cluster_id)?)
+    let data_dir = DataDir::open(&config.data_dir, config.name.as_deref(), &default_name, config.cluster_id)?;
+    if let Some(name) = &config.cluster_name {
+        data_dir.check_cluster_name(name)?;
+    }
+    Ok(data_dir)
 }
 
 /// Returns the ids of this node and its cluster: from the data folder, or by joining or forming a cluster.
@@ -444,6 +460,7 @@ async fn open_cluster(
         dir: data_dir.path("meta"),
         node_id: member.node_id,
         cluster_id: member.cluster_id,
+        cluster_name: data_dir.identity().cluster_name.clone(),
         epoch: member.epoch,
         seeds: [&config.join[..], &data_dir.identity().last_members].concat(),
         expected_nodes: config.expected_nodes.unwrap_or(1),

@@ -185,10 +185,51 @@ impl Recorder for DescribedMetrics {
 }
 
 #[test]
+fn findings_page_is_current() {
+    let rows = crate::findings::KINDS.iter().map(|kind| {
+        let scope = format!("{:?}", kind.scope).to_lowercase();
+        [
+            code(kind.code),
+            kind.level().to_owned(),
+            scope,
+            code(kind.check),
+            kind.title.to_owned(),
+            kind.fix.to_owned(),
+        ]
+    });
+    let findings = table(["Code", "Level", "Scope", "Check", "Meaning", "Fix"], rows);
+    check_page(
+        "findings.md",
+        &format!(
+            "# Findings\n\nA finding is a problem with a code, the facts and the fix. `hearth doctor`, `hearth status` and the \
+             console show the same findings, and the alerts read them from the metric `hearth_finding`.\n\n\
+             Each node reports the findings of the scope `node` about itself. The directory nodes report those of the scope \
+             `cluster`. Only a program that calls the nodes can observe those of the scope `caller`, so they have no \
+             metric.\n\n{findings}"
+        ),
+    );
+}
+
+#[test]
+fn every_finding_in_an_alert_exists() {
+    let alerts = std::fs::read_to_string("../deploy/alerts.yml").expect("the alerts are in the repository");
+    for selector in alerts.split("hearth_finding{code=").skip(1) {
+        let codes = selector.split('"').nth(1).expect("the codes are in quotes");
+        for code in codes.split('|') {
+            assert!(
+                crate::findings::KINDS.iter().any(|kind| kind.code == code),
+                "no finding has the code {code}"
+            );
+        }
+    }
+}
+
+#[test]
 fn metrics_page_is_current() {
     let described = DescribedMetrics::default();
     metrics::with_local_recorder(&described, || {
         crate::telemetry::metrics::describe_metrics();
+        crate::findings::describe_metrics();
         hearth_router_service::describe_metrics();
     });
     let described = described.0.into_inner().into_iter();

@@ -57,6 +57,7 @@ impl Node {
             pool: Arc::clone(&self.replication.pool),
             member,
             purger: Arc::clone(&self.purger),
+            observer: Arc::clone(&self.observer),
             started_at: Instant::now(),
         };
         let handoff = HandoffCheck {
@@ -118,9 +119,10 @@ impl Node {
             Ok(())
         });
         let health = Arc::clone(&self.frontend.health);
+        let observer = Arc::clone(&self.observer);
         let stop = self.stop.clone();
         self.tasks.spawn(async move {
-            stop.run_until_cancelled(health.follow_faults()).await;
+            stop.run_until_cancelled(futures::future::join(health.follow_faults(), observer.run())).await;
             Ok(())
         });
         let duties =

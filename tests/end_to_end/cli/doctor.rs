@@ -225,11 +225,14 @@ async fn certificates_that_expire_or_do_not_fit_are_reported() {
     let check = |dir: &Path| {
         doctor("", &format!("--only cluster --addr {} --tls-dir {}", node.control_address(), dir.display()))
     };
-    for role in ["operator", "reader", "namespace/default"] {
+    for role in ["operator", "reader"] {
         check(issue("client", role, 90 * DAY).path())
             .expect("certificates", "warning", "in 3 days")
             .expect_code(0);
     }
+    check(issue("client", "namespace/default", 90 * DAY).path())
+        .expect("nodes", "skipped", "operator")
+        .expect_code(0);
     let foreign =
         CertificateAuthority::new().and_then(|other| other.issue_role("client", "hearth://operator"));
     check(foreign.expect("a certificate").path()).expect("cluster", "error", "authority").expect_code(1);

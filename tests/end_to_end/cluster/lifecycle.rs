@@ -1,8 +1,6 @@
 //! The life of a cluster: nodes form it together, lose their disks, return with old folders, and change addresses.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
-use std::process::Command;
 use std::time::Duration;
 
 use hearth_proto::v1::NodeState;
@@ -12,7 +10,7 @@ use hearth_tests::{
     ClusterOptions, FakeClock, NodeOptions, NodeProcess, TIMEOUT, TestCluster, can_replace_hosts,
 };
 
-use crate::support::{hearth_ok, start_nodes_with, wait_until};
+use crate::support::{copy_folder, hearth_ok, start_nodes_with, wait_until};
 
 const BLOCK: usize = 64 << 10;
 
@@ -28,11 +26,6 @@ async fn wait_up(cluster: &TestCluster, index: usize, expected: &[u64]) {
         up.eq(expected.iter().copied())
     })
     .await;
-}
-
-fn copy_folder(from: &Path, to: &Path) {
-    let status = Command::new("cp").arg("-a").arg(from).arg(to).status().expect("cp exists");
-    assert!(status.success(), "{} cannot be copied", from.display());
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,7 @@
 
 mod detached;
 mod faults;
+mod identity;
 mod lifecycle;
 mod membership;
 mod quorum;

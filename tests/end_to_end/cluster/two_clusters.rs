@@ -2,7 +2,7 @@
 
 use hearth_client::{Client, ClientConfig, PutOptions, PutResult};
 use hearth_proto::AckLevel;
-use hearth_tests::blocks::{blocks, chain};
+use hearth_tests::blocks::{blocks, chain, put_all};
 use hearth_tests::{ClusterOptions, NodeOptions, TIMEOUT, TestCluster};
 
 use crate::support::{hearth, is_visible, start_nodes_with, wait_not_ready, wait_visible};
@@ -61,7 +61,7 @@ async fn empty_seeds_form_no_second_cluster_and_one_from_behind_a_partition_stop
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_follows_its_seed_to_another_cluster_but_no_other_address() {
+async fn a_client_follows_its_seed_to_a_new_cluster_of_the_same_name_but_no_other_address() {
     let mut cluster = start_nodes_with(2, NodeOptions::minimal(&[])).await;
     let client = Client::connect(ClientConfig::new(&cluster.seeds(0)[..1])).await.expect("the seed answers");
     for node in &mut cluster.nodes {
@@ -73,7 +73,9 @@ async fn a_client_follows_its_seed_to_another_cluster_but_no_other_address() {
         cluster.nodes[index].launch().expect("the node starts");
         cluster.nodes[index].wait_ready(TIMEOUT).await.expect("the node forms a cluster of its own");
         let prompt = chain(index as u64, 4);
-        cluster.put_on(index, &prompt, 64, AckLevel::Host).await.expect("stored");
+        let config = ClientConfig { deadline: TIMEOUT, ..ClientConfig::new(&cluster.seeds(index)[..1]) };
+        let writer = Client::connect(config).await.expect("the node answers");
+        put_all(&writer, &prompt, 64, AckLevel::Host).await.expect("stored");
         match index {
             0 => wait_visible(&client, &prompt).await,
             _ => assert!(!is_visible(&client, &prompt).await, "the client uses an unrelated cluster"),

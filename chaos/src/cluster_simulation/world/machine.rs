@@ -3,16 +3,19 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::bail;
 use hearth_cluster::sim::{Limits, SimDisk, start};
 use hearth_cluster::{
     Cluster, ClusterConfig, DiscoveryResult, JoinError, JoinRequest, JoiningNode, MemberError, NodeAddresses,
 };
-use hearth_proto::{ClusterEpoch, ClusterId, DirectoryGroups, NodeId, Tier};
+use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, DirectoryGroups, NodeId, Tier};
 use parking_lot::Mutex;
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
+use tonic::Request;
+use tonic::service::InterceptorLayer;
 
 use super::block_source::{BLOCKS, SimulatedStore};
 use super::network::{CURRENT_PORT, FIRST_PORT, listen};
@@ -22,11 +25,15 @@ use super::world;
 const LIMITS: Limits =
     Limits { snapshot_every_entries: 80, snapshot_keep_entries: 10, node_down_after_ms: 3_000 };
 
+/// Timeout of one attempt to remove a node.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The flags of a node, and the time of its first start.
 #[derive(Debug)]
 pub(crate) struct StartPlan {
     /// The machines in `--join`.
     pub(crate) seeds: Vec<usize>,
+    pub(crate) cluster_name: Option<ClusterName>,
     pub(crate) expected_nodes: usize,
     pub(crate) storage_only: bool,
     pub(crate) delay_ms: u64,
@@ -48,11 +55,17 @@ pub(crate) struct Machine {
     pub(crate) clock_ahead_ms: AtomicU64,
     /// Folder of the snapshots, which are real files. Writing and syncing one is atomic in the simulation.
     dir: PathBuf,
+    /// The node that an operator wants to remove through this one.
+    removal: watch::Sender<Option<NodeId>>,
     state: Mutex<MachineState>,
 }
 
 #[derive(Debug)]
 struct MachineState {
+    /// The machines in `--join` at the next start.
+    seeds: Vec<usize>,
+    /// The value of `--name` at the next start.
+    node_name: String,
     identity: FolderIdentity,
     /// An older copy of the data folder.
     backup: Option<Backup>,
@@ -73,6 +86,7 @@ struct MachineState {
 struct FolderIdentity {
     node_uuid: [u8; 16],
     member: Option<(ClusterId, NodeId)>,
+    cluster_name: ClusterName,
     /// Whether the node has formed the cluster and not finished that.
     is_forming: bool,
     start_count: u64,
@@ -91,7 +105,10 @@ struct Backup {
 impl Machine {
     /// Creates a machine that stores its snapshots in its own subfolder of `folder`.
     pub(crate) fn new(index: usize, plan: StartPlan, folder: &Path) -> Self {
+        let name = format!("n{}", index + 1);
         let state = MachineState {
+            seeds: plan.seeds.clone(),
+            node_name: name.clone(),
             identity: FolderIdentity::new(index, plan.uuid_rank, 0),
             backup: None,
             folder_count: 0,
@@ -103,12 +120,13 @@ impl Machine {
         };
         Self {
             index,
-            name: format!("n{}", index + 1),
+            dir: folder.join(&name),
+            name,
             plan,
             disk: SimDisk::new(),
             store: Arc::default(),
             clock_ahead_ms: AtomicU64::new(0),
-            dir: folder.join(format!("n{}", index + 1)),
+            removal: watch::Sender::new(None),
             state: Mutex::new(state),
         }
     }
@@ -165,6 +183,18 @@ impl Machine {
         self.state.lock().cluster = None;
         self.store.crash();
         self.disk.crash(keep)
+    }
+
+    /// Changes the seeds and the node's name of the stopped machine.
+    pub(crate) fn configure(&self, seeds: Vec<usize>, node_name: &str) {
+        let mut state = self.state.lock();
+        state.seeds = seeds;
+        node_name.clone_into(&mut state.node_name);
+    }
+
+    /// Makes the running node remove another one by force, as soon as the cluster allows that.
+    pub(crate) fn request_removal(&self, node: NodeId) {
+        self.removal.send_replace(Some(node));
     }
 
     /// Changes the address of the stopped machine.
@@ -256,15 +286,17 @@ impl Machine {
             identity.start_count += 1;
             (identity.start_count, identity.node_uuid)
         };
+        let cluster_name = self.state.lock().identity.cluster_name.clone();
         let config = ClusterConfig {
             dir: self.dir().into(),
             node_id,
             cluster_id,
+            cluster_name,
             epoch: ClusterEpoch(cluster_id.0),
             seeds: self.seeds(),
             expected_nodes: self.plan.expected_nodes as u32,
             directory_groups: DirectoryGroups::ONE,
-            name: self.name.clone(),
+            name: self.node_name(),
             boot_id: [self.boot_number(); 16],
             start_count,
             addresses: self.addresses(),
@@ -280,13 +312,18 @@ impl Machine {
         };
         let cluster = start(config, LIMITS).await?;
         let incoming = listen(self.port(), CancellationToken::new()).await?;
-        let routes = NodeServices::new(cluster.clone(), cluster_id).add_to_routes(cluster.services());
+        let routes = NodeServices::new(cluster.clone()).add_to_routes(cluster.services());
+        let label = cluster.label();
         // The simulated TCP never retransmits, so a connection can lose one direction for good. Its client does not
         // notice that while it receives a stream. The server closes it, with the keep-alive of a real node.
         let keep_alive = Some(Duration::from_secs(5));
         let server = tonic::transport::Server::builder()
             .http2_keepalive_interval(keep_alive)
             .http2_keepalive_timeout(keep_alive)
+            .layer(InterceptorLayer::new(move |request: Request<()>| {
+                label.check_call(request.metadata())?;
+                Ok(request)
+            }))
             .add_routes(routes);
         tokio::spawn(server.serve_with_incoming(incoming));
         self.state.lock().cluster = Some(cluster.clone());
@@ -295,6 +332,7 @@ impl Machine {
             self.state.lock().identity.is_forming = false;
         }
         tokio::spawn(change_blocks(self.store.clone()));
+        tokio::spawn(remove_nodes(cluster.clone(), self.removal.subscribe()));
         let save = |count| {
             self.state.lock().identity.start_count = count;
             true
@@ -312,14 +350,15 @@ impl Machine {
         let node_uuid = self.state.lock().identity.node_uuid;
         let request = JoinRequest {
             node_uuid,
-            name: self.name.clone(),
+            name: self.node_name(),
             addresses: self.addresses(),
             zone: String::new(),
             expected_cluster: None,
             storage_only: self.plan.storage_only,
         };
         let expected_nodes = (!self.plan.storage_only).then_some(self.plan.expected_nodes as u32);
-        let joining_node = JoiningNode::new(request, self.seeds(), expected_nodes, None);
+        let joining_node =
+            JoiningNode::new(request, self.seeds(), self.plan.cluster_name.clone(), expected_nodes, None);
         let close = CancellationToken::new();
         let incoming = listen(self.port(), close.clone()).await?;
         let server = tonic::transport::Server::builder().add_routes(joining_node.services());
@@ -332,22 +371,30 @@ impl Machine {
         };
         // Clients reconnect to the services of the member.
         close.cancel();
-        let (id, is_forming) = match found {
-            DiscoveryResult::Admitted(grant) => ((grant.cluster_id, grant.node_id), false),
-            DiscoveryResult::NoCluster => ((world().form_cluster(self), NodeId(1)), true),
+        let is_forming = matches!(found, DiscoveryResult::NoCluster);
+        let (id, cluster_name) = match found {
+            DiscoveryResult::Admitted(grant) => ((grant.cluster_id, grant.node_id), grant.cluster_name),
+            DiscoveryResult::NoCluster => {
+                let name =
+                    self.plan.cluster_name.clone().unwrap_or_else(|| ClusterName::from_seeds(&self.seeds()));
+                ((world().form_cluster(self), NodeId(1)), name)
+            }
         };
         let identity = &mut self.state.lock().identity;
-        (identity.member, identity.is_forming) = (Some(id), is_forming);
+        identity.member = Some(id);
+        identity.cluster_name = cluster_name;
+        identity.is_forming = is_forming;
         Ok(id)
     }
 
     /// The value of `--join`. Each name leads to the current address of its machine.
     fn seeds(&self) -> Vec<String> {
-        self.plan
-            .seeds
-            .iter()
-            .map(|seed| format!("{}:{CURRENT_PORT}", world().machines[*seed].name))
-            .collect()
+        let state = self.state.lock();
+        state.seeds.iter().map(|seed| format!("{}:{CURRENT_PORT}", world().machines[*seed].name)).collect()
+    }
+
+    fn node_name(&self) -> String {
+        self.state.lock().node_name.clone()
     }
 
     fn addresses(&self) -> NodeAddresses {
@@ -361,7 +408,14 @@ impl FolderIdentity {
     fn new(machine: usize, uuid_rank: u8, folder_count: u8) -> Self {
         let mut node_uuid = [machine as u8 + 1; 16];
         (node_uuid[0], node_uuid[15]) = (uuid_rank, folder_count);
-        Self { node_uuid, member: None, is_forming: false, start_count: 0, is_restored: false }
+        Self {
+            node_uuid,
+            member: None,
+            cluster_name: ClusterName::default(),
+            is_forming: false,
+            start_count: 0,
+            is_restored: false,
+        }
     }
 }
 
@@ -385,6 +439,16 @@ fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
         }
     }
     Ok(())
+}
+
+/// Removes the nodes that an operator names.
+async fn remove_nodes(cluster: Cluster, mut removal: watch::Receiver<Option<NodeId>>) {
+    while removal.changed().await.is_ok() {
+        let Some(node) = *removal.borrow_and_update() else { continue };
+        while cluster.remove_node(node, true, Instant::now() + REMOVAL_TIMEOUT).await.is_err() {
+            tokio::time::sleep(REMOVAL_TIMEOUT / 4).await;
+        }
+    }
 }
 
 /// Adds and removes blocks at random until the faults end.

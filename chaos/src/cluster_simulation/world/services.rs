@@ -8,7 +8,7 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, Freshness, WatchResult};
 use hearth_proto::v1::claims_server::{Claims, ClaimsServer};
 use hearth_proto::v1::directory_server::{Directory, DirectoryServer};
 use hearth_proto::v1::retention_server::{Retention as RetentionRpc, RetentionServer};
-use hearth_proto::{BlockKey, ClusterId, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
+use hearth_proto::{BlockKey, GroupId, LogIndex, NamespaceId, Priority, Retention, v1};
 use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
@@ -16,6 +16,7 @@ use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
 
 use super::deadline::DeadlineGuard;
+use super::world;
 
 /// Deadline for a response of a node. Clients wait a little longer.
 pub(crate) const DEADLINE: Duration = Duration::from_millis(300);
@@ -24,11 +25,11 @@ const NAMESPACE: NamespaceId = NamespaceId::DEFAULT;
 
 /// The services of one node.
 #[derive(Clone, Debug)]
-pub(crate) struct NodeServices(Cluster, ClusterId);
+pub(crate) struct NodeServices(Cluster);
 
 impl NodeServices {
-    pub(crate) fn new(cluster: Cluster, id: ClusterId) -> Self {
-        Self(cluster, id)
+    pub(crate) fn new(cluster: Cluster) -> Self {
+        Self(cluster)
     }
 
     pub(crate) fn add_to_routes(self, routes: Routes) -> Routes {
@@ -36,6 +37,17 @@ impl NodeServices {
             .add_service(DirectoryServer::new(self.clone()))
             .add_service(ClaimsServer::new(self.clone()))
             .add_service(RetentionServer::new(self))
+    }
+
+    /// Reports a call whose argument is the id of another cluster. The clients of two clusters mark their calls like this.
+    fn check_not_crossed(&self, call: &str, argument: &[u8]) {
+        let mut clusters = world().machines.iter().filter_map(|machine| machine.cluster_id());
+        if argument != self.0.cluster_id().0 && clusters.any(|id| argument == id.0) {
+            world().report_violation(format!(
+                "INV-MEMBER: {} executes {call} for another cluster",
+                self.0.name()
+            ));
+        }
     }
 
     /// Starts a call: returns its guard and its deadline.
@@ -53,6 +65,9 @@ impl Directory for NodeServices {
         let (_guard, deadline) = self.begin_call("a lookup");
         let request = request.into_inner();
         let keys = parse_keys(&request.keys)?;
+        if let Some(key) = keys.first() {
+            self.check_not_crossed("a lookup", &key.0[..16]);
+        }
         let freshness = Freshness::from_wire(request.freshness).ok_or_else(malformed_request)?;
         let answer = self.0.lookup_fresh(NAMESPACE, &keys, &freshness, deadline).await;
         let answer = answer.map_err(|error| Status::aborted(error.to_string()))?;
@@ -73,6 +88,8 @@ impl Directory for NodeServices {
             blocks: blocks.collect(),
             applied,
             node_id: self.0.node_id().0,
+            cluster_id: self.0.cluster_id().0.to_vec().into(),
+            cluster_name: self.0.label().name.into(),
             ..Default::default()
         }))
     }
@@ -82,7 +99,9 @@ impl Directory for NodeServices {
         _: Request<v1::ListNodesRequest>,
     ) -> Result<Response<v1::ListNodesResponse>, Status> {
         Ok(Response::new(v1::ListNodesResponse {
-            cluster_id: self.1.0.to_vec().into(),
+            cluster_id: self.0.cluster_id().0.to_vec().into(),
+            cluster_name: self.0.label().name.into(),
+            is_suspended: self.0.suspension().is_some(),
             is_detached: self.0.is_detached(),
             nodes: self.0.nodes(),
             ..Default::default()
@@ -184,6 +203,7 @@ impl RetentionRpc for NodeServices {
     ) -> Result<Response<v1::UnpinBlocksResponse>, Status> {
         let (_guard, deadline) = self.begin_call("an unpin");
         let id = parse_pin_id(&request.get_ref().pin_id)?;
+        self.check_not_crossed("a command", &id);
         let changed = self.0.unpin(NAMESPACE, id, deadline).await.map_err(aborted)?;
         Ok(Response::new(v1::UnpinBlocksResponse { changed }))
     }

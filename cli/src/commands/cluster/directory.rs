@@ -42,7 +42,7 @@ pub(crate) async fn directory(
         output::print_line(format_args!("directory nodes  {} (wanted: {wanted_nodes})", nodes.len()));
         print_nodes(&nodes);
     }
-    let statuses = nodes.iter().map(|node| Box::pin(client.status(&node.control_address)));
+    let statuses = nodes.iter().map(|node| Box::pin(client.node_status(node)));
     if changed.is_none() && !nodes.is_empty() && select_ok(statuses).await.is_err() {
         bail!("no directory node answers, so this is the last known state; start these nodes again");
     }

@@ -28,7 +28,7 @@ pub(crate) async fn purge(
         _ => {
             let state = client.purges().await?;
             print_state(client, format, &state, false).await?;
-            return Ok(if state.pending_nodes.is_empty() { ExitStatus::Done } else { ExitStatus::Failed });
+            return Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed });
         }
     };
     client.start_purge(v1::StartPurgeRequest { tag: tag.clone().into(), subject }).await?;
@@ -65,7 +65,7 @@ pub(crate) async fn follow(
         print_state(client, format, &state, true).await?;
         return match &state.purges[..] {
             _ if running.is_some() => Ok(ExitStatus::Failed),
-            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() && state.pending_nodes.is_empty() => {
+            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() && is_finished(&state) => {
                 Err(BadRequest(format!(
                     "no node had blocks of the {subject}; check the name, which engines log when they start"
                 ))
@@ -76,11 +76,19 @@ pub(crate) async fn follow(
     }
 }
 
+/// Whether no node is pending, apart from replaced nodes, which have usually lost their disks.
+fn is_finished(state: &v1::ListPurgesResponse) -> bool {
+    state.pending_nodes.iter().all(|node| node.is_replaced)
+}
+
 async fn progress_of(client: &Client, node: &v1::Node) -> String {
+    if node.is_replaced {
+        return "replaced; it erases the blocks if it returns".into();
+    }
     if node.state() == v1::NodeState::Down {
         return "down; it erases the blocks when it returns".into();
     }
-    match client.status(&node.control_address).await {
+    match client.node_status(node).await {
         Ok(status) if status.purge_progress.is_empty() => "starting".into(),
         Ok(status) => status.purge_progress,
         Err(error) => error.to_string(),

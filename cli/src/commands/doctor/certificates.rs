@@ -1,20 +1,16 @@
-//! Certificates: those in a folder of this host, and those that the nodes present.
+//! The certificates in a folder of this host.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use hearth_server::findings::{CERTIFICATE_WARNING, format_validity};
 use hearth_tls::{CertificateRole, NODE_DNS_NAME, Tls};
-use tokio::net::TcpStream;
 use x509_parser::extensions::GeneralName;
 use x509_parser::pem::Pem;
 use x509_parser::prelude::X509Certificate;
 
-use super::finding::{Finding, list};
+use super::finding::Finding;
 
-const DAY: Duration = Duration::from_secs(86_400);
-/// `hearth doctor` reports a certificate that expires within this time. Nodes use the same threshold for the warning in
-/// their log.
-const VALIDITY_MIN: Duration = DAY.saturating_mul(14);
 const RENEW: &str = "issue a new certificate, and replace tls.crt and tls.key; no restart is needed";
 
 #[derive(Debug)]
@@ -75,10 +71,10 @@ impl CertificateFacts {
             );
         }
         let message = format!("the certificate in {dir} (role {role}) expires in {left}");
-        if certificate.expires_at < now + VALIDITY_MIN {
+        if certificate.expires_at < now + CERTIFICATE_WARNING {
             return Finding::warning("certificates", message, RENEW);
         }
-        if let Some(end) = certificate.authority_expires_at.filter(|end| *end < now + VALIDITY_MIN) {
+        if let Some(end) = certificate.authority_expires_at.filter(|end| *end < now + CERTIFICATE_WARNING) {
             let message = format!("the authority in {dir}/ca.crt expires in {}", format_remaining(end, now));
             let fix = "add a new authority to ca.crt on all hosts, then issue new certificates with it";
             return Finding::warning("certificates", message, fix);
@@ -95,33 +91,6 @@ pub(super) fn finding_without_tls(is_exposed: bool) -> Finding {
     Finding::warning("certificates", message, "set --tls-dir, or keep the ports in a trusted network")
 }
 
-/// Returns when the certificate of the node at `address` expires.
-pub(super) async fn node_expiry(address: &str, tls: &Tls) -> Option<SystemTime> {
-    let stream = tls.connect(TcpStream::connect(address).await.ok()?).await.ok()?;
-    let (_, connection, _) = stream.into_parts();
-    let (_, certificate) =
-        x509_parser::parse_x509_certificate(connection.peer_certificates()?.first()?).ok()?;
-    Some(expiry(&certificate))
-}
-
-/// `expiries` has the name of each node that presented a certificate, and its expiry. `None` if there are none.
-pub(super) fn nodes_finding(expiries: &[(String, SystemTime)], now: SystemTime) -> Option<Finding> {
-    let first = expiries.iter().map(|(_, end)| *end).min()?;
-    let soon = expiries.iter().filter(|(_, end)| *end < now + VALIDITY_MIN);
-    Some(match list(soon.map(|(node, end)| format!("{node} in {}", format_remaining(*end, now)))) {
-        Some(soon) => {
-            Finding::warning("certificates", format!("certificates of nodes expire: {soon}"), RENEW)
-        }
-        None => {
-            let left = format_remaining(first, now);
-            Finding::ok(
-                "certificates",
-                format!("the certificates of all nodes are valid for at least {left}"),
-            )
-        }
-    })
-}
-
 fn has_node_name(certificate: &X509Certificate<'_>) -> bool {
     let names = certificate.subject_alternative_name().ok().flatten();
     names.is_some_and(|names| names.value.general_names.contains(&GeneralName::DNSName(NODE_DNS_NAME)))
@@ -133,16 +102,15 @@ fn expiry(certificate: &X509Certificate<'_>) -> SystemTime {
 }
 
 fn format_remaining(end: SystemTime, now: SystemTime) -> String {
-    match end.duration_since(now).unwrap_or_default().as_secs() / 3_600 {
-        hours @ ..48 => format!("{hours} h"),
-        hours => format!("{} days", hours / 24),
-    }
+    format_validity(end.duration_since(now).unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
     use super::super::finding::{Level, assert_only};
     use super::*;
+
+    const DAY: Duration = Duration::from_secs(86_400);
 
     #[test]
     fn certificates_need_the_right_names_and_two_more_weeks() {

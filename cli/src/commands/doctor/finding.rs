@@ -2,16 +2,18 @@
 
 use std::fmt;
 
+use hearth_proto::v1;
+pub(super) use hearth_server::findings::list;
 use serde::Serialize;
-
-/// Number of items that a message names. A large cluster can have hundreds with the same problem.
-const LISTED_MAX: usize = 8;
 
 /// What a check found. Warnings and errors always have a fix.
 #[derive(Debug, Serialize)]
 pub(super) struct Finding {
     /// Name of the check. Scripts depend on it.
-    check: &'static str,
+    pub(super) check: String,
+    /// The code of a finding that the nodes have reported.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    code: Option<String>,
     pub(super) level: Level,
     message: String,
     fix: Option<String>,
@@ -31,19 +33,43 @@ pub(super) enum Level {
 
 impl Finding {
     pub(super) fn ok(check: &'static str, message: impl Into<String>) -> Self {
-        Self { check, level: Level::Ok, message: message.into(), fix: None }
+        Self { check: check.into(), code: None, level: Level::Ok, message: message.into(), fix: None }
     }
 
     pub(super) fn skipped(check: &'static str, reason: impl Into<String>) -> Self {
-        Self { check, level: Level::Skipped, message: reason.into(), fix: None }
+        Self { check: check.into(), code: None, level: Level::Skipped, message: reason.into(), fix: None }
     }
 
     pub(super) fn warning(check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { check, level: Level::Warning, message: message.into(), fix: Some(fix.into()) }
+        Self {
+            check: check.into(),
+            code: None,
+            level: Level::Warning,
+            message: message.into(),
+            fix: Some(fix.into()),
+        }
     }
 
     pub(super) fn error(check: &'static str, message: impl Into<String>, fix: impl Into<String>) -> Self {
-        Self { check, level: Level::Error, message: message.into(), fix: Some(fix.into()) }
+        Self {
+            check: check.into(),
+            code: None,
+            level: Level::Error,
+            message: message.into(),
+            fix: Some(fix.into()),
+        }
+    }
+}
+
+impl From<v1::Finding> for Finding {
+    fn from(reported: v1::Finding) -> Self {
+        Self {
+            check: reported.check,
+            code: Some(reported.code),
+            level: if reported.is_error { Level::Error } else { Level::Warning },
+            message: format!("{}: {}", reported.title, reported.facts),
+            fix: Some(reported.fix),
+        }
     }
 }
 
@@ -57,16 +83,6 @@ impl fmt::Display for Finding {
         };
         write!(f, "{level:<8} {:<14} {}", self.check, self.message)?;
         self.fix.iter().try_for_each(|fix| write!(f, "\n{:<23} fix: {fix}", ""))
-    }
-}
-
-/// Joins items for a message; `None` if there are none.
-pub(super) fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
-    let items: Vec<String> = items.into_iter().collect();
-    match items.len() {
-        0 => None,
-        1..=LISTED_MAX => Some(items.join(", ")),
-        count => Some(format!("{} and {} more", items[..LISTED_MAX].join(", "), count - LISTED_MAX)),
     }
 }
 

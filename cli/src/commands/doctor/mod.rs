@@ -186,7 +186,7 @@ impl Examination {
             Err(error) => Err(error),
         };
         match facts {
-            Ok(facts) => self.findings.extend(facts.findings(SystemTime::now())),
+            Ok(facts) => self.findings.extend(facts.findings()),
             Err(error) => {
                 let fix = "set --addr to the --listen address of a running node and, for a cluster with TLS, \
                            --tls-dir to a certificate of its authority";

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use futures::future::join_all;
 use hearth_client::{Client, ClientConfig, DiscoveryError};
-use hearth_proto::hex;
+use hearth_proto::{hex, v1};
 use hearth_server::config::Config;
 
 use super::finding::{Finding, list};
@@ -15,13 +15,13 @@ pub(super) struct SeedFacts(Vec<(String, SeedAnswer)>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum SeedAnswer {
-    /// A member of the cluster with this id.
+    /// A member of the cluster with this id and name.
     Member(String),
     /// The seed is the node itself, which does not run.
     Stopped,
     UnknownName,
     Unreachable(String),
-    /// The seed refuses the certificate, or belongs to another cluster than `--cluster-id`.
+    /// The seed refuses the certificate, or belongs to another cluster than the configured one.
     Refused(String),
 }
 
@@ -34,7 +34,7 @@ impl SeedFacts {
             let config =
                 ClientConfig { seeds: vec![seed.clone()], cluster: node.cluster_id, ..client.clone() };
             let answer = match async { Client::new(config)?.nodes().await }.await {
-                Ok(nodes) => SeedAnswer::Member(hex::encode(&nodes.cluster_id)),
+                Ok(nodes) => member_answer(node, seed, &nodes),
                 Err(DiscoveryError::Unreachable(_)) if is_own && !is_running => SeedAnswer::Stopped,
                 Err(DiscoveryError::Unreachable(failures)) => {
                     SeedAnswer::Unreachable(failures.first().cause.to_string())
@@ -73,7 +73,11 @@ impl SeedFacts {
             let message = format!("the node listens on {}, which the seeds cannot reach", node.listen);
             Finding::error("seeds", message, "set --listen and --data-listen to an address of this host")
         } else if let Some(refused) = list(refused) {
-            Finding::error("seeds", refused, "correct --join, --cluster-id, or the certificates of --tls-dir")
+            Finding::error(
+                "seeds",
+                refused,
+                "correct --join, --cluster-id, --cluster-name, or the certificates of --tls-dir",
+            )
         } else if clusters.len() > 1 {
             let message = format!("the seeds belong to different clusters: {}", list(members)?);
             let fix = "keep only nodes of one cluster in --join. To move a node that formed a cluster alone, delete \
@@ -92,6 +96,16 @@ impl SeedFacts {
             Finding::ok("seeds", answering)
         };
         (!self.0.is_empty()).then_some(finding)
+    }
+}
+
+fn member_answer(node: &Config, seed: &str, listed: &v1::ListNodesResponse) -> SeedAnswer {
+    let found = &listed.cluster_name;
+    match &node.cluster_name {
+        Some(wanted) if wanted.as_str() != found => {
+            SeedAnswer::Refused(format!("{seed} belongs to the cluster {found}, not to {wanted}"))
+        }
+        _ => SeedAnswer::Member(format!("{} ({found})", hex::encode(&listed.cluster_id))),
     }
 }
 

@@ -66,7 +66,8 @@ def test_a_client_logs_its_cluster_and_its_path_once(node, caplog, monkeypatch, 
     caplog.set_level(logging.INFO, "hearth")
     if transport == "tcp":
         monkeypatch.setenv("HEARTH_SOCKET_DIR", "off")
-    cluster = json.loads(run_hearth(node, "status", "-o", "json").stdout)["cluster_id"]
+    status = json.loads(run_hearth(node, "status", "-o", "json").stdout)
+    cluster = f"{status['cluster_id']} ({status['cluster_name']})"
     with hearth.Client(node.addr) as client:
         until(lambda: all(client.put_from(KEYS, BLOCKS)))
         node.kill()

@@ -14,9 +14,9 @@ use crate::planted_bugs::PlantedBug;
 
 /// How long a new node waits for calls before it forms a cluster. Members call their seeds twice in this time, so seeds
 /// that have lost their disks learn of the cluster.
-const LISTEN_TIME: Duration = SEED_CALL_INTERVAL.saturating_mul(2);
+pub(super) const LISTEN_TIME: Duration = SEED_CALL_INTERVAL.saturating_mul(2);
 /// How long a new node waits for all its seeds. Later, more than half of them suffice.
-const ALL_SEEDS_TIME: Duration = Duration::from_secs(10);
+pub(super) const ALL_SEEDS_TIME: Duration = Duration::from_secs(10);
 
 /// A node without a cluster, as it introduced itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -91,6 +91,13 @@ pub enum WaitReason {
         /// Why the node is not admitted.
         detail: String,
     },
+    /// The seeds belong to two clusters, and the settings of this node choose neither.
+    TwoClusters {
+        /// A seed with its cluster.
+        one: String,
+        /// A seed with the other cluster.
+        other: String,
+    },
     /// Another node forms the cluster.
     AnotherForms {
         /// The name of that node.
@@ -143,6 +150,11 @@ impl fmt::Display for WaitReason {
                 "{member} belongs to a cluster that has this node as a seed, so no second cluster is formed. If the majority \
                  of its voters is lost, use `hearth recover` on a remaining directory node; to begin a new cluster, stop its \
                  nodes. The last attempt to join: {detail}"
+            ),
+            Self::TwoClusters { one, other } => write!(
+                f,
+                "the seeds belong to different clusters: {one}, and {other}; remove one from --join, or choose one with \
+                 --cluster-name"
             ),
             Self::AnotherForms { name } => write!(f, "{name} forms the cluster"),
             Self::NotAdmitted { detail } => f.write_str(detail),

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use hearth_proto::v1::cluster_client::ClusterClient;
-use hearth_proto::{ClusterEpoch, ClusterId, NodeId, v1};
+use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, NodeId, v1};
 use hearth_tls::Tls;
 use tonic::transport::Channel;
 use tonic::{Code, Request};
@@ -36,10 +36,12 @@ pub struct JoinRequest {
 }
 
 /// The identity that a node received.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JoinGrant {
     /// The cluster that the node belongs to from now on.
     pub cluster_id: ClusterId,
+    /// The name of that cluster.
+    pub cluster_name: ClusterName,
     /// The current epoch of that cluster.
     pub epoch: ClusterEpoch,
     /// The node's id in that cluster.
@@ -138,7 +140,12 @@ fn parse_response(
         Some(JoinReply::NodeId(id)) if id != 0 => {
             let epoch =
                 ClusterEpoch::try_from(&response.epoch[..]).map_err(|error| refused(error.to_string()))?;
-            Ok(JoinGrant { cluster_id: found, epoch, node_id: NodeId(id) })
+            Ok(JoinGrant {
+                cluster_id: found,
+                cluster_name: response.cluster_name.into(),
+                epoch,
+                node_id: NodeId(id),
+            })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {
             // These refusals are transient: another node is about to bootstrap the cluster, or the node with this name

@@ -1,13 +1,14 @@
 //! How nodes find each other through seeds: before they belong to a cluster, and after addresses have changed.
 //!
-//! Each node introduces itself to every address of its seeds. A node without a cluster joins the cluster of any member
-//! that answers, or that calls it as a seed. Only if there is none, and enough nodes without a cluster have found each
+//! Each node introduces itself to every address of its seeds. A node without a cluster joins the cluster of a member
+//! that answers, or that calls it as a seed, unless that member is a stranger. Only if there is none, and enough nodes without a cluster have found each
 //! other, one of them forms a cluster (INV-MEMBER).
 
 mod formation;
 mod join;
 mod joining_node;
 mod seeds;
+mod wanted_cluster;
 
 pub use self::formation::WaitReason;
 pub use self::join::{JoinGrant, JoinRequest, request_join};

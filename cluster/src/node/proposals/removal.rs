@@ -29,7 +29,7 @@ fn risk_in_group(control: &Control, group: &Group, node: NodeId) -> Option<Strin
         return None;
     }
     let group = group.id();
-    if let Some(leaving) = other_voters.iter().find(|id| control.is_removed(**id)) {
+    if let Some(leaving) = other_voters.iter().find(|id| control.is_retired(**id)) {
         return Some(format!("node {leaving} has not left group {group} yet; retry in a few seconds"));
     }
     let cause = if down_voters.is_empty() {

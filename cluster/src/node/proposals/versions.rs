@@ -9,6 +9,7 @@ use hearth_proto::v1::command::Body;
 use hearth_proto::{NodeId, v1};
 use v1::RefusalReason;
 
+use crate::state::is_retired;
 use crate::state::{Control, command};
 
 /// What a leader knows when it checks the version of a command.
@@ -55,12 +56,12 @@ impl VersionCheck<'_> {
         refused(RefusalReason::Version, detail)
     }
 
-    /// Lists the nodes that do not know a version; `None` if all do. Removed nodes do not count.
+    /// Lists the nodes that do not know a version; `None` if all do. Removed and replaced nodes do not count.
     fn nodes_below_version(&self, wanted: u32) -> Option<String> {
         let mut outdated = Vec::new();
         for node in self.control.nodes() {
             let known = self.version_of(node);
-            if node.state() != v1::NodeState::Removed && known < wanted {
+            if !is_retired(node) && known < wanted {
                 outdated.push(format!("node {} {} (knows {known})", node.node_id, node.name));
             }
         }

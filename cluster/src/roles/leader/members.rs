@@ -13,7 +13,7 @@ use crate::config::{PROPOSE_ATTEMPT_MS, Tuning};
 use crate::membership::DownNodes;
 use crate::node::{ControlState, LocalGroups, NodeParts, removal_risk};
 use crate::raft::{Group, GroupError};
-use crate::state::{PENDING_NODES_MAX, is_pending};
+use crate::state::{PENDING_NODES_MAX, is_pending, is_retired};
 
 /// How long a node may take to register after it was admitted.
 const REGISTRATION_LIMIT: Duration = Duration::from_millis(VOTER_LOST_AFTER_MS);
@@ -142,7 +142,7 @@ impl MemberChanges {
                 zone: node.zone.clone(),
                 serving,
                 draining: node.draining,
-                removed: node.state() == v1::NodeState::Removed,
+                removed: is_retired(node),
                 storage_only: node.storage_only || !is_control && !directory_nodes.contains(id),
                 votes_elsewhere: other_voters.contains(&id),
                 lost: !serving && self.down_nodes.down_for(id, now) > lost_after,

@@ -227,7 +227,8 @@ impl PeerProposals {
         let answers = tokio::time::timeout(PROBE_TIMEOUT, answers).await.unwrap_or_default();
         answers.iter().any(|(_, answer)| match answer {
             Answer::Node(response) => response.node.as_ref().is_some_and(|node| {
-                node.node_id == process.node.0
+                node.cluster_id == self.config.cluster_id.0[..]
+                    && node.node_id == process.node.0
                     && node.boot_id == process.boot_id
                     && node.control_address == process.control_address
                     && node.start_count >= process.start_count

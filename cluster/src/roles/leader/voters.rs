@@ -22,6 +22,7 @@ pub(super) struct VoterCandidate {
     /// Whether the node is up, even if it is draining.
     pub(super) serving: bool,
     pub(super) draining: bool,
+    /// Whether the node was removed, or replaced by a node with its name.
     pub(super) removed: bool,
     pub(super) storage_only: bool,
     /// Whether the node has been down for so long that another node should vote in its place.

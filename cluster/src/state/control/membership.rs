@@ -3,7 +3,8 @@
 use hearth_proto::{NodeId, limits, v1};
 use v1::{NodeState, RefusalReason};
 
-use super::{Control, is_serving};
+use super::{Control, is_retired, is_serving};
+use crate::planted_bugs::PlantedBug;
 use crate::state::command;
 use crate::state::outcome::{self, refused};
 
@@ -21,10 +22,15 @@ impl Control {
         self.node(id).is_some_and(|node| node.state() == NodeState::Removed)
     }
 
+    /// Whether the node was removed or replaced.
+    pub(crate) fn is_retired(&self, id: NodeId) -> bool {
+        self.node(id).is_some_and(is_retired)
+    }
+
     /// Drains a node, or ends that. A drained node stays drained while it is down and when it registers again.
     pub(super) fn drain(&mut self, stamp_ms: u64, drain: &v1::DrainNode) -> v1::Outcome {
         let id = NodeId(drain.node_id);
-        let members = || self.nodes.values().filter(|node| node.state() != NodeState::Removed);
+        let members = || self.nodes.values().filter(|node| !is_retired(node));
         let suitable = members().filter(|node| !node.storage_only && !node.draining).map(|node| node.node_id);
         if !drain.undo && suitable.eq([id.0]) && members().any(|node| node.storage_only) {
             let detail = format!(
@@ -79,36 +85,44 @@ impl Control {
         outcome::done(true)
     }
 
-    /// Removes the nodes with this name that are down. A new node with the name of an existing one replaces it, because
-    /// the old one has lost its disk.
+    /// Marks the nodes that have the name of a new node as replaced. They have usually lost their disks, so the groups
+    /// stop waiting for them. They stay members, because the new node may be another machine (INV-MEMBER).
     ///
     /// # Errors
-    /// Returns the refusal for the new node if another node with that name is up or may soon return. That node is a
-    /// different machine, or has not registered yet.
-    pub(super) fn remove_lost_namesakes(
+    /// Returns the refusal for the new node if a node with that name is up, or is about to register.
+    pub(super) fn replace_namesakes(
         &mut self,
         stamp_ms: u64,
         admit: &v1::AdmitNode,
     ) -> Result<(), v1::Outcome> {
-        let (name, mut lost) = (&admit.name, Vec::new());
-        for node in self.nodes_named(name).filter(|node| node.state() != NodeState::Removed) {
-            let is_recent = stamp_ms < node.changed_at_ms + limits::VOTER_LOST_AFTER_MS;
-            let is_other = node.incarnation == 0 || node.control_address != admit.control_address;
-            if is_serving(node) || is_recent && is_other {
-                let (id, address) = (node.node_id, &node.control_address);
+        let mut absent = Vec::new();
+        for node in self.nodes_named(&admit.name).filter(|node| !is_retired(node)) {
+            let is_starting =
+                node.incarnation == 0 && stamp_ms < node.changed_at_ms + limits::VOTER_LOST_AFTER_MS;
+            if is_serving(node) || is_starting {
                 let detail = format!(
-                    "node {id} at {address} has the name {name:?} too; if it is another machine, choose another --name"
+                    "node {} at {} has the name {:?}, which the new node at {} has too; if they are different \
+                     machines, give the new node another --name",
+                    node.node_id, node.control_address, admit.name, admit.control_address
                 );
                 return Err(refused(RefusalReason::NameTaken, detail));
             }
-            lost.push(NodeId(node.node_id));
+            absent.push(NodeId(node.node_id));
         }
-        for id in lost {
+        for id in absent {
             let node = self.nodes.get_mut(&id).expect("the id is from the table");
-            node.set_state(NodeState::Removed);
-            node.changed_at_ms = stamp_ms;
+            node.is_replaced = true;
+            if PlantedBug::NamesakeRemoved.is_on() {
+                node.set_state(NodeState::Removed);
+            }
         }
         Ok(())
+    }
+
+    /// The newest record of a node with this address, or else of one with this name.
+    pub(crate) fn latest_node_like(&self, name: &str, control_address: &str) -> Option<&v1::NodeRecord> {
+        let at_address = self.nodes.values().rev().find(|node| node.control_address == control_address);
+        at_address.or_else(|| self.nodes_named(name).last())
     }
 
     /// Removes all nodes except the one that continues the cluster after the loss of its majority.
@@ -229,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_node_replaces_a_lost_one_of_the_same_name() {
+    fn a_new_node_replaces_an_absent_one_of_the_same_name_which_may_return() {
         let mut state = two_nodes();
         let admit_named = |state: &mut State, uuid: u8, stamp_ms: u64| {
             let node_uuid = vec![uuid; 16].into();
@@ -253,8 +267,14 @@ mod tests {
         assert_eq!(refusal(&admit_named(&mut state, 0x31, later)), RefusalReason::NameTaken, "it is up");
         down(&mut state, 3, 1);
         assert_eq!(admit_named(&mut state, 0x31, later), Kind::Admitted(v1::NodeAdmitted { node_id: 4 }));
-        assert_eq!(state_of(&state, 3), NodeState::Removed);
-        assert_eq!(refusal(&register(&mut state, 3, 8)), RefusalReason::NodeRemoved, "INV-MEMBER");
+        assert_eq!(state_of(&state, 3), NodeState::Down);
+        assert!(as_control(&state).is_retired(NodeId(3)));
+        assert_eq!(
+            register(&mut state, 3, 8),
+            Kind::Registered(v1::NodeRegistered { incarnation: 2 }),
+            "INV-MEMBER"
+        );
+        assert!(!as_control(&state).is_retired(NodeId(3)));
     }
 
     #[test]

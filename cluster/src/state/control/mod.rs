@@ -262,7 +262,7 @@ impl Control {
             return outcome::admitted(NodeId(namesake.node_id));
         }
         if !PlantedBug::NamesakeKept.is_on()
-            && let Err(refused) = self.remove_lost_namesakes(stamp_ms, admit)
+            && let Err(refused) = self.replace_namesakes(stamp_ms, admit)
         {
             return refused;
         }
@@ -338,6 +338,7 @@ impl Control {
             node.set_state(if node.draining { NodeState::Draining } else { NodeState::Up });
             node.changed_at_ms = stamp_ms;
         }
+        node.is_replaced = false;
         self.by_name.update(&mut node.name, &register.name, id);
         node.control_address = register.control_address.clone();
         node.data_address = register.data_address.clone();
@@ -434,6 +435,11 @@ impl Control {
 /// Whether the replicas of a node in this state are valid.
 pub(crate) fn is_serving(node: &v1::NodeRecord) -> bool {
     matches!(node.state(), NodeState::Up | NodeState::Draining)
+}
+
+/// Whether the cluster no longer waits for a node: the node was removed, or is down and was replaced.
+pub(crate) fn is_retired(node: &v1::NodeRecord) -> bool {
+    node.state() == NodeState::Removed || node.is_replaced
 }
 
 /// Whether a process uses an old copy of its node's folder. The process that registered last has the start count of the

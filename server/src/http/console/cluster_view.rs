@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use hearth_cluster::Cluster;
@@ -22,6 +22,7 @@ use tonic::Request;
 use tonic::transport::Channel;
 
 use super::status_relay::ReportedStatuses;
+use crate::findings;
 use crate::replication::drain::ProgressTracker;
 
 /// Longest time for the answer of a node, and for the refresh of the directory before a scan.
@@ -80,28 +81,37 @@ impl ClusterView {
         self.wants_answers.notify_one();
         self.wants_progress.notify_one();
         timeout(REPORT_WAIT, answered).await.ok();
-        let certificate = self.cluster.tls().map(|tls| {
-            let remaining = tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default();
-            json!({ "remaining_s": remaining.as_secs(), "problem": tls.problem() })
-        });
         let pool =
             PoolSummary::of(self.answers.lock().values().flatten().filter_map(|status| status.pool.as_ref()));
         json!({
             "id": self.cluster.cluster_id().to_string(),
+            "name": self.cluster.label().name,
             "node_id": self.cluster.node_id().0,
             "node_name": self.cluster.name(),
             "nodes": self.members().iter().map(|node| self.describe(node)).collect::<Value>(),
             "groups": self.cluster.groups().into_iter().map(|group| self.describe_group(&group)).collect::<Value>(),
             "pool": pool,
             "replicas": self.cluster.replication_policy().cluster.replicas.max(1),
-            "certificate": certificate,
             "progress": self.progress.lock().clone(),
         })
     }
 
+    /// Returns the findings in the latest answers of the nodes.
+    pub(super) fn findings(&self) -> Vec<v1::Finding> {
+        let members = self.members();
+        let answers = self.answers.lock();
+        let mut answered = Vec::new();
+        for node in &members {
+            if let Some(answer) = answers.get(&node.node_id) {
+                answered.push((node, answer.as_ref().map_err(String::clone)));
+            }
+        }
+        findings::summarize(&answered)
+    }
+
     fn members(&self) -> Vec<v1::Node> {
         let mut nodes = self.cluster.nodes();
-        nodes.retain(|node| node.state() != NodeState::Removed);
+        nodes.retain(|node| !node.is_retired());
         nodes
     }
 
@@ -188,8 +198,8 @@ impl ClusterView {
                 None => return Err("its address is invalid".to_owned()),
             };
             let status = answer.map_err(|status| status.message().to_owned())?.into_inner();
-            let is_expected = status.cluster_id[..] == self.cluster.cluster_id().0
-                && status.node.as_ref().is_none_or(|node| node.node_id == node_id);
+            let is_expected =
+                status.cluster_id[..] == self.cluster.cluster_id().0 && status.node_id == node_id;
             if is_expected { Ok(status) } else { Err("another node answers at its address".to_owned()) }
         };
         let late = |_| Err(format!("no answer within {CALL_TIMEOUT:?}"));
@@ -224,13 +234,9 @@ fn describe_status(status: &v1::ReadStatusResponse) -> Value {
     json!({
         "version": status.version,
         "uptime_ms": status.uptime_ms,
-        "stopped": status.groups.iter().map(|group| &group.stopped).find(|reason| !reason.is_empty()),
-        "is_directory_full": status.groups.iter().any(|group| group.is_full),
         "host": tier(store.host_capacity_bytes, store.host_used_bytes, store.host_blocks, store.gets_host),
         "nvme": tier(store.nvme_capacity_bytes, store.nvme_used_bytes, store.nvme_blocks, store.gets_nvme),
         "puts": store.puts,
-        "corrupt_blocks": store.corrupt_blocks,
-        "failed_extents": store.failed_extents,
     })
 }
 

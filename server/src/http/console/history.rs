@@ -14,18 +14,12 @@ const SAMPLES_MAX: usize = 121;
 const ROUTER_PREFIX: &str = "hearth_router_";
 const PROMPT_TOKENS: &str = "hearth_router_prompt_tokens_total";
 /// The recorded counters, each with the label whose values stay apart. The series of all other labels are added.
-const COUNTERS: [(&str, Option<&str>); 11] = [
+const COUNTERS: [(&str, Option<&str>); 5] = [
     (PROMPT_TOKENS, Some("result")),
     ("hearth_lookup_blocks_total", Some("result")),
     ("hearth_lookup_misses_total", Some("reason")),
-    ("hearth_put_failures_total", Some("reason")),
     ("hearth_router_misses_total", Some("reason")),
     ("hearth_transferred_bytes_total", Some("operation")),
-    ("hearth_corrupt_blocks_total", None),
-    ("hearth_nvme_dropped_writes_total", None),
-    ("hearth_nvme_growth_failures_total", None),
-    ("hearth_put_conflicts_total", None),
-    ("hearth_replication_failures_total", None),
 ];
 
 /// Values by `metric` or `metric:label value`.
@@ -146,13 +140,13 @@ mod tests {
     fn history_is_bounded_and_adds_the_series_of_other_labels() {
         let (mut history, start) = (CounterHistory::default(), Instant::now());
         for _ in 0..2 * SAMPLES_MAX {
-            history.record(start, "hearth_put_conflicts_total 1\n");
+            history.record(start, "hearth_lookup_blocks_total 1\n");
         }
-        let metrics = "# TYPE hearth_put_conflicts_total counter\nhearth_put_conflicts_total 2\nhearth_puts_total 5\n\
+        let metrics = "# TYPE hearth_lookup_blocks_total counter\nhearth_lookup_blocks_total 2\nhearth_puts_total 5\n\
             hearth_transferred_bytes_total{transport=\"tcp\",operation=\"get\"} 3\n\
             hearth_transferred_bytes_total{transport=\"shm\",operation=\"get\"} 4\n";
         let column = |earlier: u64, current| [vec![earlier; SAMPLES_MAX], vec![current]].concat();
-        let counters = json!({ "hearth_put_conflicts_total": column(1, 2), "hearth_transferred_bytes_total:get": column(0, 7) });
+        let counters = json!({ "hearth_lookup_blocks_total": column(1, 2), "hearth_transferred_bytes_total:get": column(0, 7) });
         let expected = json!({ "ages_ms": column(5_000, 0), "counters": counters });
         assert_eq!(json!(history.report(start + SAMPLE_INTERVAL, metrics)), expected);
     }

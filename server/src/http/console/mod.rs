@@ -1,7 +1,7 @@
 //! Web console: a read-only page at `/`, and the JSON that it shows.
 //!
-//! The node collects numbers. The page (`assets/`) computes rates from them, and derives problems and their fixes. The JSON
-//! is no stable interface: it changes together with the page.
+//! The node collects numbers and findings. The page (`assets/`) computes rates from the numbers. The JSON is no
+//! stable interface: it changes together with the page.
 
 mod cluster_view;
 mod history;
@@ -22,13 +22,14 @@ use hearth_proto::router::MissReason;
 use hearth_service_common::run_blocking;
 use parking_lot::Mutex;
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(crate) use self::cluster_view::ClusterView;
 use self::history::{CounterHistory, SAMPLE_INTERVAL};
 use self::router_status::RouterStatus;
 use super::{HttpState, offload};
 use crate::callers::refuse_web_pages;
+use crate::findings::{self, NOT_READY, ROUTER_SILENT};
 
 /// Time for which all viewers receive the same status.
 const STATUS_LIFETIME: Duration = Duration::from_secs(1);
@@ -151,11 +152,25 @@ async fn build_status(state: &HttpState) -> Bytes {
         "not_ready": state.health.not_ready_reason(),
         "cluster": cluster,
         "router": router.usage,
-        "router_error": router_error,
+        "findings": describe_findings(state, router_error.as_deref()),
         "models": router.models,
         "history": history,
     });
     status.to_string().into()
+}
+
+/// Returns the findings of all nodes, errors first.
+fn describe_findings(state: &HttpState, router_error: Option<&str>) -> Vec<Value> {
+    let mut findings = state.console.0.cluster.get().map(|view| view.findings()).unwrap_or_default();
+    match (state.health.not_ready_reason(), router_error) {
+        // A node has no status before it has a cluster, and is not among the members before it has their list.
+        (Some(reason), _) if !findings.iter().any(|finding| finding.is_error) => {
+            findings.insert(0, NOT_READY.with(&reason));
+        }
+        (None, Some(error)) => findings.push(ROUTER_SILENT.with(error)),
+        _ => {}
+    }
+    findings.iter().map(findings::to_json).collect()
 }
 
 async fn explain(State(state): State<HttpState>, Query(query): Query<ExplainQuery>) -> Response {

@@ -59,7 +59,9 @@ impl ReportedStatuses {
     pub(super) async fn fetch(&self) -> Option<Vec<v1::ReadStatusResponse>> {
         let mut client = StatusRelayClient::new(self.cluster.control_leader_channel()?)
             .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-        let answer = timeout(REPORT_INTERVAL, client.list_statuses(v1::ListStatusesRequest {})).await;
+        let mut request = Request::new(v1::ListStatusesRequest {});
+        self.cluster.label().mark_call(request.metadata_mut());
+        let answer = timeout(REPORT_INTERVAL, client.list_statuses(request)).await;
         Some(answer.ok()?.ok()?.into_inner().statuses)
     }
 }

@@ -56,7 +56,8 @@ impl HandoffCheck {
         let address = &node.control_address;
         let channel = open_channel(&self.cluster, address, time_left)
             .ok_or_else(|| no_answer("its address is invalid"))?;
-        let mut request = Request::new(v1::CountUnreportedBlocksRequest {});
+        let mut request = Request::new(v1::CountUnreportedBlocksRequest { node_id: node.node_id });
+        self.cluster.label().mark_call(request.metadata_mut());
         request.set_timeout(time_left);
         match tokio::time::timeout(time_left, OperateClient::new(channel).count_unreported_blocks(request))
             .await

@@ -33,11 +33,12 @@ pub(crate) struct NodeMetrics {
 }
 
 /// Numbers of the nodes of the cluster, by state.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct NodeCounts {
     up: usize,
     down: usize,
     draining: usize,
+    replaced: usize,
     removed: usize,
 }
 
@@ -81,8 +82,10 @@ impl NodeMetrics {
         transfers::PUT_FAILURES.refresh();
         transfers::refresh_process_counters();
         self.refresh_groups();
-        let NodeCounts { up, down, draining, removed } = self.node_counts();
-        for (state, count) in [("up", up), ("down", down), ("draining", draining), ("removed", removed)] {
+        let NodeCounts { up, down, draining, replaced, removed } = self.node_counts();
+        for (state, count) in
+            [("up", up), ("down", down), ("draining", draining), ("replaced", replaced), ("removed", removed)]
+        {
             gauge!("hearth_nodes", "state" => state).set(count as f64);
         }
     }
@@ -95,10 +98,18 @@ impl NodeMetrics {
             return counts;
         }
         let nodes = self.cluster.nodes();
-        let [up, down, draining, removed] =
-            [NodeState::Up, NodeState::Down, NodeState::Draining, NodeState::Removed]
-                .map(|state| nodes.iter().filter(|node| node.state() == state).count());
-        latest.insert((revision, NodeCounts { up, down, draining, removed })).1
+        let mut counts = NodeCounts::default();
+        for node in nodes {
+            match node.state() {
+                NodeState::Up => counts.up += 1,
+                NodeState::Draining => counts.draining += 1,
+                NodeState::Removed => counts.removed += 1,
+                NodeState::Down if node.is_replaced => counts.replaced += 1,
+                NodeState::Down | NodeState::Unspecified => counts.down += 1,
+            }
+        }
+        *latest = Some((revision, counts));
+        counts
     }
 
     /// Exports the groups.
@@ -183,6 +194,7 @@ impl NodeMetrics {
 
 /// Registers the descriptions of the metrics.
 pub(crate) fn describe_metrics() {
+    metrics_process::Collector::default().describe();
     latency::describe_metrics();
     lookups::describe_metrics();
     transfers::describe_metrics();

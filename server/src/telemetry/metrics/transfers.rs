@@ -102,7 +102,7 @@ impl FailureCounts {
         self.counts[status as usize].fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn count(&self, status: BlockStatus) -> u64 {
+    pub(crate) fn count(&self, status: BlockStatus) -> u64 {
         self.counts[status as usize].load(Ordering::Relaxed)
     }
 

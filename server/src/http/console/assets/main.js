@@ -3,7 +3,7 @@
 import { followCursors } from "./chart.js";
 import { command, element, prose, update } from "./elements.js";
 import { History, clock, duration, plural } from "./numbers.js";
-import { connectionProblem, findProblems } from "./problems.js";
+import { connectionProblem, findingProblem } from "./problems.js";
 import { explanation, reasonTitle, sections, storedBlocks } from "./sections.js";
 
 const REFRESH_MS = 2_000;
@@ -63,13 +63,13 @@ function nodeRates() {
 function render() {
   if (!latest && !failure) return;
   const history = latest && new History(latest.status.history);
-  renderHealth(failure ? [connectionProblem(failure)] : findProblems(latest.status, history));
+  renderHealth(failure ? [connectionProblem(failure)] : latest.status.findings.map(findingProblem));
   if (!latest) return;
   const { status, atMs } = latest;
   const { cluster, version } = status;
   update(
     byId("identity"),
-    cluster && ["Node ", element("strong", {}, cluster.node_name), ` · cluster ${cluster.id.slice(0, 8)} · `],
+    cluster && ["Node ", element("strong", {}, cluster.node_name), ` · cluster ${cluster.name} · `],
     `version ${version}`,
   );
   update(byId("updated"), `${isPaused ? "Paused at" : failure ? "Last update" : "Updated"} ${clock(atMs)}`);

@@ -1,8 +1,11 @@
 //! Identifiers and counters. Each has its own type, so that the compiler finds mix-ups.
 
+mod cluster;
+
 use std::fmt;
 use std::str::FromStr;
 
+pub use self::cluster::{ClusterLabel, ClusterName, WrongCluster};
 use crate::hex;
 
 /// A value that is not a valid identifier.

@@ -1,0 +1,157 @@
+//! The comparison of a new client's seeds, which must all belong to one cluster (INV-MEMBER).
+//!
+//! The comparison runs in a task of its own. Within the few milliseconds of a lookup, only the fastest seed would answer.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::{BoxFuture, Shared};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use hearth_proto::v1::directory_client::DirectoryClient;
+use hearth_proto::{ClusterLabel, v1};
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::health::{FailureCause, SeedConflict};
+use crate::nodes::ControlPeer;
+
+/// How long a comparison waits for the first answer.
+const FIRST_SEED_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a comparison waits for the other seeds after the first one has answered.
+const OTHER_SEEDS_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// The latest comparison, which concurrent calls share.
+#[derive(Default)]
+pub(super) struct SeedComparison(Mutex<Option<Shared<BoxFuture<'static, SeedVerdict>>>>);
+
+/// The result of a comparison.
+#[derive(Clone, Debug)]
+pub(super) enum SeedVerdict {
+    /// All seeds that have answered belong to this cluster.
+    OneCluster(ClusterLabel),
+    TwoClusters(Box<SeedConflict>),
+    NoAnswer,
+}
+
+/// The answer of a node to the question which cluster it belongs to.
+pub(super) struct ClusterAnswer {
+    pub(super) peer: Arc<ControlPeer>,
+    pub(super) cluster: ClusterLabel,
+    pub(super) is_suspended: bool,
+}
+
+impl SeedComparison {
+    /// Returns the result of the comparison that is in progress or unread, or else of a new one.
+    pub(super) fn result(&self, seeds: &[Arc<ControlPeer>]) -> Shared<BoxFuture<'static, SeedVerdict>> {
+        let mut latest = self.0.lock();
+        let mut earlier_conflict = None;
+        if let Some(comparison) = &*latest {
+            match comparison.peek() {
+                None | Some(SeedVerdict::OneCluster(_)) => return comparison.clone(),
+                Some(SeedVerdict::TwoClusters(conflict)) => earlier_conflict = Some(conflict.clone()),
+                Some(SeedVerdict::NoAnswer) => {}
+            }
+        }
+        let task = tokio::spawn(compare(seeds.to_vec(), earlier_conflict));
+        let verdict = task.map(|ended| ended.unwrap_or(SeedVerdict::NoAnswer));
+        latest.insert(verdict.boxed().shared()).clone()
+    }
+}
+
+/// Asks a node for its cluster. The health of the node stays unchanged.
+pub(super) async fn ask_for_cluster(peer: Arc<ControlPeer>) -> Result<ClusterAnswer, Arc<ControlPeer>> {
+    let mut service = DirectoryClient::new(peer.channel.clone());
+    let Ok(response) = service.list_nodes(v1::ListNodesRequest {}).await else { return Err(peer) };
+    let listed = response.into_inner();
+    match ClusterLabel::from_wire(&listed.cluster_id, &listed.cluster_name) {
+        Some(cluster) => Ok(ClusterAnswer { peer, cluster, is_suspended: listed.is_suspended }),
+        None => Err(peer),
+    }
+}
+
+/// Asks all seeds. Pauses them if they belong to two clusters, so that no call reaches either.
+async fn compare(seeds: Vec<Arc<ControlPeer>>, earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
+    let answers = collect_answers(&seeds).await;
+    let verdict = decide(&answers, earlier_conflict);
+    if let SeedVerdict::TwoClusters(conflict) = &verdict {
+        for seed in &seeds {
+            seed.health.record_failure(FailureCause::TwoClusters(conflict.clone()));
+        }
+    }
+    verdict
+}
+
+/// Returns the answers that arrive in time. Pauses the silent seeds if none does.
+async fn collect_answers(seeds: &[Arc<ControlPeer>]) -> Vec<ClusterAnswer> {
+    let mut until = Instant::now() + FIRST_SEED_TIMEOUT;
+    let mut calls: FuturesUnordered<_> = seeds.iter().cloned().map(ask_for_cluster).collect();
+    let mut silent = seeds.to_vec();
+    let mut answers = Vec::new();
+    while let Ok(Some(result)) = timeout_at(until, calls.next()).await {
+        match result {
+            Ok(answer) => {
+                until = until.min(Instant::now() + OTHER_SEEDS_TIMEOUT);
+                answers.push(answer);
+            }
+            Err(failed) => silent.retain(|seed| !Arc::ptr_eq(seed, &failed)),
+        }
+    }
+    if answers.is_empty() {
+        for seed in silent {
+            seed.health.record_failure(FailureCause::Timeout);
+        }
+    }
+    answers
+}
+
+fn decide(answers: &[ClusterAnswer], earlier_conflict: Option<Box<SeedConflict>>) -> SeedVerdict {
+    // The silence of a seed does not end a conflict, because the remaining seed may be the wrong one.
+    if let Some(conflict) = earlier_conflict {
+        let has_answered = |address: &str| answers.iter().any(|answer| answer.peer.address == address);
+        if !has_answered(&conflict.one.0) || !has_answered(&conflict.other.0) {
+            return SeedVerdict::TwoClusters(conflict);
+        }
+    }
+    // A suspended cluster has given way to another one, so the two do not conflict.
+    let mut serving = answers.iter().filter(|answer| !answer.is_suspended);
+    let Some(one) = serving.next() else { return SeedVerdict::NoAnswer };
+    let Some(other) = serving.find(|answer| answer.cluster.id != one.cluster.id) else {
+        return SeedVerdict::OneCluster(one.cluster.clone());
+    };
+    SeedVerdict::TwoClusters(Box::new(SeedConflict {
+        one: (one.peer.address.clone(), one.cluster.clone()),
+        other: (other.peer.address.clone(), other.cluster.clone()),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn answer(address: &str, cluster: u8) -> ClusterAnswer {
+        ClusterAnswer {
+            peer: Arc::new(ControlPeer::new(address, None).expect("a valid address")),
+            cluster: ClusterLabel::from_wire(&[cluster; 16], "blue").expect("a valid label"),
+            is_suspended: false,
+        }
+    }
+
+    #[tokio::test]
+    async fn a_conflict_lasts_until_both_seeds_agree_or_one_gives_way() {
+        let SeedVerdict::TwoClusters(conflict) = decide(&[answer("a:1", 1), answer("b:1", 2)], None) else {
+            panic!("the seeds belong to two clusters");
+        };
+        let verdict = decide(&[answer("b:1", 2)], Some(conflict.clone()));
+        assert!(matches!(verdict, SeedVerdict::TwoClusters(_)), "{verdict:?}");
+
+        let suspended = ClusterAnswer { is_suspended: true, ..answer("b:1", 2) };
+        for second in [answer("b:1", 1), suspended] {
+            let verdict = decide(&[second, answer("a:1", 1)], Some(conflict.clone()));
+            assert!(
+                matches!(&verdict, SeedVerdict::OneCluster(cluster) if cluster.id.0 == [1; 16]),
+                "{verdict:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,379 @@
+//! Every kind of finding. `docs/reference/findings.md` is generated from this list.
+
+use hearth_proto::v1;
+
+/// Longest text of facts, in characters. The status of a storage node has to fit into its report to the leader.
+const FACTS_CHARS_MAX: usize = 768;
+
+/// What all findings with one code have in common. The fields are those of [`v1::Finding`].
+#[derive(Debug)]
+pub(crate) struct FindingKind {
+    pub(crate) code: &'static str,
+    pub(crate) check: &'static str,
+    pub(crate) is_error: bool,
+    pub(crate) scope: FindingScope,
+    pub(crate) title: &'static str,
+    pub(crate) fix: &'static str,
+}
+
+/// Who can observe a kind of finding.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FindingScope {
+    /// Each node reports the finding about itself.
+    Node,
+    /// Every directory node reports the finding, from the replicated state of the cluster.
+    Cluster,
+    /// Only a program that calls the nodes can observe the finding.
+    Caller,
+}
+
+impl FindingKind {
+    /// Returns a finding of this kind.
+    pub(crate) fn with(&self, facts: &str) -> v1::Finding {
+        v1::Finding {
+            code: self.code.into(),
+            check: self.check.into(),
+            is_error: self.is_error,
+            is_cluster_wide: self.scope != FindingScope::Node,
+            title: self.title.into(),
+            facts: facts.chars().take(FACTS_CHARS_MAX).collect(),
+            fix: self.fix.into(),
+        }
+    }
+
+    /// Returns the level as the metrics and the documents name it.
+    pub(crate) fn level(&self) -> &'static str {
+        if self.is_error { "error" } else { "warning" }
+    }
+}
+
+/// All kinds, in the order of the reference.
+pub(crate) const KINDS: &[FindingKind] = &[
+    METADATA_STOPPED,
+    NO_LEADER,
+    NO_DIRECTORY_NODE,
+    NOT_READY,
+    TWO_CLUSTERS,
+    FOREIGN_SEED,
+    FOREIGN_CALLER,
+    DIRECTORY_FULL,
+    DRIVE_FAILED,
+    EXTENTS_FAILED,
+    BLOCKS_CORRUPT,
+    DISK_FULL,
+    WRITES_DROPPED,
+    PUTS_REFUSED,
+    PUT_CONFLICTS,
+    REPLICAS_MISSING,
+    SLOW_NODES,
+    CERTIFICATE_REFUSED,
+    CERTIFICATE_EXPIRING,
+    ENGINE_EVENTS_DISCONNECTED,
+    ROUTER_MEMORY_FULL,
+    NODE_DOWN,
+    DUPLICATE_NAME,
+    DESCRIPTORS_EXHAUSTED,
+    FEW_VOTERS,
+    FEW_NODES,
+    UPGRADE_UNFINISHED,
+    PIN_QUOTA_NEARLY_FULL,
+    NO_ANSWER,
+    MIXED_VERSIONS,
+    ROUTER_SILENT,
+];
+
+pub(super) const METADATA_STOPPED: FindingKind = FindingKind {
+    code: "metadata_stopped",
+    check: "raft",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "The metadata plane has stopped",
+    fix: "remove the cause, such as a full disk; restart the node if it does not continue by itself. It still \
+          serves its blocks",
+};
+
+pub(super) const NO_LEADER: FindingKind = FindingKind {
+    code: "no_leader",
+    check: "raft",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "A group has no leader",
+    fix: "start a majority of the voters (`hearth nodes`), and check that they reach each other. If they are \
+          lost for good, see `hearth recover --help`",
+};
+
+pub(super) const NO_DIRECTORY_NODE: FindingKind = FindingKind {
+    code: "no_directory_node",
+    check: "directory",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "No directory node is reachable",
+    fix: "start the nodes of `hearth directory show`, and check the firewall for their `--listen` port",
+};
+
+pub(crate) const NOT_READY: FindingKind = FindingKind {
+    code: "not_ready",
+    check: "ready",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "A node is not ready",
+    fix: "wait for a minute if the node is starting. Otherwise remove the cause; the node then continues by \
+          itself",
+};
+
+pub(super) const TWO_CLUSTERS: FindingKind = FindingKind {
+    code: "two_clusters",
+    check: "clusters",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "There is another cluster with the same name",
+    fix: "correct `--join`, or restart the nodes of the wrong cluster with empty data folders. Give unrelated \
+          clusters different `--cluster-name`s",
+};
+
+pub(super) const FOREIGN_SEED: FindingKind = FindingKind {
+    code: "foreign_seed",
+    check: "clusters",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "A seed belongs to another cluster",
+    fix: "remove the address from `--join`. If this node should belong to that cluster, start it with an empty \
+          data folder",
+};
+
+pub(super) const FOREIGN_CALLER: FindingKind = FindingKind {
+    code: "foreign_caller",
+    check: "clusters",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A node of another cluster has a seed in this one",
+    fix: "remove the address from `--join` of that node. This cluster is not affected",
+};
+
+pub(super) const DIRECTORY_FULL: FindingKind = FindingKind {
+    code: "directory_full",
+    check: "directory",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "The directory has reached its memory limit",
+    fix: "raise `--directory-memory` on the directory nodes, and restart them one after the other. While such \
+          a node leads, other nodes do not find new blocks",
+};
+
+pub(super) const DRIVE_FAILED: FindingKind = FindingKind {
+    code: "drive_failed",
+    check: "drives",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "A drive has failed",
+    fix: "replace the drive by an empty one at the same path; the node continues without it, and takes the new \
+          one by itself",
+};
+
+pub(super) const EXTENTS_FAILED: FindingKind = FindingKind {
+    code: "extents_failed",
+    check: "disk-errors",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Disk errors took parts of a drive out of service",
+    fix: "check `dmesg` and `smartctl -a` there; after the repair, start the node once with \
+          `--nvme-reuse-failed-extents`",
+};
+
+pub(super) const BLOCKS_CORRUPT: FindingKind = FindingKind {
+    code: "blocks_corrupt",
+    check: "disk-errors",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Blocks failed their checksum",
+    fix: "check `dmesg` and `smartctl -a` there, and replace the drive if it is failing. Engines received \
+          misses, not wrong data",
+};
+
+pub(super) const DISK_FULL: FindingKind = FindingKind {
+    code: "disk_full",
+    check: "disk-space",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A file system is full",
+    fix: "free space on the file system of the slabs, or lower `--nvme-capacity`",
+};
+
+pub(super) const WRITES_DROPPED: FindingKind = FindingKind {
+    code: "writes_dropped",
+    check: "disk-writes",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "New blocks stay in memory only",
+    fix: "check the speed and the free space of the disk with `hearth doctor` on that host",
+};
+
+pub(super) const PUTS_REFUSED: FindingKind = FindingKind {
+    code: "puts_refused",
+    check: "puts",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Puts find no free memory",
+    fix: "remove pins (`hearth pins`), or raise `--host-capacity`",
+};
+
+pub(super) const PUT_CONFLICTS: FindingKind = FindingKind {
+    code: "put_conflicts",
+    check: "puts",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Puts have another length than the stored blocks",
+    fix: "compare the models and the settings of the engines; two of them use the same keys for blocks of \
+          different sizes",
+};
+
+pub(super) const REPLICAS_MISSING: FindingKind = FindingKind {
+    code: "replicas_missing",
+    check: "replicas",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Blocks have too few replicas",
+    fix: "follow the repair with `hearth node progress`. If copies fail, check that the other nodes have free \
+          capacity and that `hearth fabric probe` reaches them",
+};
+
+pub(super) const SLOW_NODES: FindingKind = FindingKind {
+    code: "slow_nodes",
+    check: "slow-nodes",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "Clients find nodes much slower than the others",
+    fix: "compare the nodes with `hearth fabric probe`, then check the link and the disks of the slow one. \
+          Clients avoid it where they find another replica",
+};
+
+pub(super) const CERTIFICATE_REFUSED: FindingKind = FindingKind {
+    code: "certificate_refused",
+    check: "certificates",
+    is_error: true,
+    scope: FindingScope::Node,
+    title: "Other nodes refuse a certificate",
+    fix: "replace `tls.crt` and `tls.key` in `--tls-dir`; no restart is needed",
+};
+
+pub(super) const CERTIFICATE_EXPIRING: FindingKind = FindingKind {
+    code: "certificate_expiring",
+    check: "certificates",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "A certificate expires soon",
+    fix: "issue a new certificate, and replace `tls.crt` and `tls.key` in `--tls-dir`; no restart is needed",
+};
+
+pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {
+    code: "engine_events_disconnected",
+    check: "router",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The router receives no KV events from engines",
+    fix: "start the engine with KV events at the registered address (`hearth engine-config`), or remove it \
+          with `POST /unregister`",
+};
+
+pub(super) const ROUTER_MEMORY_FULL: FindingKind = FindingKind {
+    code: "router_memory_full",
+    check: "router",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The router forgets blocks that engines still hold",
+    fix: "raise `--router-memory` on the directory nodes",
+};
+
+pub(super) const NODE_DOWN: FindingKind = FindingKind {
+    code: "node_down",
+    check: "nodes",
+    is_error: true,
+    scope: FindingScope::Cluster,
+    title: "Nodes are down",
+    fix: "start hearthd there, or read its log and `/readyz`. Only if a node is lost for good, run `hearth \
+          node remove ID --force`",
+};
+
+pub(super) const DUPLICATE_NAME: FindingKind = FindingKind {
+    code: "duplicate_name",
+    check: "nodes",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Running nodes have the same name",
+    fix: "drain and remove one of them by its id, and start it with an empty data folder and another `--name`. \
+          Both serve meanwhile",
+};
+
+pub(super) const DESCRIPTORS_EXHAUSTED: FindingKind = FindingKind {
+    code: "descriptors_exhausted",
+    check: "descriptors",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "A node has no file descriptors left",
+    fix: "raise the limit of open files there (`ulimit -n`), or close the connections that use them",
+};
+
+pub(super) const FEW_VOTERS: FindingKind = FindingKind {
+    code: "few_voters",
+    check: "raft",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "The loss of one voter would stop changes of metadata",
+    fix: "run at least three nodes without `--storage-only`",
+};
+
+pub(super) const FEW_NODES: FindingKind = FindingKind {
+    code: "few_nodes",
+    check: "replicas",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Too few nodes accept blocks",
+    fix: "start or add a node, cancel a drain with `hearth node undrain`, or lower the replicas with `hearth \
+          policy set --replicas`",
+};
+
+pub(super) const UPGRADE_UNFINISHED: FindingKind = FindingKind {
+    code: "upgrade_unfinished",
+    check: "versions",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "An upgrade is not finalized",
+    fix: "upgrade and restart the older nodes one at a time. Run `hearth upgrade finalize` once you no longer \
+          need to return to the old version",
+};
+
+pub(super) const PIN_QUOTA_NEARLY_FULL: FindingKind = FindingKind {
+    code: "pin_quota_nearly_full",
+    check: "pins",
+    is_error: false,
+    scope: FindingScope::Cluster,
+    title: "Pin quotas are nearly used up",
+    fix: "remove pins (`hearth pins`), or raise the quota with `hearth namespace put NAME --pin-quota`",
+};
+
+pub(super) const NO_ANSWER: FindingKind = FindingKind {
+    code: "no_answer",
+    check: "nodes",
+    is_error: true,
+    scope: FindingScope::Caller,
+    title: "Nodes do not answer",
+    fix: "start hearthd there, or read its log and `/readyz`; check the firewall for its `--listen` port",
+};
+
+pub(super) const MIXED_VERSIONS: FindingKind = FindingKind {
+    code: "mixed_versions",
+    check: "versions",
+    is_error: false,
+    scope: FindingScope::Caller,
+    title: "The nodes run different versions",
+    fix: "upgrade and restart the older nodes one at a time, then run `hearth upgrade finalize`",
+};
+
+pub(crate) const ROUTER_SILENT: FindingKind = FindingKind {
+    code: "router_silent",
+    check: "router",
+    is_error: false,
+    scope: FindingScope::Caller,
+    title: "The router does not answer",
+    fix: "wait some seconds: another directory node takes over if the majority of them is up",
+};

@@ -1,0 +1,59 @@
+//! Findings: what is wrong with a node or its cluster, each with a code, the facts and the fix.
+//!
+//! The node decides, and reports its findings in its status and as the metric `hearth_finding`. `hearth doctor`,
+//! `hearth status`, the console and the alerts only display them.
+//!
+//! | module | content |
+//! |---|---|
+//! | `catalog` | every kind of finding, with its level and its fix |
+//! | `observer` | reads the facts from the parts of a running node |
+//! | `rules` | pure functions from these facts to findings |
+//! | `summary` | merges the answers of several nodes for display |
+
+mod catalog;
+mod observer;
+mod rules;
+mod summary;
+
+use std::time::Duration;
+
+use hearth_proto::v1;
+use serde_json::{Value, json};
+
+#[cfg(test)]
+pub(crate) use self::catalog::KINDS;
+pub(crate) use self::catalog::{NOT_READY, ROUTER_SILENT};
+pub(crate) use self::observer::{NodeObserver, describe_metrics};
+pub use self::summary::{StatusAnswer, summarize};
+
+/// Remaining validity below which a certificate is reported.
+pub const CERTIFICATE_WARNING: Duration = Duration::from_secs(14 * 86_400);
+/// Number of items that a message names. A large cluster can have hundreds with the same problem.
+const LISTED_MAX: usize = 8;
+
+/// Joins items for a message, and counts those beyond the first eight. Returns `None` if there are no items.
+pub fn list(items: impl IntoIterator<Item = String>) -> Option<String> {
+    let items: Vec<String> = items.into_iter().collect();
+    match items.len() {
+        0 => None,
+        1..=LISTED_MAX => Some(items.join(", ")),
+        count => Some(format!("{} and {} more", items[..LISTED_MAX].join(", "), count - LISTED_MAX)),
+    }
+}
+
+/// Returns a finding as the console and `hearth status -o json` show it.
+pub fn to_json(finding: &v1::Finding) -> Value {
+    json!({
+        "code": finding.code,
+        "level": if finding.is_error { "error" } else { "warning" },
+        "title": finding.title,
+        "facts": finding.facts,
+        "fix": finding.fix,
+    })
+}
+
+/// Formats the remaining validity of a certificate in hours, or from two days on in days.
+pub fn format_validity(remaining: Duration) -> String {
+    let hours = remaining.as_secs() / 3_600;
+    if hours < 48 { format!("{hours} h") } else { format!("{} days", hours / 24) }
+}

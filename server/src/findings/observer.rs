@@ -1,0 +1,184 @@
+//! Reads the facts for findings from the parts of a running node.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant, SystemTime};
+
+use hearth_cluster::Cluster;
+use hearth_fabric::BlockStatus;
+use hearth_proto::{NodeId, v1};
+use hearth_router_service::Routing;
+use hearth_store::{Store, StoreStats};
+use hearth_tls::Tls;
+use metrics::{describe_gauge, gauge};
+use parking_lot::Mutex;
+
+use super::catalog::{FindingScope, KINDS};
+use super::rules::{ClusterFacts, EventCounts, NodeFacts};
+use crate::replication::ReplicationCounters;
+use crate::replication::pool::Pool;
+use crate::telemetry::metrics::transfers::{PUT_CONFLICTS, PUT_FAILURES};
+
+/// Time between two samples of the counters.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of samples, which cover a minute.
+const SAMPLES_MAX: usize = 60;
+/// How long a corrupt block stays a finding. It is a rare event, which a person should still see later.
+const CORRUPTION_LIFETIME: Duration = Duration::from_secs(3_600);
+
+/// The source of a node's findings.
+pub(crate) struct NodeObserver {
+    cluster: Cluster,
+    store: Store,
+    replication: Arc<ReplicationCounters>,
+    pool: Arc<Pool>,
+    routing: Routing,
+    samples: Mutex<RecentSamples>,
+}
+
+/// The facts that need a history, or cannot be read without waiting.
+#[derive(Default)]
+struct RecentSamples {
+    /// Totals since the start of the node, oldest first.
+    totals: VecDeque<EventCounts>,
+    corrupt_blocks: u64,
+    /// When `corrupt_blocks` has last grown.
+    corrupted_at: Option<Instant>,
+    disconnected_engines: Vec<String>,
+}
+
+impl NodeObserver {
+    pub(crate) fn new(
+        cluster: Cluster,
+        store: Store,
+        replication: Arc<ReplicationCounters>,
+        pool: Arc<Pool>,
+        routing: Routing,
+    ) -> Self {
+        Self { cluster, store, replication, pool, routing, samples: Mutex::default() }
+    }
+
+    /// Takes samples until the future is dropped.
+    pub(crate) async fn run(&self) {
+        loop {
+            let disconnected_engines = self.routing.disconnected_engines().await;
+            self.record_sample(disconnected_engines);
+            tokio::time::sleep(SAMPLE_INTERVAL).await;
+        }
+    }
+
+    /// Returns what is wrong now. A storage node leaves the findings about the cluster to the directory nodes, because
+    /// their cost grows with the cluster.
+    pub(crate) fn findings(&self) -> Vec<v1::Finding> {
+        let node = self.node_facts();
+        let mut findings = node.findings();
+        if node.holds_directory {
+            findings.extend(self.cluster_facts(node.groups).findings());
+        }
+        findings
+    }
+
+    /// Exports one series for each code, so that a finding that has ended becomes 0.
+    pub(crate) fn refresh_metrics(&self) {
+        let findings = self.findings();
+        for kind in KINDS.iter().filter(|kind| kind.scope != FindingScope::Caller) {
+            let is_present = findings.iter().any(|finding| finding.code == kind.code);
+            gauge!("hearth_finding", "code" => kind.code, "level" => kind.level()).set(u8::from(is_present));
+        }
+    }
+
+    fn record_sample(&self, disconnected_engines: Vec<String>) {
+        let stats = self.store.stats();
+        let totals = self.totals(&stats);
+        let mut samples = self.samples.lock();
+        if samples.totals.len() == SAMPLES_MAX {
+            samples.totals.pop_front();
+        }
+        samples.totals.push_back(totals);
+        if stats.corrupt_blocks > samples.corrupt_blocks {
+            samples.corrupt_blocks = stats.corrupt_blocks;
+            samples.corrupted_at = Some(Instant::now());
+        }
+        samples.disconnected_engines = disconnected_engines;
+    }
+
+    fn totals(&self, stats: &StoreStats) -> EventCounts {
+        EventCounts {
+            puts: stats.puts,
+            refused_puts: PUT_FAILURES.count(BlockStatus::Full) + PUT_FAILURES.count(BlockStatus::Overloaded),
+            put_conflicts: PUT_CONFLICTS.load(Ordering::Relaxed),
+            dropped_writes: stats.nvme_dropped_writes,
+            growth_failures: stats.growth_failures,
+            copy_failures: self.replication.copy_failures.value(),
+            router_evictions: self.routing.evicted_blocks(),
+        }
+    }
+
+    fn node_facts(&self) -> NodeFacts {
+        let cluster = &self.cluster;
+        let stats = self.store.stats();
+        let samples = self.samples.lock();
+        let minute_ago = samples.totals.front().copied().unwrap_or_default();
+        let is_corruption_recent = samples.corrupted_at.is_some_and(|at| at.elapsed() < CORRUPTION_LIFETIME);
+        let corrupt_blocks = if is_corruption_recent { stats.corrupt_blocks } else { 0 };
+        let disconnected_engines = samples.disconnected_engines.clone();
+        drop(samples);
+
+        let slow_ids = self.pool.status().slow_node_ids;
+        let slow_nodes = slow_ids.into_iter().filter_map(|id| cluster.node(NodeId(id))).map(|node| node.name);
+        NodeFacts {
+            holds_directory: cluster.holds_directory(),
+            failure: cluster.failure(),
+            not_ready_reason: cluster.not_ready_reason(),
+            groups: cluster.groups(),
+            foreign_members: cluster.foreign_members(),
+            drive_faults: self.store.drive_faults().iter().map(ToString::to_string).collect(),
+            failed_extents: stats.failed_extents,
+            corrupt_blocks,
+            last_minute: events_between(minute_ago, self.totals(&stats)),
+            under_replicated_blocks: self.replication.under_replicated_blocks.value(),
+            slow_nodes: slow_nodes.collect(),
+            certificate_problem: cluster.tls().and_then(Tls::problem),
+            certificate_validity: cluster.tls().map(remaining_validity),
+            disconnected_engines,
+        }
+    }
+
+    fn cluster_facts(&self, groups: Vec<v1::GroupStatus>) -> ClusterFacts {
+        let mut members = self.cluster.nodes();
+        members.retain(|node| !node.is_retired());
+        ClusterFacts {
+            members,
+            groups,
+            replicas: self.cluster.replication_policy().cluster.replicas.max(1) as usize,
+            finalized_version: self.cluster.policy().finalized_version,
+            exhausted_node: self.cluster.exhausted_node(),
+            namespaces: self.cluster.namespaces(),
+        }
+    }
+}
+
+/// Registers the description of the metric.
+pub(crate) fn describe_metrics() {
+    describe_gauge!(
+        "hearth_finding",
+        "1 while this node reports the finding with this code and level, otherwise 0"
+    );
+}
+
+fn events_between(earlier: EventCounts, later: EventCounts) -> EventCounts {
+    EventCounts {
+        puts: later.puts.saturating_sub(earlier.puts),
+        refused_puts: later.refused_puts.saturating_sub(earlier.refused_puts),
+        put_conflicts: later.put_conflicts.saturating_sub(earlier.put_conflicts),
+        dropped_writes: later.dropped_writes.saturating_sub(earlier.dropped_writes),
+        growth_failures: later.growth_failures.saturating_sub(earlier.growth_failures),
+        copy_failures: later.copy_failures.saturating_sub(earlier.copy_failures),
+        router_evictions: later.router_evictions.saturating_sub(earlier.router_evictions),
+    }
+}
+
+fn remaining_validity(tls: &Tls) -> Duration {
+    tls.expires_at().duration_since(SystemTime::now()).unwrap_or_default()
+}

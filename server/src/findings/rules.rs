@@ -1,0 +1,354 @@
+//! The rules that turn facts into findings. They are pure functions.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use hearth_cluster::ForeignMembers;
+use hearth_proto::v1::{self, NodeState};
+use hearth_service_common::peers::is_serving;
+
+use super::catalog::{self, FindingKind};
+use super::{CERTIFICATE_WARNING, format_validity, list};
+
+/// Share of the new blocks that may miss the disk. A burst of puts often drops a few writes.
+const DROPPED_WRITES_SHARE_MAX: f64 = 0.1;
+/// Share of a pin quota from which on it is nearly used up.
+const PIN_QUOTA_SHARE_MAX: f64 = 0.9;
+/// Number of voters with which a group survives the loss of one.
+const VOTERS_MIN: usize = 3;
+
+/// What a node knows about itself.
+#[derive(Debug, Default)]
+pub(super) struct NodeFacts {
+    pub(super) holds_directory: bool,
+    /// Why the metadata plane has stopped.
+    pub(super) failure: Option<String>,
+    pub(super) not_ready_reason: Option<String>,
+    pub(super) groups: Vec<v1::GroupStatus>,
+    pub(super) foreign_members: ForeignMembers,
+    /// Each drive that is out of service, with its path and the cause.
+    pub(super) drive_faults: Vec<String>,
+    pub(super) failed_extents: u64,
+    /// Corrupt blocks since the start of the node, if one was found within the last hour.
+    pub(super) corrupt_blocks: u64,
+    pub(super) last_minute: EventCounts,
+    pub(super) under_replicated_blocks: u64,
+    /// Names of the nodes that clients of this node have reported as slow.
+    pub(super) slow_nodes: Vec<String>,
+    /// Why other nodes refuse the certificate.
+    pub(super) certificate_problem: Option<String>,
+    /// Remaining validity of the certificate; `None` without TLS.
+    pub(super) certificate_validity: Option<Duration>,
+    /// Each engine whose KV events do not arrive, with its address and the cause.
+    pub(super) disconnected_engines: Vec<String>,
+}
+
+/// Numbers of events within some time.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct EventCounts {
+    pub(super) puts: u64,
+    pub(super) refused_puts: u64,
+    pub(super) put_conflicts: u64,
+    pub(super) dropped_writes: u64,
+    pub(super) growth_failures: u64,
+    pub(super) copy_failures: u64,
+    pub(super) router_evictions: u64,
+}
+
+/// What a directory node knows about its cluster.
+#[derive(Debug, Default)]
+pub(super) struct ClusterFacts {
+    /// The nodes that are neither removed nor replaced.
+    pub(super) members: Vec<v1::Node>,
+    pub(super) groups: Vec<v1::GroupStatus>,
+    pub(super) replicas: usize,
+    pub(super) finalized_version: u32,
+    /// The name of a node that has recently lacked file descriptors.
+    pub(super) exhausted_node: Option<String>,
+    pub(super) namespaces: Vec<v1::NamespaceUse>,
+}
+
+impl NodeFacts {
+    pub(super) fn findings(&self) -> Vec<v1::Finding> {
+        let EventCounts { refused_puts, put_conflicts, growth_failures, router_evictions, .. } =
+            self.last_minute;
+        let mut findings = collect([
+            (catalog::TWO_CLUSTERS, self.foreign_members.rival.clone()),
+            (catalog::FOREIGN_SEED, self.foreign_members.seed.clone()),
+            (catalog::FOREIGN_CALLER, self.foreign_members.caller.clone()),
+            (catalog::DIRECTORY_FULL, self.full_directory()),
+            (catalog::DRIVE_FAILED, list(self.drive_faults.clone())),
+            (catalog::EXTENTS_FAILED, count(self.failed_extents, "failed extents")),
+            (catalog::BLOCKS_CORRUPT, count(self.corrupt_blocks, "corrupt blocks since the start")),
+            (catalog::DISK_FULL, count(growth_failures, "failed attempts to grow a slab in the last minute")),
+            (catalog::WRITES_DROPPED, self.dropped_writes()),
+            (catalog::PUTS_REFUSED, count(refused_puts, "refused blocks in the last minute")),
+            (catalog::PUT_CONFLICTS, count(put_conflicts, "refused blocks in the last minute")),
+            (catalog::REPLICAS_MISSING, self.missing_replicas()),
+            (catalog::SLOW_NODES, list(self.slow_nodes.clone())),
+            (catalog::CERTIFICATE_REFUSED, self.certificate_problem.clone()),
+            (catalog::CERTIFICATE_EXPIRING, self.expiring_certificate()),
+            (catalog::ENGINE_EVENTS_DISCONNECTED, list(self.disconnected_engines.clone())),
+            (catalog::ROUTER_MEMORY_FULL, count(router_evictions, "forgotten blocks in the last minute")),
+        ]);
+        if let Some(finding) = self.readiness() {
+            findings.insert(0, finding);
+        }
+        findings
+    }
+
+    /// Returns the most specific reason why the node is not ready.
+    fn readiness(&self) -> Option<v1::Finding> {
+        if let Some(failure) = &self.failure {
+            return Some(catalog::METADATA_STOPPED.with(failure));
+        }
+        let reason = self.not_ready_reason.as_ref()?;
+        let leaderless = self.groups.iter().filter(|group| group.leader == 0).count();
+        if leaderless == 0 {
+            return Some(catalog::NOT_READY.with(reason));
+        }
+        // A storage node that reaches no directory node knows no leader of any group.
+        if !self.holds_directory && leaderless == self.groups.len() {
+            return Some(catalog::NO_DIRECTORY_NODE.with(reason));
+        }
+        Some(catalog::NO_LEADER.with(reason))
+    }
+
+    fn full_directory(&self) -> Option<String> {
+        if !self.groups.iter().any(|group| group.is_full) {
+            return None;
+        }
+        let memory_bytes: u64 = self.groups.iter().map(|group| group.memory_bytes).sum();
+        Some(format!("{} MiB in use", memory_bytes >> 20))
+    }
+
+    fn dropped_writes(&self) -> Option<String> {
+        let EventCounts { puts, dropped_writes, .. } = self.last_minute;
+        if dropped_writes as f64 <= puts as f64 * DROPPED_WRITES_SHARE_MAX {
+            return None;
+        }
+        Some(format!("{dropped_writes} dropped writes for {puts} puts in the last minute"))
+    }
+
+    fn missing_replicas(&self) -> Option<String> {
+        let blocks = count(self.under_replicated_blocks, "blocks to copy")?;
+        Some(format!("{blocks}, {} failed copies in the last minute", self.last_minute.copy_failures))
+    }
+
+    fn expiring_certificate(&self) -> Option<String> {
+        let validity = self.certificate_validity?;
+        if validity >= CERTIFICATE_WARNING || self.certificate_problem.is_some() {
+            return None;
+        }
+        Some(format!("it expires in {}", format_validity(validity)))
+    }
+}
+
+impl ClusterFacts {
+    pub(super) fn findings(&self) -> Vec<v1::Finding> {
+        let down = self.members.iter().filter(|node| node.state() == NodeState::Down);
+        collect([
+            (catalog::NODE_DOWN, list(down.map(describe_node))),
+            (catalog::DUPLICATE_NAME, self.duplicate_names()),
+            (catalog::DESCRIPTORS_EXHAUSTED, self.exhausted_node.clone()),
+            (catalog::FEW_VOTERS, self.few_voters()),
+            (catalog::FEW_NODES, self.few_nodes()),
+            (catalog::UPGRADE_UNFINISHED, self.unfinished_upgrade()),
+            (catalog::PIN_QUOTA_NEARLY_FULL, list(self.namespaces.iter().filter_map(nearly_full_quota))),
+        ])
+    }
+
+    fn duplicate_names(&self) -> Option<String> {
+        let mut by_name: BTreeMap<&str, Vec<&v1::Node>> = BTreeMap::new();
+        for node in self.members.iter().filter(|node| is_serving(node)) {
+            by_name.entry(&node.name).or_default().push(node);
+        }
+        list(by_name.into_values().filter(|nodes| nodes.len() > 1).flatten().map(describe_node))
+    }
+
+    fn few_voters(&self) -> Option<String> {
+        let voters = self.groups.iter().map(|group| group.voters.len()).min()?;
+        // A single node is a complete cluster.
+        if self.members.len() <= 1 || voters >= VOTERS_MIN {
+            return None;
+        }
+        Some(format!("a group has only {voters} of {VOTERS_MIN} voters"))
+    }
+
+    fn few_nodes(&self) -> Option<String> {
+        let up = self.members.iter().filter(|node| node.state() == NodeState::Up).count();
+        // The first node of a new cluster has not registered yet.
+        if up >= self.replicas || !self.members.iter().any(is_serving) {
+            return None;
+        }
+        Some(format!(
+            "the policy requires {} replicas, but {up} nodes are up and not draining",
+            self.replicas
+        ))
+    }
+
+    fn unfinished_upgrade(&self) -> Option<String> {
+        // Versions are zero until a node has registered and received the metadata.
+        let known: BTreeSet<u32> =
+            self.members.iter().map(|node| node.command_version).filter(|version| *version != 0).collect();
+        let finalized = self.finalized_version;
+        if finalized == 0 || known.iter().all(|version| *version <= finalized) {
+            return None;
+        }
+        Some(format!(
+            "the cluster is at version {finalized}, and its nodes know the command versions {known:?}"
+        ))
+    }
+}
+
+/// Names a node by its name, its id and its address.
+pub(super) fn describe_node(node: &v1::Node) -> String {
+    format!("{} (node {}) at {}", node.name, node.node_id, node.control_address)
+}
+
+/// Returns a finding for each kind that has facts.
+fn collect(kinds: impl IntoIterator<Item = (FindingKind, Option<String>)>) -> Vec<v1::Finding> {
+    kinds.into_iter().filter_map(|(kind, facts)| Some(kind.with(&facts?))).collect()
+}
+
+fn count(number: u64, what: &str) -> Option<String> {
+    (number > 0).then(|| format!("{number} {what}"))
+}
+
+fn nearly_full_quota(usage: &v1::NamespaceUse) -> Option<String> {
+    let spec = usage.spec.as_ref().filter(|spec| spec.pin_quota_bytes > 0)?;
+    let share = usage.pinned_bytes as f64 / spec.pin_quota_bytes as f64;
+    (share > PIN_QUOTA_SHARE_MAX).then(|| format!("namespace {} uses {:.0}%", spec.name, 100.0 * share))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A change of healthy facts, the code of the resulting finding, and a part of its facts.
+    type Case<F> = (fn(&mut F), &'static str, &'static str);
+
+    fn groups() -> Vec<v1::GroupStatus> {
+        vec![v1::GroupStatus { leader: 1, voters: vec![1, 2, 3], ..Default::default() }; 2]
+    }
+
+    fn healthy_node() -> NodeFacts {
+        NodeFacts {
+            holds_directory: true,
+            groups: groups(),
+            last_minute: EventCounts { puts: 100, dropped_writes: 10, ..EventCounts::default() },
+            certificate_validity: Some(CERTIFICATE_WARNING),
+            ..NodeFacts::default()
+        }
+    }
+
+    fn healthy_cluster() -> ClusterFacts {
+        let members = (1..=3).map(|node_id| v1::Node {
+            node_id,
+            name: format!("n{node_id}"),
+            control_address: format!("h{node_id}:7400"),
+            state: NodeState::Up.into(),
+            command_version: 2,
+            ..Default::default()
+        });
+        ClusterFacts {
+            members: members.collect(),
+            groups: groups(),
+            replicas: 2,
+            finalized_version: 2,
+            ..ClusterFacts::default()
+        }
+    }
+
+    fn lose_leaders(facts: &mut NodeFacts) {
+        facts.not_ready_reason = Some("node 2 is unreachable".into());
+        facts.groups = vec![v1::GroupStatus::default(); 2];
+    }
+
+    fn cut_off_storage_node(facts: &mut NodeFacts) {
+        lose_leaders(facts);
+        facts.holds_directory = false;
+    }
+
+    fn fill_pin_quota(facts: &mut ClusterFacts) {
+        let spec = v1::NamespaceSpec { name: "acme".into(), pin_quota_bytes: 100, ..Default::default() };
+        facts.namespaces = vec![v1::NamespaceUse { spec: Some(spec), pinned_bytes: 95 }];
+    }
+
+    #[track_caller]
+    fn assert_only(findings: &[v1::Finding], code: &str, text: &str) {
+        let is_expected =
+            matches!(findings, [finding] if finding.code == code && finding.facts.contains(text));
+        assert!(is_expected, "not only {code} with {text:?}: {findings:#?}");
+    }
+
+    #[test]
+    fn each_fault_of_a_node_is_one_finding() {
+        assert_eq!(healthy_node().findings(), []);
+        let cases: &[Case<NodeFacts>] = &[
+            (|facts| facts.failure = Some("no space".into()), "metadata_stopped", "no space"),
+            (lose_leaders, "no_leader", "node 2"),
+            (cut_off_storage_node, "no_directory_node", "node 2"),
+            (|facts| facts.not_ready_reason = Some("not registered".into()), "not_ready", "not registered"),
+            (|facts| facts.foreign_members.rival = Some("x".into()), "two_clusters", "x"),
+            (|facts| facts.foreign_members.seed = Some("x".into()), "foreign_seed", "x"),
+            (|facts| facts.foreign_members.caller = Some("x".into()), "foreign_caller", "x"),
+            (|facts| facts.groups[1].is_full = true, "directory_full", "MiB"),
+            (|facts| facts.drive_faults = vec!["/dev/nvme0n1".into()], "drive_failed", "nvme0n1"),
+            (|facts| facts.failed_extents = 2, "extents_failed", "2 failed"),
+            (|facts| facts.corrupt_blocks = 3, "blocks_corrupt", "3 corrupt"),
+            (|facts| facts.last_minute.growth_failures = 4, "disk_full", "4 failed"),
+            (|facts| facts.last_minute.dropped_writes = 11, "writes_dropped", "11 dropped"),
+            (|facts| facts.last_minute.refused_puts = 5, "puts_refused", "5 refused"),
+            (|facts| facts.last_minute.put_conflicts = 6, "put_conflicts", "6 refused"),
+            (|facts| facts.under_replicated_blocks = 7, "replicas_missing", "7 blocks"),
+            (|facts| facts.slow_nodes = vec!["n3".into()], "slow_nodes", "n3"),
+            (|facts| facts.certificate_problem = Some("expired".into()), "certificate_refused", "expired"),
+            (
+                |facts| facts.certificate_validity = Some(CERTIFICATE_WARNING / 2),
+                "certificate_expiring",
+                "7 days",
+            ),
+            (|facts| facts.disconnected_engines = vec!["e0".into()], "engine_events_disconnected", "e0"),
+            (|facts| facts.last_minute.router_evictions = 8, "router_memory_full", "8 forgotten"),
+        ];
+        for (fault, code, text) in cases {
+            let mut facts = healthy_node();
+            fault(&mut facts);
+            assert_only(&facts.findings(), code, text);
+        }
+    }
+
+    #[test]
+    fn each_fault_of_a_cluster_is_one_finding() {
+        assert_eq!(healthy_cluster().findings(), []);
+        let cases: &[Case<ClusterFacts>] = &[
+            (|facts| facts.members[1].set_state(NodeState::Down), "node_down", "n2 (node 2) at h2:7400"),
+            (
+                |facts| facts.members[2].name = "n1".into(),
+                "duplicate_name",
+                "h1:7400, n1 (node 3) at h3:7400",
+            ),
+            (|facts| facts.exhausted_node = Some("n2".into()), "descriptors_exhausted", "n2"),
+            (|facts| facts.groups[1].voters = vec![1], "few_voters", "1 of 3 voters"),
+            (|facts| facts.replicas = 4, "few_nodes", "4 replicas, but 3 nodes"),
+            (|facts| facts.members[0].command_version = 3, "upgrade_unfinished", "{2, 3}"),
+            (|facts| facts.finalized_version = 1, "upgrade_unfinished", "at version 1"),
+            (fill_pin_quota, "pin_quota_nearly_full", "acme uses 95%"),
+        ];
+        for (fault, code, text) in cases {
+            let mut facts = healthy_cluster();
+            fault(&mut facts);
+            assert_only(&facts.findings(), code, text);
+        }
+    }
+
+    #[test]
+    fn a_cluster_that_is_forming_needs_no_upgrade() {
+        let mut facts = healthy_cluster();
+        facts.members[2].command_version = 0;
+        assert_eq!(facts.findings(), []);
+        facts.finalized_version = 0;
+        assert_eq!(facts.findings(), []);
+    }
+}
