@@ -11,11 +11,17 @@ use hearth_planted_bugs::assert_all_found;
 const SEEDS: u64 = 60;
 /// Seeds that have found a bug before, tried first. A change of the cluster or the simulation can invalidate them.
 const KNOWN_SEEDS: &[(&str, u64)] = &[
-    ("OldFolderAccepted", 19),
-    ("RestartedNodeReady", 19),
+    ("OldFolderAccepted", 7),
+    ("RestartedNodeReady", 15),
     ("NonSeedForms", 38),
     ("CallingMembersIgnored", 182),
-    ("OlderClusterIgnored", 30),
+    ("OlderClusterIgnored", 6),
+    ("NamesakeRemoved", 18),
+    ("StrangerTakesPrecedence", 2),
+    ("StrangerJoined", 2),
+    ("StrangerFollowed", 10),
+    ("CallNotMarked", 10),
+    ("CausesDropped", 2),
 ];
 
 fn find_violation(bug: impl Debug) -> Option<String> {

@@ -481,6 +481,12 @@ pub enum JoinError {
         /// The last failure.
         detail: String,
     },
+    /// A node with the same name is up. The caller retries, because that node may have failed just now.
+    #[error("{detail}")]
+    NameTaken {
+        /// Names both nodes and the fix.
+        detail: String,
+    },
     /// A node has registered with the uuid of this one: the data folder is an older copy. The caller joins with a new
     /// uuid.
     #[error("the cluster behind seed {seed} knows this node already: {detail}")]
@@ -509,7 +515,7 @@ impl Classified for JoinError {
             | Self::OldFolder { .. }
             | Self::Refused { .. } => ErrorKind::FixRequest,
             Self::Unreachable { .. } => ErrorKind::Reroute,
-            Self::NotAdmittedYet { .. } => ErrorKind::Retry,
+            Self::NotAdmittedYet { .. } | Self::NameTaken { .. } => ErrorKind::Retry,
         }
     }
 }

@@ -157,7 +157,8 @@ class Release:
 
     def members(self, field: str) -> dict[str, object]:
         """Returns a field of `hearth nodes` for each node that is neither removed nor replaced."""
-        return {node["name"]: node[field] for node in self.hearth("nodes")["nodes"] if node["state"] not in ("removed", "replaced")}
+        nodes = self.hearth("nodes")["nodes"]
+        return {node["name"]: node[field] for node in nodes if node["state"] not in ("removed", "replaced")}
 
     def is_ready(self) -> bool:
         """Whether the pods of all nodes are ready, and none is being deleted."""

@@ -120,6 +120,13 @@ impl RunningMember {
         loop {
             let result = self.work_until_error(source, shutdown).await;
             self.registration.clear();
+            // A node with an old folder joins again under its name. A copy must not, because it would take over the votes of
+            // the original at the next outage.
+            if let Err(MemberError::OldFolder { .. }) = result
+                && let Some(copied) = self.introductions.find_original().await
+            {
+                return Err(copied);
+            }
             let Err(stopped @ MemberError::Stopped { .. }) = result else { return result };
             tracing::error!(error = %stopped, "this node serves its blocks, and tries to restart the groups");
             match shutdown.run_until_cancelled(self.node.groups.restart(stopped)).await {

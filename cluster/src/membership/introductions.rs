@@ -138,33 +138,40 @@ impl Introductions {
         answered
     }
 
-    /// Resolves if another process with the identity of this node runs at the node's registered address. This process
-    /// then has a copy of its folder.
-    pub(super) async fn find_original(&self) -> MemberError {
+    /// Resolves once [`Self::find_original`] has found another process.
+    pub(super) async fn watch_for_original(&self) -> MemberError {
         loop {
             tokio::time::sleep(INTRODUCTION_PAUSE).await;
-            let Some(record) = self.control.read().node(self.config.node_id).cloned() else { continue };
-            if record.boot_id.is_empty() || record.boot_id == self.config.boot_id[..] {
-                continue;
-            }
-            // The request names no caller, so that the original does not record the address of the copy.
-            let request = v1::IntroduceNodeRequest::default();
-            let addresses = [record.control_address.clone()];
-            for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
-                let Answer::Node(response) = answer else { continue };
-                let node = response.node.unwrap_or_default();
-                if self.is_in_own_cluster(&node)
-                    && node.node_id == record.node_id
-                    && node.boot_id != self.config.boot_id[..]
-                {
-                    return MemberError::CopiedFolder {
-                        node: self.config.node_id,
-                        original: record.control_address,
-                        copy: self.config.addresses.control.clone(),
-                    };
-                }
+            if let Some(copied) = self.find_original().await {
+                return copied;
             }
         }
+    }
+
+    /// Returns the error of this process if another one with the same identity runs at the node's registered address.
+    /// This process then has a copy of its folder.
+    pub(crate) async fn find_original(&self) -> Option<MemberError> {
+        let own_boot_id = &self.config.boot_id[..];
+        let record = self.control.read().node(self.config.node_id).cloned()?;
+        if record.boot_id.is_empty() || record.boot_id == own_boot_id {
+            return None;
+        }
+        // The request names no caller, so that the original does not record the address of the copy.
+        let request = v1::IntroduceNodeRequest::default();
+        let addresses = [record.control_address.clone()];
+        for (_, answer) in introduce_to(&addresses, &request, self.config.tls.as_ref()).await {
+            let Answer::Node(response) = answer else { continue };
+            let node = response.node.unwrap_or_default();
+            if self.is_in_own_cluster(&node) && node.node_id == record.node_id && node.boot_id != own_boot_id
+            {
+                return Some(MemberError::CopiedFolder {
+                    node: self.config.node_id,
+                    original: record.control_address,
+                    copy: self.config.addresses.control.clone(),
+                });
+            }
+        }
+        None
     }
 
     /// Answers the introduction of another node, which may be a stranger.

@@ -163,7 +163,7 @@ impl OtherClusters {
         if self.rival.current().is_none() {
             tracing::error!(
                 member,
-                "--join connects this node with another cluster of its name; run `hearth doctor`"
+                "a seed connects this node with another cluster of its name; run `hearth doctor`"
             );
         }
         self.rival.set(&member);

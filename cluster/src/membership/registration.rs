@@ -104,7 +104,7 @@ impl Registration {
             let registration = tokio::select! {
                 biased;
                 registration = self.register() => registration,
-                copied = self.introductions.find_original() => Err(copied),
+                copied = self.introductions.watch_for_original() => Err(copied),
                 never = self.stay_up(outdated.take()) => match never {},
             };
             let incarnation = match registration {

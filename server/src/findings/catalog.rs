@@ -127,8 +127,9 @@ pub(super) const TWO_CLUSTERS: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Node,
     title: "There is another cluster with the same name",
-    fix: "correct `--join`, or restart the nodes of the wrong cluster with empty data folders. Give unrelated \
-          clusters different `--cluster-name`s",
+    fix: "restart the nodes of the wrong cluster with empty data folders. If both clusters are intended, \
+          correct `--join`, or remove the hosts of the newer cluster from the older one with `hearth node \
+          remove`",
 };
 
 pub(super) const FOREIGN_SEED: FindingKind = FindingKind {
@@ -357,7 +358,8 @@ pub(super) const NO_ANSWER: FindingKind = FindingKind {
     is_error: true,
     scope: FindingScope::Caller,
     title: "Nodes do not answer",
-    fix: "start hearthd there, or read its log and `/readyz`; check the firewall for its `--listen` port",
+    fix: "start hearthd there, or read its log and `/readyz`; check the firewall for its `--listen` port. If \
+          the host has another use now, remove the node with `hearth node remove ID --force`",
 };
 
 pub(super) const MIXED_VERSIONS: FindingKind = FindingKind {

@@ -72,10 +72,11 @@ impl NodeFacts {
     pub(super) fn findings(&self) -> Vec<v1::Finding> {
         let EventCounts { refused_puts, put_conflicts, growth_failures, router_evictions, .. } =
             self.last_minute;
+        let ForeignMembers { rival, seed, caller } = &self.foreign_members;
         let mut findings = collect([
-            (catalog::TWO_CLUSTERS, self.foreign_members.rival.clone()),
-            (catalog::FOREIGN_SEED, self.foreign_members.seed.clone()),
-            (catalog::FOREIGN_CALLER, self.foreign_members.caller.clone()),
+            (catalog::TWO_CLUSTERS, rival.as_ref().map(|member| format!("it has met {member}"))),
+            (catalog::FOREIGN_SEED, seed.as_ref().map(|member| format!("its seed is {member}"))),
+            (catalog::FOREIGN_CALLER, caller.as_ref().map(|member| format!("it is a seed of {member}"))),
             (catalog::DIRECTORY_FULL, self.full_directory()),
             (catalog::DRIVE_FAILED, list(self.drive_faults.clone())),
             (catalog::EXTENTS_FAILED, count(self.failed_extents, "failed extents")),

@@ -1,8 +1,9 @@
 //! Decides to which cluster a node belongs: the recorded one, one that its seeds belong to, or a new one.
 
+use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses};
+use hearth_cluster::{DataDir, DiscoveryResult, JoinRequest, JoiningNode, Member, NodeAddresses, WaitReason};
 use hearth_proto::{ClusterEpoch, ClusterId, ClusterName, NodeId};
 use hearth_tls::Tls;
 use tokio::net::TcpListener;
@@ -26,7 +27,7 @@ pub(super) async fn resolve(
     addresses: &NodeAddresses,
     tls: Option<&Tls>,
     control: &mut TcpListener,
-    health: &NodeHealth,
+    health: &Arc<NodeHealth>,
     access: &AccessControl,
 ) -> Result<Member, NodeError> {
     if let Some(member) = data_dir.identity().member {
@@ -96,18 +97,25 @@ async fn find_cluster(
     joining_node: JoiningNode,
     tls: Option<&Tls>,
     control: &mut TcpListener,
-    health: &NodeHealth,
+    health: &Arc<NodeHealth>,
     access: &AccessControl,
 ) -> Result<DiscoveryResult, NodeError> {
     let failed = |error: &dyn std::fmt::Display| listener_failed("gRPC", &error.to_string());
+    health.set_waiting("asking the seeds of --join".into());
     let (listener, serving) = share(control).map_err(|error| failed(&error))?;
     *control = listener;
     let found = CancellationToken::new();
-    let routes = joining_node.services().into_axum_router().fallback(refuse).into();
+    let waiting = Arc::clone(health);
+    let refusal = move || std::future::ready(refuse(&waiting));
+    let routes = joining_node.services().into_axum_router().fallback(refusal).into();
     let serve = serve_grpc(serving, routes, tls.cloned(), access, found.clone());
     let find = async {
-        let report = |reason: &hearth_cluster::WaitReason| {
-            tracing::info!("waiting for a cluster: {reason}");
+        let report = |reason: &WaitReason| {
+            if matches!(reason, WaitReason::NameTaken { .. } | WaitReason::TwoClusters { .. }) {
+                tracing::warn!("waiting for a cluster: {reason}");
+            } else {
+                tracing::info!("waiting for a cluster: {reason}");
+            }
             health.set_waiting(reason.to_string());
         };
         let result = joining_node.find_cluster(report).await;
@@ -125,9 +133,9 @@ async fn find_cluster(
 }
 
 /// Answers calls of clients, which may repeat them later or use another node.
-async fn refuse() -> axum::response::Response {
-    Status::unavailable("this node does not belong to a cluster yet; /readyz names what it waits for")
-        .into_http()
+fn refuse(health: &NodeHealth) -> axum::response::Response {
+    let reason = health.not_ready_reason().unwrap_or_default();
+    Status::unavailable(format!("this node does not belong to a cluster yet: {reason}")).into_http()
 }
 
 /// Returns two handles of one listening socket, so that it keeps accepting connections when one of them is closed.

@@ -218,6 +218,22 @@ async fn a_copied_data_folder_stops_and_the_original_keeps_serving() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_outdated_copy_stops_instead_of_waiting_for_the_name_of_its_original() {
+    let mut cluster = start_together(3).await;
+    let seeds = cluster.nodes[2].join.clone();
+    let mut copy = NodeProcess::new(cluster.folder().join("copy"), seeds, NodeOptions::minimal(&[]))
+        .expect("the folder is writable");
+    cluster.nodes[2].stop(TIMEOUT).await.expect("a clean stop");
+    copy_folder(&cluster.nodes[2].data_dir(), &copy.data_dir());
+    cluster.launch_all().await.expect("the original returns");
+
+    copy.launch().expect("the copy starts");
+    copy.wait_exit(TIMEOUT).await.expect("the copy stops");
+    let expected = format!("runs at {}", cluster.nodes[2].control_address());
+    assert!(copy.log_tail().contains(&expected), "{}", copy.log_tail());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_node_joins_no_cluster_with_another_name_than_its_own() {
     let mut cluster = start_nodes_with(1, NodeOptions::minimal(&["--cluster-name=blue"])).await;
     let seed = Some(cluster.nodes[0].control_address());

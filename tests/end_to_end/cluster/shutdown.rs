@@ -230,7 +230,7 @@ async fn a_node_with_a_failed_metadata_log_serves_and_recovers() {
     let output = hearth_command(&node.control).arg("status").output().expect("hearth runs");
     let output = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(
-        output.contains(" stopped ") && output.contains("node 1: group 1 "),
+        output.contains(" stopped ") && output.contains("(group 1 has stopped: its disk is full"),
         "the status shows the stopped group:\n{output}"
     );
     let got = get_all(&client, &held, BLOCK, TIMEOUT).await.expect("all bytes are correct");

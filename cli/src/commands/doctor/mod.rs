@@ -20,7 +20,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use hearth_client::{ClientConfig, Tls};
+use hearth_client::{ClientConfig, DiscoveryError, Tls};
 use hearth_cluster::DataDir;
 use hearth_server::config::Config;
 use serde_json::json;
@@ -188,8 +188,13 @@ impl Examination {
         match facts {
             Ok(facts) => self.findings.extend(facts.findings()),
             Err(error) => {
-                let fix = "set --addr to the --listen address of a running node and, for a cluster with TLS, \
-                           --tls-dir to a certificate of its authority";
+                let fix = match error {
+                    DiscoveryError::TwoClusters(_) => "check each cluster with its own --addr",
+                    _ => {
+                        "set --addr to the --listen address of a running node and, for a cluster with TLS, --tls-dir to a \
+                         certificate of its authority"
+                    }
+                };
                 self.findings.push(Finding::error(
                     "cluster",
                     format!("no node is usable at {addresses}: {error}"),

@@ -103,6 +103,11 @@ pub enum WaitReason {
         /// The name of that node.
         name: String,
     },
+    /// A node of the cluster that is up has the name of this node.
+    NameTaken {
+        /// Names both nodes and the fix.
+        detail: String,
+    },
     /// A cluster exists, but cannot admit this node at the moment.
     NotAdmitted {
         /// The cause.
@@ -157,7 +162,7 @@ impl fmt::Display for WaitReason {
                  --cluster-name"
             ),
             Self::AnotherForms { name } => write!(f, "{name} forms the cluster"),
-            Self::NotAdmitted { detail } => f.write_str(detail),
+            Self::NameTaken { detail } | Self::NotAdmitted { detail } => f.write_str(detail),
         }
     }
 }

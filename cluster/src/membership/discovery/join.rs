@@ -16,7 +16,7 @@ use crate::raft::endpoint;
 use crate::state::command;
 
 /// Pause after a refusal whose cause may end by itself. It is long, because each attempt adds an entry to the log.
-const REFUSED_PAUSE: Duration = Duration::from_millis(500);
+pub(super) const REFUSED_PAUSE: Duration = Duration::from_millis(500);
 
 /// Properties of a node that requests to join.
 #[derive(Clone, Debug)]
@@ -52,8 +52,8 @@ pub struct JoinGrant {
 /// call may be repeated.
 ///
 /// # Errors
-/// [`JoinError`], at the latest at the deadline. After `Unreachable` and `NotAdmittedYet` the caller retries later or tries
-/// another seed. The other errors need a changed configuration.
+/// [`JoinError`], at the latest at the deadline. After `Unreachable`, `NotAdmittedYet` and `NameTaken` the caller retries
+/// later or tries another seed. The other errors need a changed configuration.
 pub async fn request_join(
     seed: &str,
     request: JoinRequest,
@@ -148,11 +148,11 @@ fn parse_response(
             })
         }
         Some(JoinReply::Refused(refusal)) => match refusal.reason() {
-            // These refusals are transient: another node is about to bootstrap the cluster, or the node with this name
-            // will soon be declared down.
-            RefusalReason::NotFounded | RefusalReason::NameTaken => {
+            // Another node is about to bootstrap the cluster.
+            RefusalReason::NotFounded => {
                 Err(JoinError::NotAdmittedYet { seed: seed.to_owned(), detail: refusal.detail })
             }
+            RefusalReason::NameTaken => Err(JoinError::NameTaken { detail: refusal.detail }),
             RefusalReason::OldFolder => {
                 Err(JoinError::OldFolder { seed: seed.to_owned(), detail: refusal.detail })
             }

@@ -12,7 +12,7 @@ use tonic::service::Routes;
 use tonic::{Request, Response, Status};
 
 use super::formation::{ALL_SEEDS_TIME, Decision, FreshNode, LISTEN_TIME, SeedView, WaitReason};
-use super::join::{JoinGrant, JoinRequest, request_join};
+use super::join::{JoinGrant, JoinRequest, REFUSED_PAUSE, request_join};
 use super::seeds::{Answer, SEED_CALL_VALID, SeedFailure, introduce_to};
 use super::wanted_cluster::{Relation, SeedMember, WantedCluster, describe_two_clusters};
 use crate::config::PROPOSE_ATTEMPT_MS;
@@ -308,6 +308,11 @@ impl JoiningNode {
             let deadline = Instant::now() + Duration::from_millis(PROPOSE_ATTEMPT_MS);
             match request_join(&member.address, request, self.0.tls.as_ref(), deadline).await {
                 Ok(grant) => return Ok(Round::Found(DiscoveryResult::Admitted(grant))),
+                // Every member would give this answer.
+                Err(JoinError::NameTaken { detail }) => {
+                    tokio::time::sleep(REFUSED_PAUSE).await;
+                    return Ok(Round::Wait(WaitReason::NameTaken { detail }));
+                }
                 Err(error) if error.kind() == ErrorKind::FixRequest => refusal = Some(error),
                 Err(error) => delay = Some(error),
             }
