@@ -17,6 +17,7 @@ from typing import Any, Self
 import numpy as np
 
 from hearth import _hearth as native
+from hearth import logs
 
 from .clock import clock, now
 
@@ -191,6 +192,8 @@ REAL_CLIENT = native.NativeClient
 
 def use_store(store: Store) -> None:
     """Makes all clients that are created from now on use a store."""
+    # The thread that reads the native log waits in real time, so it would never let another virtual thread run.
+    logs.start_reader = lambda descriptor: None
     for name, module in list(sys.modules.items()):
         if name.partition(".")[0] == "hearth":
             replacements = {"NativeClient": partial(StoreClient, store), "CompletionQueue": CompletionQueue}
