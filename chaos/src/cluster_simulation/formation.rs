@@ -24,8 +24,8 @@ const TIMEOUT_MS: u64 = 40_000;
 /// Virtual time after which empty seeds would have formed a cluster, even if some of their own seeds are silent.
 const FORMATION_MS_MAX: u64 = 12_000;
 
-/// Draws four to twelve nodes.
-pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
+/// Draws four to twelve nodes. With `may_be_named`, nodes with varied seed lists get a `--cluster-name`.
+pub(crate) fn draw_plans(rng: &mut Rng, may_be_named: bool) -> Vec<StartPlan> {
     let (nodes, delay_ms_max, is_varied) =
         (rng.between(4, 12) as usize, [1, 300, 5_000][rng.index(3)], rng.chance(60));
     let plan = |index| {
@@ -38,8 +38,7 @@ pub(crate) fn draw_plans(rng: &mut Rng) -> Vec<StartPlan> {
         }
         StartPlan {
             seeds,
-            // Different lists of seeds would give different names.
-            cluster_name: is_varied.then(|| "varied".to_owned().into()),
+            cluster_name: (is_varied && may_be_named).then(|| "varied".to_owned().into()),
             expected_nodes: COMMON_SEEDS,
             storage_only: index > COMMON_SEEDS && rng.chance(30),
             delay_ms: rng.below(delay_ms_max),
@@ -65,6 +64,12 @@ pub(crate) fn run(sim: &mut Sim<'_>, world: &World) -> Result<(), String> {
     }
     let are_current = || clients.iter().all(|client| client.is_current.load(Ordering::Relaxed));
     wait(sim, world, "INV-RECOVER: a client does not find its cluster", are_current)?;
+    // Different lists of seeds give different names, so empty seeds would not recognise their cluster.
+    let first = &world.machines[0].plan;
+    if first.cluster_name.is_none() && world.machines.iter().any(|machine| machine.plan.seeds != first.seeds)
+    {
+        return Ok(());
+    }
     let is_partitioned = world.rng().chance(50);
     world.record_event(&format!("the seeds lose their disks; partitioned: {is_partitioned}"));
     for seed in seeds {

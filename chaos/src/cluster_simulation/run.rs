@@ -68,7 +68,7 @@ pub(crate) fn run(seed: u64, faults_ms: u64, verbose: bool) -> Outcome {
     };
     let plans = match kind {
         HistoryKind::Exchange => exchange::draw_plans(&mut rng),
-        HistoryKind::Formation => formation::draw_plans(&mut rng),
+        HistoryKind::Formation => formation::draw_plans(&mut rng, seed % 16 == 6),
         HistoryKind::Workload => draw_plans(seed, &mut rng),
     };
     let nodes = plans.len();

@@ -44,6 +44,8 @@ struct NewcomerState {
 #[derive(Debug, Default)]
 struct FormationState {
     hold: Option<Hold>,
+    /// The uuid of the last node that has had the hold. If that node calls as a member, its cluster is the wanted one.
+    last_holder_uuid: Option<Vec<u8>>,
     is_seed: bool,
     is_candidate: bool,
     /// Whether the last round has found a member of a cluster.
@@ -75,7 +77,11 @@ impl FormationState {
             return false;
         }
         let new = || Hold { holder_uuid: uuid.to_vec(), round, until: now + HOLD };
-        self.hold.get_or_insert_with(new).holder_uuid == uuid
+        if self.hold.get_or_insert_with(new).holder_uuid != uuid {
+            return false;
+        }
+        self.last_holder_uuid = Some(uuid.to_vec());
+        true
     }
 }
 
@@ -371,10 +377,10 @@ impl Discovery for JoiningNode {
         let node = Some(self.introduction());
         let mut state = self.0.formation.lock();
         state.is_seed |= is_seed;
-        // Any cluster may have this address among its seeds, so only a related member keeps this node from forming one.
+        let has_had_hold = state.last_holder_uuid.as_deref() == Some(&caller.node_uuid[..]);
         if is_seed
             && let Some(member) = SeedMember::from_introduction(caller.control_address.clone(), &caller)
-            && matches!(self.0.wanted.relation_to(&member), Relation::Related)
+            && self.0.wanted.accepts_caller(&member, has_had_hold)
             && !PlantedBug::CallingMembersIgnored.is_on()
         {
             state.calling_member = Some((member, Instant::now()));

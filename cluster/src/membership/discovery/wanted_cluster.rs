@@ -65,6 +65,17 @@ impl WantedCluster {
         Relation::Unknown
     }
 
+    /// Whether a member that calls this node as its seed belongs to the wanted cluster. Any cluster may have the address
+    /// among its seeds. `has_had_hold` is true if this node has consented to a cluster of the caller.
+    pub(super) fn accepts_caller(&self, member: &SeedMember, has_had_hold: bool) -> bool {
+        match self.relation_to(member) {
+            Relation::Related => true,
+            // The caller has other seeds, so the seeds of this node may never lead to its cluster.
+            Relation::Unknown => has_had_hold,
+            Relation::Stranger(_) => false,
+        }
+    }
+
     /// Returns why this node cannot form a cluster together with another node that has none.
     pub(super) fn conflict_with_fresh(&self, node: &v1::Introduction) -> Option<String> {
         let own = self.name.clone().unwrap_or_default();
