@@ -47,7 +47,7 @@ pub(super) async fn resolve(
             storage_only: config.storage_only,
         };
         // A storage node cannot form a cluster, so it only joins one.
-        let expected_nodes = config.expected_nodes.filter(|_| !config.storage_only);
+        let expected_nodes = if config.storage_only { None } else { config.expected_nodes };
         let joining_node =
             JoiningNode::new(request, seeds, config.cluster_name.clone(), expected_nodes, tls.cloned());
         find_cluster(joining_node, tls, control, health, access).await?
