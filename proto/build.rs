@@ -17,11 +17,20 @@ const JSON_ENUM: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde
     #[cfg_attr(feature = \"openapi\", derive(utoipa::ToSchema))]";
 /// Fields whose JSON form differs from their protobuf type: field, module of `crate::json`, type in the schema, and
 /// default value.
-const JSON_FIELDS: [(&str, &str, &str, &str); 11] = [
+const JSON_FIELDS: [(&str, &str, &str, &str); 20] = [
     ("Chain.seq_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("Chain.block_hashes", "hashes", "Vec<u64>", "json!([])"),
     ("StoredChain.layout_id", "hex_bytes", "String", "\"\""),
     ("StoredChain.prefix_hashes", "hex_list", "Vec<String>", "json!([])"),
+    ("LayoutMatch.layout_id", "hex_bytes", "String", "\"\""),
+    ("EngineLayout.purge_tag", "hex_bytes", "String", "\"\""),
+    ("PrefixHashing.function", "hash_function", "HashFunction", "\"unspecified\""),
+    ("PrefixHashing.root", "hex_bytes", "String", "\"\""),
+    ("KeySeries.layout_id", "hex_bytes", "String", "\"\""),
+    ("KeySeries.key_prefix", "hex_bytes", "String", "\"\""),
+    ("KeySeries.key_suffix", "hex_bytes", "String", "\"\""),
+    ("EngineAdapter.id", "hex_bytes", "String", "\"\""),
+    ("ServedModel.purge_tags", "hex_list", "Vec<String>", "json!([])"),
     ("Miss.reason", "miss_reason", "MissReason", "\"unspecified\""),
     ("Miss.tier", "tier", "Tier", "\"unspecified\""),
     ("PlacePromptRequest.urgency", "urgency", "Urgency", "\"normal\""),

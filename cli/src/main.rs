@@ -56,7 +56,7 @@ fn main() -> ExitCode {
 }
 
 async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
-    let Arguments { connection, output, command } = arguments;
+    let Arguments { connection, output, mut command } = arguments;
     // These commands need no running node.
     match command {
         Command::Doctor(doctor) => return commands::doctor(output, doctor, &connection).await,
@@ -74,6 +74,9 @@ async fn run(arguments: Arguments) -> anyhow::Result<ExitStatus> {
         eprintln!("hearth: warning: {problem}");
     }
     let client = connect::connect(config).await?;
+    if let Some((layout, hashes)) = command.blocks_mut() {
+        commands::select_served_model(&client, layout, hashes).await?;
+    }
     let status = run_with_client(&client, output, command, connection.tls_dir.as_deref()).await?;
     if status == ExitStatus::Missed {
         // The result of a block names only the kind of its failure, such as `unreachable`.
@@ -113,6 +116,7 @@ async fn run_with_client(
         Command::Directory(command) => commands::directory(client, output, command).await,
         Command::Fabric(FabricCommand::Probe(probe)) => commands::probe(client, output, probe).await,
         Command::EngineConfig(command) => commands::engine_config(client, output, command, tls_dir).await,
+        Command::Verify(verify) => commands::verify(client, output, verify).await,
         Command::Upgrade(command) => commands::upgrade(client, output, command).await,
         Command::Doctor(_) | Command::Size(_) | Command::Recover(_) | Command::Completion { .. } => {
             Ok(ExitStatus::Done)

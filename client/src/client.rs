@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_fabric::{BlockBuf, GpuPath, TransportKind};
-use hearth_proto::{BlockKey, Retention, v1};
+use hearth_proto::{BlockKey, Retention, router, v1};
 
 use crate::blocks::{
     ChangeResult, Freshness, GetOptions, GetResult, GpuProbe, LookupResult, PrefetchResult, PrefetchTarget,
@@ -170,6 +170,38 @@ impl Client {
     /// Returns the client of the cluster's KV-aware request router.
     pub fn routing(&self) -> Routing {
         Routing::new(Arc::clone(&self.state))
+    }
+
+    // Engines and their models.
+
+    /// Registers the layout of an engine, and reports its prompt tokens and speeds. The report gets the client's own
+    /// node. The engine repeats the call at the interval in the response.
+    ///
+    /// # Errors
+    /// [`CallError`]; the next report replaces this one.
+    pub async fn report_engine(
+        &self,
+        report: router::ReportEngineRequest,
+        timeout: Option<Duration>,
+    ) -> Result<router::ReportEngineResponse, CallError> {
+        self.state.report_engine(report, timeout).await
+    }
+
+    /// Lists the layouts that engines have registered under a served name in the client's namespace, the most recently
+    /// used one first.
+    ///
+    /// # Errors
+    /// [`CallError`].
+    pub async fn layouts(&self, model: &str) -> Result<Vec<router::EngineLayout>, CallError> {
+        self.state.layouts(model).await
+    }
+
+    /// Lists the served models of all namespaces, with their prompt tokens. Tenants may not call this.
+    ///
+    /// # Errors
+    /// [`CallError`], also if the router does not answer.
+    pub async fn served_models(&self) -> Result<Vec<router::ServedModel>, CallError> {
+        self.state.served_models().await
     }
 
     // Storing blocks.

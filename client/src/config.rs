@@ -56,7 +56,8 @@ impl ClientConfig {
         self.tenant().unwrap_or_else(|| NamespaceId::DEFAULT_NAME.to_owned())
     }
 
-    pub(crate) fn tenant(&self) -> Option<String> {
+    /// The tenant that the certificate names; `None` for every other role, and without TLS.
+    pub fn tenant(&self) -> Option<String> {
         Some(self.tls.as_ref()?.role().tenant()?.to_owned())
     }
 }

@@ -62,6 +62,27 @@ impl v1::Node {
     }
 }
 
+impl router::PromptTokens {
+    /// Number of tokens from all sources.
+    pub fn total(&self) -> u64 {
+        self.engine.saturating_add(self.hearth).saturating_add(self.computed)
+    }
+
+    /// The share of the tokens that was not computed, from 0 to 1; `None` without tokens.
+    pub fn hit_rate(&self) -> Option<f64> {
+        let total = self.total();
+        (total > 0).then(|| 1.0 - self.computed as f64 / total as f64)
+    }
+
+    /// Adds other counts to these.
+    pub fn add(&mut self, other: &Self) {
+        self.engine = self.engine.saturating_add(other.engine);
+        self.hearth = self.hearth.saturating_add(other.hearth);
+        self.computed = self.computed.saturating_add(other.computed);
+        self.saved_ms = self.saved_ms.saturating_add(other.saved_ms);
+    }
+}
+
 /// Generated code refers to the other package by a relative path, so the modules are nested like the packages.
 #[allow(missing_docs, unreachable_pub, clippy::all, clippy::pedantic)]
 mod packages {

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! events of engines ──► events ──► catalog (index) ──┐ prefix that each worker holds
-//!                                                    ├──► placement ──► worker
+//! replicas in the directory ──► stored ──────────────┼──► placement ──► worker
 //! reports of workers ──► workers (cost) ─────────────┘ speed and load of each worker
 //! ```
 //!
@@ -15,7 +15,8 @@
 //! | [`events`] | decodes the KV cache events of engines, and puts them in order |
 //! | [`catalog`] | the workers of each partition, and the blocks that each worker holds |
 //! | `index` | the concurrent prefix index behind the catalog |
-//! | `cost` | models for the duration of prefills, decoding steps and transfers, learned from reports |
+//! | [`stored`] | the keys under which engines store a prompt, and the prefix of it that the nodes have |
+//! | `cost` | models for the duration of prefills, decoding steps and transfers |
 //! | [`placement`] | chooses a worker by its expected cost, and keeps reservations |
 //! | [`workers`] | speed, load and sessions of workers; the entry point for placements |
 //!
@@ -36,12 +37,12 @@
 pub mod admission;
 pub mod catalog;
 mod cost;
-mod epoch;
 pub mod events;
 mod index;
 mod keyed_hash;
 pub mod placement;
 pub mod planted_bugs;
+pub mod stored;
 mod sync;
 pub mod workers;
 

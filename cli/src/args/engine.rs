@@ -1,4 +1,7 @@
-//! Arguments of `engine-config`.
+//! Arguments of `engine-config` and `verify`.
+
+use std::fmt;
+use std::str::FromStr;
 
 use clap::{Args, Subcommand, ValueEnum};
 
@@ -6,6 +9,12 @@ use clap::{Args, Subcommand, ValueEnum};
 pub(crate) enum EngineCommand {
     /// Prints the flags for `vllm serve`. The Python package `hearth-kv` must be installed with vLLM.
     Vllm(VllmArgs),
+    /// Prints the flags for Dynamo's workers, `python -m dynamo.vllm`. The Python package `hearth-kv` must be installed
+    /// with them.
+    #[command(
+        after_help = "Example:\n  flags=$(hearth engine-config dynamo) && eval \"python -m dynamo.vllm --model MODEL $flags\""
+    )]
+    Dynamo(VllmArgs),
     /// Prints the flags for `sglang serve`. The Python package `hearth-kv` must be installed with SGLang.
     Sglang(SglangArgs),
     /// Prints the flag for `lmcache server`. The Python package `hearth-kv` must be installed with LMCache.
@@ -28,8 +37,7 @@ pub(crate) struct VllmArgs {
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) run: Option<String>,
-    /// Name under which the engine is registered with the cluster's router. The engine reports to it how
-    /// fast it loads blocks.
+    /// Name of the engine in the router's answers. Behind hearth-gateway, the engine has the gateway's name for it.
     #[arg(long, conflicts_with = "lmcache", value_name = "NAME")]
     pub(crate) instance: Option<String>,
     /// Connects vLLM to an LMCache server on the same host that uses Hearth; the value is the server's port.
@@ -68,6 +76,10 @@ pub(crate) struct SglangArgs {
     /// Name of a training run. Engines of a run share blocks while they have the same weight version.
     #[arg(long, value_name = "NAME")]
     pub(crate) run: Option<String>,
+    /// Name of the engine in the router's answers. With the name that hearth-gateway has for the engine, the router
+    /// knows its node.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) instance: Option<String>,
     #[command(flatten)]
     pub(crate) events: KvEventsArgs,
 }
@@ -90,4 +102,78 @@ pub(crate) struct KvEventsArgs {
     /// missed events.
     #[arg(long, value_parser = clap::value_parser!(u16).range(1..u16::MAX.into()), value_name = "PORT")]
     pub(crate) kv_events_port: Option<u16>,
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "Examples:\n  hearth verify http://10.0.0.7:8000 --second http://10.0.0.8:8000\n  \
+    hearth verify http://10.0.0.7:8000\n\nExit status 1: a step has failed.")]
+pub(crate) struct VerifyArgs {
+    /// The engine that computes a new prompt.
+    #[arg(value_name = "ENGINE_URL")]
+    pub(crate) engine: EngineUrl,
+    /// Another engine of the same model, which loads the prompt.
+    #[arg(long, group = "load", value_name = "URL")]
+    pub(crate) second: Option<EngineUrl>,
+    /// Empties the engine's own cache, for all of its users, and lets it load the prompt.
+    #[arg(long, group = "load")]
+    pub(crate) reset_cache: bool,
+    /// Lets a restarted engine load the prompt of an earlier run, which has printed the value.
+    #[arg(long, group = "load", value_name = "VALUE")]
+    pub(crate) resume: Option<SavedPrompt>,
+    /// Served name of the model. Default: the first one of the engine.
+    #[arg(long, value_name = "NAME")]
+    pub(crate) model: Option<String>,
+    /// API key of the engines.
+    #[arg(long, env = "HEARTH_ENGINE_API_KEY", hide_env_values = true, value_name = "KEY")]
+    pub(crate) api_key: Option<String>,
+}
+
+/// The address of an engine's HTTP interface, without a path.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct EngineUrl(String);
+
+impl FromStr for EngineUrl {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let url = text.trim_end_matches('/').trim_end_matches("/v1");
+        match url.strip_prefix("http://") {
+            Some(host) if !host.is_empty() => Ok(Self(url.to_owned())),
+            _ => Err(format!("{text:?} is not the address of an engine without TLS; write http://HOST:PORT")),
+        }
+    }
+}
+
+impl fmt::Display for EngineUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+/// What `verify` needs to know about a prompt that an engine has computed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct SavedPrompt {
+    /// The prompt follows from this number.
+    pub(crate) seed: u64,
+    pub(crate) answer_digest: u64,
+    pub(crate) computed_ms: u64,
+}
+
+impl FromStr for SavedPrompt {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let numbers: Result<Vec<u64>, _> =
+            text.split('-').map(|digits| u64::from_str_radix(digits, 16)).collect();
+        match numbers.as_deref() {
+            Ok(&[seed, answer_digest, computed_ms]) => Ok(Self { seed, answer_digest, computed_ms }),
+            _ => Err(format!("{text:?} is not a value that `hearth verify` has printed")),
+        }
+    }
+}
+
+impl fmt::Display for SavedPrompt {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}-{:x}-{:x}", self.seed, self.answer_digest, self.computed_ms)
+    }
 }

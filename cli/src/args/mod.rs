@@ -12,12 +12,16 @@ use std::path::PathBuf;
 use clap::{Args, Parser, Subcommand, ValueEnum, ValueHint};
 use clap_complete::Shell;
 use hearth_client::TLS_DIR_VARIABLE;
-use hearth_proto::{AckLevel, BlockKey, ClusterId, Layout, LayoutId, PrefixHash};
+use hearth_proto::router::KeySeries;
+use hearth_proto::{AckLevel, BlockKey, ClusterId, IdError, Layout, LayoutId, PrefixHash, hex};
 
 pub(crate) use directory::{DirectoryCommand, ResizeArgs};
 pub(crate) use doctor::{DoctorArgs, DoctorScope};
-pub(crate) use engine::{EngineCommand, EngineRole, KvEventsArgs, LmcacheArgs, SglangArgs, VllmArgs};
-pub(crate) use router::{CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
+pub(crate) use engine::{
+    EngineCommand, EngineRole, EngineUrl, KvEventsArgs, LmcacheArgs, SavedPrompt, SglangArgs, VerifyArgs,
+    VllmArgs,
+};
+pub(crate) use router::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, PlaceArgs, RequestId};
 pub(crate) use size::{ModelArgs, SizeArgs};
 pub(crate) use tenancy::{
     DemoteArgs, NamespaceCommand, NamespacePutArgs, PinArgs, PinId, PolicyCommand, PolicySetArgs,
@@ -71,7 +75,7 @@ pub(crate) enum OutputFormat {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Shows the capacity, hit rate and eviction age of the cache, then every node and the Raft groups.
+    /// Shows the hit rate and the saved work of each model, then the cache, every node and the Raft groups.
     #[command(after_help = "Example:\n  hearth --addr 10.0.0.1:7400 status")]
     Status,
     /// Lists the nodes, their state, role, incarnation and addresses.
@@ -144,6 +148,8 @@ pub(crate) enum Command {
     /// Prints the configuration with which an engine uses this cluster.
     #[command(subcommand, after_help = "Example:\n  hearth engine-config vllm --kv-events-port 5557")]
     EngineConfig(EngineCommand),
+    /// Proves that an engine stores a new prompt, and that an engine without it loads it and answers the same.
+    Verify(VerifyArgs),
     /// Continues a cluster with one directory node after the majority of its voters was lost for good. Run it on that
     /// node while its hearthd is stopped.
     Recover(RecoverArgs),
@@ -156,6 +162,21 @@ pub(crate) enum Command {
         /// The shell.
         shell: Shell,
     },
+}
+
+impl Command {
+    /// Returns the layout and the prefix hashes of a command about stored blocks.
+    pub(crate) fn blocks_mut(&mut self) -> Option<(&mut LayoutArgs, &mut Vec<PrefixHash>)> {
+        match self {
+            Self::Get(GetArgs { layout, hashes, .. })
+            | Self::Locate(LocateArgs { layout, hashes, .. })
+            | Self::Pin(PinArgs { layout, hashes, .. })
+            | Self::Retain(RetainArgs { layout, hashes, .. })
+            | Self::Demote(DemoteArgs { layout, hashes, .. })
+            | Self::Prefetch(PrefetchArgs { layout, hashes, .. }) => Some((layout, hashes)),
+            _ => None,
+        }
+    }
 }
 
 #[derive(Debug, Subcommand)]
@@ -289,19 +310,57 @@ pub(crate) struct LayoutArgs {
     /// Id of the blocks' layout (`Layout.id` of the Python package), in hexadecimal digits.
     #[arg(long, value_name = "HEX", conflicts_with = "model")]
     layout: Option<LayoutId>,
-    /// Name from which a layout is derived, for blocks that belong to no engine.
-    #[arg(long, default_value = "raw", value_name = "NAME")]
+    /// Served name of a model: the blocks are the segments of its newest layout. A layout for blocks that belong to no
+    /// engine is derived from any other name.
+    #[arg(long, default_value = RAW_MODEL, value_name = "NAME")]
     model: String,
+    /// The segments of the served model, once it is known to be one.
+    #[arg(skip)]
+    segments: Option<KeySeries>,
 }
 
+/// The default name for blocks that belong to no engine.
+const RAW_MODEL: &str = "raw";
+
 impl LayoutArgs {
-    pub(crate) fn id(&self) -> LayoutId {
-        self.layout.unwrap_or_else(|| raw_layout(&self.model))
+    /// Returns the name that may be that of a served model.
+    pub(crate) fn model(&self) -> Option<&str> {
+        (self.layout.is_none() && self.model != RAW_MODEL).then_some(self.model.as_str())
+    }
+
+    /// Selects the segments of a served model. Each hash is repeated for each part, because the parts are blocks.
+    pub(crate) fn select_segments(
+        &mut self,
+        segments: KeySeries,
+        hashes: &mut Vec<PrefixHash>,
+    ) -> Result<(), IdError> {
+        self.layout = Some(hex::encode(&segments.layout_id).parse()?);
+        let mut repeated = Vec::new();
+        for hash in hashes.iter() {
+            let hash = PrefixHash::new(
+                &[&segments.key_prefix[..], hash.as_bytes(), &segments.key_suffix[..]].concat(),
+            )?;
+            repeated.extend(std::iter::repeat_n(hash, segments.stored_parts as usize));
+        }
+        *hashes = repeated;
+        self.segments = Some(segments);
+        Ok(())
+    }
+
+    /// Returns the number of blocks for each hash on the command line.
+    pub(crate) fn stored_parts(&self) -> usize {
+        self.segments.as_ref().map_or(1, |segments| segments.stored_parts as usize)
     }
 
     pub(crate) fn keys(&self, hashes: &[PrefixHash]) -> Vec<BlockKey> {
-        let layout = self.id();
-        hashes.iter().map(|hash| BlockKey::derive(layout, hash)).collect()
+        let layout = self.layout.unwrap_or_else(|| raw_layout(&self.model));
+        let count = self.segments.as_ref().map_or(1, |segments| segments.parts as u16);
+        let parts = (0..self.stored_parts() as u16).cycle();
+        hashes
+            .iter()
+            .zip(parts)
+            .map(|(hash, part)| BlockKey::derive(layout, hash).part(part, count))
+            .collect()
     }
 }
 

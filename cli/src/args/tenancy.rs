@@ -26,9 +26,13 @@ pub(crate) enum NamespaceCommand {
 #[command(group = clap::ArgGroup::new("blocks").required(true))]
 #[command(after_help = "Examples:\n  hearth purge --model llama\n  hearth purge --status")]
 pub(crate) struct PurgeArgs {
-    /// Erases all layouts of this model (`Layout.model` of the Python package). Engines log the value when they start.
+    /// Erases the blocks of all layouts that engines have registered under this served name.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) model: Option<String>,
+    /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`. It needs no
+    /// registration. Engines log the value when they start.
+    #[arg(long, value_name = "NAME", group = "blocks")]
+    pub(crate) layout_model: Option<String>,
     /// Erases one layout (`Layout.id` of the Python package).
     #[arg(long, value_name = "HEX", group = "blocks")]
     pub(crate) layout: Option<LayoutId>,

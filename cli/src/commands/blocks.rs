@@ -16,10 +16,24 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, CHAIN_BLOCKS_MAX};
 use hearth_proto::{AckLevel, NodeId, PrefixHash, Priority, Retention, Tier};
 use serde_json::json;
 
-use crate::args::{GetArgs, LocateArgs, OutputFormat, PutArgs};
+use crate::args::{GetArgs, LayoutArgs, LocateArgs, OutputFormat, PutArgs};
 use crate::commands::sink::Sink;
 use crate::exit::{BadRequest, ExitStatus};
 use crate::output;
+
+/// Makes the `hashes` of a command name the segments of an engine, if its `--model` is a served name.
+pub(crate) async fn select_served_model(
+    client: &Client,
+    layout: &mut LayoutArgs,
+    hashes: &mut Vec<PrefixHash>,
+) -> anyhow::Result<()> {
+    let Some(model) = layout.model() else { return Ok(()) };
+    let newest = client.layouts(model).await?.into_iter().next();
+    if let Some(segments) = newest.and_then(|layout| layout.series.into_iter().next()) {
+        layout.select_segments(segments, hashes)?;
+    }
+    Ok(())
+}
 
 /// Largest total size of the blocks in one put. Each put has its own deadline, which a slow disk must be able to meet.
 const PUT_BATCH_BYTES: usize = 32 << 20;
@@ -46,6 +60,14 @@ pub(crate) async fn put(client: &Client, format: OutputFormat, args: PutArgs) ->
         .map(|(index, part)| PutBlock { retention, ..PutBlock::new(index, content.slice_ref(part)) })
         .collect();
     let hashes = prefix_hashes(&args, &blocks)?;
+    if let Some(model) = args.layout.model()
+        && !client.layouts(model).await?.is_empty()
+    {
+        return Err(BadRequest(format!(
+            "engines serve {model:?}, and would load these blocks; use another --model"
+        ))
+        .into());
+    }
     let chain = Chain::from_keys(args.layout.keys(&hashes))?;
     let options = PutOptions { ack: args.ack, timeout: None };
     let mut results = Vec::with_capacity(blocks.len());

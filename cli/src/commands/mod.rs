@@ -12,11 +12,11 @@ mod sink;
 mod size;
 mod tenancy;
 
-pub(crate) use blocks::{get, locate, put};
+pub(crate) use blocks::{get, locate, put, select_served_model};
 pub(crate) use cluster::purge::purge;
 pub(crate) use cluster::{directory, nodes, status};
 pub(crate) use doctor::doctor;
-pub(crate) use engine::engine_config;
+pub(crate) use engine::{engine_config, verify};
 pub(crate) use fabric::probe;
 pub(crate) use node::{node, upgrade};
 pub(crate) use recover::recover;

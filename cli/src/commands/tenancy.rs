@@ -41,7 +41,7 @@ pub(crate) async fn namespace(
             if format != OutputFormat::Json {
                 output::print_line("the namespace was deleted");
             }
-            super::cluster::purge::follow(client, format, &[], &wait).await
+            super::cluster::purge::follow(client, format, &[bytes::Bytes::new()], &wait).await
         }
     }
 }
@@ -189,7 +189,8 @@ pub(crate) async fn demote(
     args: DemoteArgs,
 ) -> anyhow::Result<ExitStatus> {
     let chain = Chain::from_keys(args.layout.keys(&args.hashes))?;
-    let results = client.demote(&chain, args.first_block, None).await;
+    let results =
+        client.demote(&chain, args.first_block.saturating_mul(args.layout.stored_parts()), None).await;
     let count = |wanted| results.iter().filter(|result| **result == wanted).count();
     let demoted = count(ChangeResult::Changed);
     let (missing, unknown) = (count(ChangeResult::NotStored), count(ChangeResult::Unknown));

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hearth_client::{
-    ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent, TransportKind,
-    Urgency,
+    CallError, ClientConfig, GpuProbe, PrefetchTarget, ProbeError, TENANT_URI_PREFIX, Tls, TraceParent,
+    TransportKind, Urgency,
 };
 use hearth_proto::frame::BlockStatus;
 use hearth_proto::limits::CHAIN_BLOCKS_MAX;
@@ -153,9 +153,25 @@ impl NativeClient {
         }
     }
 
-    fn report_bandwidth(&self, model: String, instance: String, dp_rank: u32) -> Result<(), ClientError> {
-        let worker = router::ReportMeasurementsRequest { model, instance, dp_rank, ..Default::default() };
+    fn report_bandwidth(&self, model: String, engine_id: String, dp_rank: u32) -> Result<(), ClientError> {
+        let worker = router::ReportMeasurementsRequest { model, engine_id, dp_rank, ..Default::default() };
         self.jobs.report_bandwidth(worker)
+    }
+
+    /// Sends a `ReportEngineRequest` in JSON. Returns the interval and the other traits, or `None` without an answer.
+    fn report_engine(
+        &self,
+        py: Python<'_>,
+        report: &str,
+        deadline_ms: u32,
+    ) -> Result<Option<(u32, Vec<String>)>, ClientError> {
+        let report = serde_json::from_str(report)
+            .map_err(|error| ClientError::Request(format!("the report of an engine is invalid: {error}")))?;
+        match py.detach(|| self.jobs.report_engine(report, Duration::from_millis(deadline_ms.into())))? {
+            Ok(response) => Ok(Some((response.interval_ms, response.other_traits))),
+            Err(error @ CallError::Refused { .. }) => Err(ClientError::Request(error.to_string())),
+            Err(_) => Ok(None),
+        }
     }
 
     fn submit_lookup(

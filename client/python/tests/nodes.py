@@ -1,5 +1,6 @@
 """Real `hearthd` processes with temporary data."""
 
+import json
 import os
 import signal
 import socket
@@ -11,6 +12,7 @@ import urllib.request
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 READY_SECONDS_MAX = 60
 # Outside the kernel's range of ephemeral ports.
@@ -117,6 +119,26 @@ class Node:
             assert self._process.poll() is None, f"hearthd ended: {self._log.read_text()[-2_000:]}"
             assert time.monotonic() < until, f"hearthd is not ready: {self._log.read_text()[-2_000:]}"
             time.sleep(0.05)
+
+    def lookup(self, model: str, tokens: list[int], **fields: str) -> dict[str, Any]:
+        """Returns the router's answer to `/v1/lookup`; empty if it knows no such model. `fields` are those of the chain."""
+        request = json.dumps({"chain": {"model": model, "token_ids": tokens, **fields}}).encode()
+        try:
+            with urllib.request.urlopen(f"http://{self.http}/v1/lookup", request, timeout=30) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            assert error.code == 404, error.read()
+            return {}
+
+    def stored_tokens(self, model: str, tokens: list[int], **fields: str) -> int | None:
+        """Returns how many tokens of a prompt the router finds in the store; `None` if it cannot compute their keys."""
+        found = self.lookup(model, tokens, **fields)
+        return found["cluster"]["disk_blocks"] * found["block_size"] if found.get("cluster") else None
+
+    def models(self) -> dict[str, dict[str, Any]]:
+        """Returns the served models with their engines and tokens, by their names. The node must be the router."""
+        with urllib.request.urlopen(f"http://{self.http}/console/router", timeout=30) as response:
+            return {model["name"]: model for model in json.load(response)["models"]}
 
     def _is_ready(self) -> bool:
         try:

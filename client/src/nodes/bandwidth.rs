@@ -23,6 +23,7 @@ pub(crate) struct TransferLog {
 pub(crate) struct Transfer<'a> {
     log: &'a TransferLog,
     transport: TransportKind,
+    is_from_own_node: bool,
     started: Instant,
     ahead_bytes: u64,
     requested_bytes: u64,
@@ -32,11 +33,17 @@ pub(crate) struct Transfer<'a> {
 
 impl TransferLog {
     /// Starts the measurement of a transfer of up to `requested_bytes`.
-    pub(crate) fn begin(&self, requested_bytes: u64, transport: TransportKind) -> Transfer<'_> {
+    pub(crate) fn begin(
+        &self,
+        requested_bytes: u64,
+        transport: TransportKind,
+        is_from_own_node: bool,
+    ) -> Transfer<'_> {
         let ahead_bytes = self.in_flight_bytes.fetch_add(requested_bytes, Ordering::Relaxed);
         Transfer {
             log: self,
             transport,
+            is_from_own_node,
             started: Instant::now(),
             ahead_bytes,
             requested_bytes,
@@ -70,7 +77,7 @@ impl Drop for Transfer<'_> {
             finished.push_back(router::TransferMeasure {
                 // Both enums number the tiers in the same way.
                 tier: tier as i32,
-                is_local: self.transport == TransportKind::Shm,
+                is_local: self.is_from_own_node,
                 transport: match self.transport {
                     TransportKind::Shm => router::Transport::Shm,
                     TransportKind::Rdma => router::Transport::Rdma,
@@ -92,14 +99,14 @@ mod tests {
     #[test]
     fn transfers_are_reported_once_by_tier_and_bounded() {
         let log = TransferLog::default();
-        let mut first = log.begin(1_000, TransportKind::Shm);
-        let mut second = log.begin(50, TransportKind::Rdma);
+        let mut first = log.begin(1_000, TransportKind::Shm, true);
+        let mut second = log.begin(50, TransportKind::Rdma, false);
         first.record_block(Tier::Host, 400);
         first.record_block(Tier::Host, 300);
         first.record_block(Tier::Nvme, 300);
         second.record_block(Tier::Nvme, 50);
         drop((first, second));
-        let without_blocks = log.begin(10, TransportKind::Tcp);
+        let without_blocks = log.begin(10, TransportKind::Tcp, false);
         drop(without_blocks);
         let summary =
             |t: &router::TransferMeasure| (t.tier(), t.is_local, t.transport(), t.bytes, t.ahead_bytes);
@@ -114,7 +121,7 @@ mod tests {
         );
         assert!(reported.iter().all(|t| t.seconds >= 0.0) && log.take().is_empty());
         for _ in 0..ROUTER_MEASURES_MAX + 10 {
-            log.begin(1, TransportKind::Tcp).record_block(Tier::Host, 1);
+            log.begin(1, TransportKind::Tcp, false).record_block(Tier::Host, 1);
         }
         assert_eq!(log.take().len(), ROUTER_MEASURES_MAX);
     }

@@ -241,6 +241,11 @@ impl Topology {
         known.nodes.get(&node).filter(|node| node.is_up).map(|node| node.data_peer.clone())
     }
 
+    /// The node at the first seed address, once it has answered. It stores the client's new blocks.
+    pub(crate) fn local_node(&self) -> Option<NodeId> {
+        self.known.read().local_node
+    }
+
     /// The distance of a node. The client is in the zone of its local node.
     pub(crate) fn distance(&self, node: NodeId) -> Distance {
         self.known.read().distance(node)

@@ -6,6 +6,7 @@
 mod claims;
 mod cluster_choice;
 mod discovery;
+mod engines;
 mod operate;
 mod retention;
 mod seed_comparison;

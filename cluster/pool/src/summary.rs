@@ -14,8 +14,6 @@ pub struct PoolSummary {
     pub capacity_bytes: u64,
     /// The used part of it, replicas included.
     pub used_bytes: u64,
-    /// Share of the recently looked up blocks that some node had, from 0 to 1; `None` without lookups.
-    pub hit_rate: Option<f64>,
     /// Mean time between the last use and the eviction of recently evicted blocks; `None` without evictions.
     pub eviction_age_s: Option<f64>,
     /// Bytes that the nodes have moved since they started.
@@ -42,7 +40,6 @@ impl PoolSummary {
             nodes: statuses.len(),
             capacity_bytes: sum(|status| status.capacity_bytes),
             used_bytes: sum(|status| status.used_bytes),
-            hit_rate: ratio(recent(|status| status.recent_hits), recent(|s| s.recent_hits + s.recent_misses)),
             eviction_age_s: ratio(recent(|s| s.recent_evicted_idle_ms) / 1e3, recent(|s| s.recent_evictions)),
             moved_bytes: sum(|status| status.moved_bytes),
             avoidable_evictions: sum(|status| status.avoidable_evictions),
@@ -57,21 +54,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_are_weighted_by_the_blocks_of_each_node() {
-        let busy = PoolStatus {
-            recent_hits: 90.0,
-            recent_evictions: 3.0,
-            recent_evicted_idle_ms: 3e3,
-            ..Default::default()
-        };
-        let quiet = PoolStatus {
-            recent_misses: 10.0,
-            recent_evictions: 1.0,
-            recent_evicted_idle_ms: 9e3,
-            ..Default::default()
-        };
+    fn the_eviction_age_is_weighted_by_the_blocks_of_each_node() {
+        let busy = PoolStatus { recent_evictions: 3.0, recent_evicted_idle_ms: 3e3, ..Default::default() };
+        let quiet = PoolStatus { recent_evictions: 1.0, recent_evicted_idle_ms: 9e3, ..Default::default() };
         let summary = PoolSummary::of([&busy, &quiet]);
-        assert_eq!((summary.hit_rate, summary.eviction_age_s), (Some(0.9), Some(3.0)));
+        assert_eq!(summary.eviction_age_s, Some(3.0));
         assert_eq!(PoolSummary::of([&PoolStatus::default()]), PoolSummary { nodes: 1, ..Default::default() });
     }
 }

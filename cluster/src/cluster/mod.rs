@@ -598,6 +598,24 @@ impl Cluster {
         Some((revision, control.engines().all().cloned().collect()))
     }
 
+    /// Registers a layout of engines, or renews its registration.
+    ///
+    /// # Errors
+    /// [`CommandError`]. The call may be repeated.
+    pub async fn put_layout(&self, record: v1::LayoutRecord, deadline: Instant) -> Result<(), CommandError> {
+        self.0.node.proposer.change_control(Body::PutLayout(record), deadline).await.map(drop)
+    }
+
+    /// The registered layout with this id, according to this node's copy of the control state.
+    pub fn layout(&self, namespace: NamespaceId, id: &[u8; 16]) -> Option<Arc<v1::LayoutRecord>> {
+        self.0.node.control.read().layouts().find(namespace, id).cloned()
+    }
+
+    /// The registered layouts of a namespace, according to this node's copy of the control state.
+    pub fn layouts(&self, namespace: NamespaceId) -> Vec<Arc<v1::LayoutRecord>> {
+        self.0.node.control.read().layouts().of_namespace(namespace).cloned().collect()
+    }
+
     /// Replaces the policy of the cluster. Returns false if nothing changed.
     ///
     /// # Errors

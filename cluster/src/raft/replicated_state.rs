@@ -82,6 +82,7 @@ impl ReplicatedState {
                     | Body::AdvanceTime(_)
                     | Body::PutEngine(_)
                     | Body::RemoveEngine(_)
+                    | Body::PutLayout(_)
             )
         ) {
             self.nodes_changed_index = log_id.index;

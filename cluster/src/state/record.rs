@@ -12,9 +12,12 @@ const CLOCK: u8 = 18;
 const CLAIM: u8 = 19;
 const RETENTION: u8 = 20;
 const ENGINE: u8 = 21;
+const LAYOUT: u8 = 22;
 
 /// The id that a caller chooses for a pin.
 pub(crate) type PinId = [u8; 16];
+/// The digest that identifies a registered layout within its namespace.
+pub(crate) type LayoutRecordId = [u8; 16];
 
 /// Identifies one record of a state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -39,6 +42,8 @@ pub(crate) enum RecordKey {
     Claim(BlockId),
     /// Directory: the retention of a block, which takes precedence over that of its puts.
     Retention(BlockId),
+    /// Control: one layout of a namespace's engines.
+    Layout(NamespaceId, LayoutRecordId),
 }
 
 /// A record that cannot be what was written.
@@ -79,6 +84,11 @@ impl RecordKey {
                 out.push(ENGINE);
                 out.extend_from_slice(&revision.to_be_bytes());
             }
+            Self::Layout(namespace, layout) => {
+                out.push(LAYOUT);
+                out.extend_from_slice(&namespace.0.to_be_bytes());
+                out.extend_from_slice(layout);
+            }
             Self::Clock => out.push(CLOCK),
             Self::Claim(id) => encode_block(CLAIM, id, out),
             Self::Retention(id) => encode_block(RETENTION, id, out),
@@ -111,6 +121,11 @@ impl RecordKey {
             ENGINE => {
                 let revision = rest.try_into().map_err(|_| RecordError("a revision of the wrong length"))?;
                 Ok(Self::Engine(u64::from_be_bytes(revision)))
+            }
+            LAYOUT => {
+                let (namespace, layout) = decode_namespace(rest)?;
+                let layout = layout.try_into().map_err(|_| RecordError("a layout id of the wrong length"))?;
+                Ok(Self::Layout(namespace, layout))
             }
             CLOCK if rest.is_empty() => Ok(Self::Clock),
             CLAIM => decode_block(rest).map(Self::Claim),

@@ -43,8 +43,10 @@ pub struct EngineDescription {
     cache_tokens: Option<u32>,
     /// The folder of the tokenizer, or its name on a model hub, if the list of models lacks it.
     pub tokenizer: Option<String>,
+    /// The id under which Hearth's connector reports this engine; empty if its metrics do not show one.
+    pub engine_id: String,
     /// The numbers of the ranks in ascending order. They start above 0 if other servers have the lower ones.
-    ranks: Vec<u32>,
+    pub ranks: Vec<u32>,
     traits: EngineTraits,
     /// Whether the engine is known to have no parser for tool calls.
     lacks_tool_parser: bool,
@@ -161,7 +163,12 @@ impl EngineDescription {
         let sizes = sizes.filter_map(|line| Some(line.rsplit(' ').next()?.parse::<f64>().ok()? as u64));
         let traits =
             EngineTraits { token_bytes: sizes.max().filter(|bytes| *bytes > 0), ..EngineTraits::default() };
-        Self { publishers, block_tokens, cache_tokens, ranks, traits, ..Self::default() }
+        let id_of = |line: &str| {
+            let (_, rest) = line.strip_prefix("vllm:hearth_engine_info")?.split_once("engine_id=\"")?;
+            Some(rest.split('"').next()?.to_owned())
+        };
+        let engine_id = metrics.lines().find_map(id_of).unwrap_or_default();
+        Self { publishers, block_tokens, cache_tokens, engine_id, ranks, traits, ..Self::default() }
     }
 
     fn of_sglang(info: SglangInfo) -> Self {
@@ -177,6 +184,7 @@ impl EngineDescription {
         let priority_sign = info.enable_priority_scheduling.map(|is_on| if is_on { sign } else { 0 });
         Self {
             traits: EngineTraits { priority_sign, ..EngineTraits::default() },
+            engine_id: String::new(),
             lacks_tool_parser: info.tokenizer_path.is_some() && info.tool_call_parser.is_none(),
             publishers: ranks.iter().filter_map(publisher).collect(),
             block_tokens: info.kv_events.map(|events| events.block_size),
@@ -192,6 +200,12 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn the_id_of_an_engine_is_read_from_its_metrics() {
+        let metrics = "# TYPE vllm:hearth_engine_info gauge\nvllm:hearth_engine_info{engine=\"0\",engine_id=\"a-1\"} 1.0";
+        assert_eq!(EngineDescription::of_vllm(BTreeMap::new(), metrics).engine_id, "a-1");
+    }
 
     #[test]
     fn the_cache_size_is_that_of_one_rank_in_blocks_of_the_events() {

@@ -407,19 +407,21 @@ impl FollowedEngine {
         check
     }
 
-    /// Registers the engine at `node`, if there is one, and reports the size of its cache.
+    /// Registers the engine's KV events at `node`, if there is one, and reports the engine to the router.
     async fn register(&self, node: Option<&str>, model: &str) -> anyhow::Result<()> {
         let engine = &self.engine.name;
-        if let Some(node) = node {
-            registration::register(self.fleet.tls(), node, engine, model, &self.description).await?;
-        }
+        let registered = match node {
+            Some(node) => {
+                registration::register(self.fleet.tls(), node, engine, model, &self.description).await
+            }
+            None => Ok(()),
+        };
         if let Some(hearth) = &self.fleet.hearth
-            && let Err(error) =
-                registration::report_cache_size(hearth, engine, model, &self.description).await
+            && let Err(error) = registration::report_engine(hearth, engine, model, &self.description).await
         {
-            tracing::debug!(engine, %error, "the router has not received the size of the cache");
+            tracing::debug!(engine, %error, "the router has not received the report of the engine");
         }
-        Ok(())
+        registered
     }
 
     /// Logs a problem, unless it is the same as before.

@@ -1,4 +1,4 @@
-//! Registers engines with Hearth's router, so that it follows their blocks and knows the sizes of their caches.
+//! Registers engines with Hearth's router, so that it follows their blocks, and knows their names and cache sizes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::engines::EngineDescription;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Largest size of the node's answer. The longest answer is the list of engines.
 const ANSWER_BYTES_MAX: usize = 64 << 20;
-/// Timeout of reporting a cache size. It is short, because the next health check of the engine waits for the report.
+/// Timeout of reporting an engine. It is short, because the next health check of the engine waits for the report.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Makes the router follow the KV events of each rank of an engine, unless it does already: a second registration would
@@ -74,24 +74,25 @@ pub(super) async fn register(
     Ok(())
 }
 
-/// Reports the sizes of each rank's cache and blocks, with which the router estimates evictions and loads. A new router lacks them,
-/// so the caller repeats the report.
+/// Reports the name of each rank, and the sizes of its cache and blocks. With the name, the router knows the layout and
+/// the node of the rank, and can place requests on it without KV events. A new router lacks all this, so the caller
+/// repeats the report.
 ///
 /// # Errors
 /// The router does not know the engine, or does not answer.
-pub(super) async fn report_cache_size(
+pub(super) async fn report_engine(
     hearth: &Client,
     engine: &str,
     model: &str,
     description: &EngineDescription,
 ) -> Result<(), RouteError> {
-    let Some(blocks) = description.cache_blocks() else { return Ok(()) };
-    for &dp_rank in description.publishers.keys() {
+    for &dp_rank in &description.ranks {
         let report = ReportMeasurementsRequest {
             model: model.to_owned(),
             instance: engine.to_owned(),
             dp_rank,
-            blocks_max: Some(blocks.into()),
+            engine_id: description.engine_id.clone(),
+            blocks_max: description.cache_blocks().map(u64::from),
             block_bytes: description.block_bytes(),
             ..ReportMeasurementsRequest::default()
         };
@@ -103,9 +104,17 @@ pub(super) async fn report_cache_size(
 /// Ends the registration of an engine for all models.
 ///
 /// # Errors
-/// The router does not know it, or does not answer.
+/// The router does not answer.
 pub(super) async fn unregister(tls: Option<&Tls>, node: &str, engine: &str) -> anyhow::Result<()> {
-    call(tls, node, "unregister", Some(json!({ "instance_id": engine }))).await?;
+    let known: Vec<Value> = serde_json::from_slice(&call(tls, node, "workers", None).await?)?;
+    for worker in
+        known.iter().filter(|worker| worker["instance_id"] == engine && worker["tenant_id"] == "default")
+    {
+        let selector = json!({
+            "instance_id": engine, "model_name": worker["model_name"], "block_size": worker["block_size"],
+        });
+        call(tls, node, "unregister", Some(selector)).await?;
+    }
     Ok(())
 }
 

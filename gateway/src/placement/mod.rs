@@ -1,6 +1,6 @@
 //! Chooses an engine for each request.
 //!
-//! Hearth's router knows which engine has which blocks, and estimates the cost of the request on each engine. If the
+//! Hearth's router knows which engines and nodes have which blocks, and estimates the cost of the request on each engine. If the
 //! router does not answer in time, a session stays on its last engine. A new session then begins on the engine of its
 //! parent, or on an engine that a hash of its name selects.
 
@@ -8,13 +8,12 @@ mod prefills;
 mod queue;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use hearth_client::{Client, RouteError};
 use hearth_proto::router::{self, Stage};
 use hearth_router::admission::{EngineCapacity, TenantShare};
-use hearth_router::catalog::hashes::local_hashes;
 use moka::policy::EvictionPolicy;
 use moka::sync::Cache;
 use parking_lot::RwLock;
@@ -49,8 +48,8 @@ pub struct Placement {
     engine_requests: AtomicUsize,
     hearth: Option<Client>,
     router_timeout: RwLock<Duration>,
-    /// Tokens in a block, as the router has reported it; zero while it is unknown.
-    block_tokens: AtomicU32,
+    /// Whether the router knew the model's engines at its last answer.
+    is_routed: AtomicBool,
     /// The rank that has answered the last request of each session.
     last_ranks: Cache<String, EngineRank>,
     prefills: Prefills,
@@ -112,7 +111,7 @@ impl Placement {
             engine_requests: AtomicUsize::new(usize::MAX),
             hearth,
             router_timeout: RwLock::new(PLACE_TIMEOUT),
-            block_tokens: AtomicU32::new(0),
+            is_routed: AtomicBool::new(false),
             last_ranks: Cache::builder()
                 .max_capacity(SESSIONS_MAX)
                 .eviction_policy(EvictionPolicy::lru())
@@ -227,9 +226,8 @@ impl Placement {
     pub async fn begin_prefill(&self, request: &PlacementRequest<'_>) -> Prefill {
         let salt = request.hints.cache_salt.as_deref();
         let prefill = self.prefills.open(request.tokens, salt, request.is_first_turn);
-        // In a later turn, only the router knows which part of the prompt is new. A known block size shows that the
-        // router answers.
-        let is_routed = self.block_tokens.load(Ordering::Relaxed) != 0;
+        // In a later turn, only the router knows which part of the prompt is new.
+        let is_routed = self.is_routed.load(Ordering::Relaxed);
         if request.is_first_turn || is_routed { prefill.register().await } else { prefill }
     }
 
@@ -324,12 +322,11 @@ impl Placement {
             .clone()
             .filter(|_| !request.is_estimate || !self.last_ranks.contains_key(request.session))?;
         let deadline = Instant::now() + self.router_timeout();
-        let chain = self.chain(&hearth, request).await?;
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
         let mut place = router::PlacePromptRequest {
-            chain: Some(chain),
+            chain: Some(self.chain(request)),
             request_id: reservation.request_id.clone(),
             instances: candidates.iter().map(|engine| engine.name.clone()).collect(),
             ..request.to_router_request()
@@ -347,39 +344,32 @@ impl Placement {
         }
         match routing.place(place, timeout()).await {
             Ok(placed) => {
+                self.is_routed.store(true, Ordering::Relaxed);
                 let engine = candidates.iter().find(|engine| engine.name == placed.instance)?;
                 Some((EngineRank::by_number(engine, placed.dp_rank)?, (placed, reservation)))
             }
             Err(error) => {
                 log_fallback(&error);
                 if matches!(error, RouteError::Unknown { .. } | RouteError::Full { .. }) {
-                    // The block size is requested again, because the engines may have restarted with another one.
-                    self.block_tokens.store(0, Ordering::Relaxed);
+                    self.is_routed.store(false, Ordering::Relaxed);
                 }
                 None
             }
         }
     }
 
-    /// Returns the prompt as the hashes of its blocks, which are transferred many times faster than its tokens; `None` if the
-    /// router does not report the size of the blocks.
-    async fn chain(&self, hearth: &Client, request: &PlacementRequest<'_>) -> Option<router::Chain> {
+    /// Returns the prompt for the router, which needs the tokens to compute the keys of stored blocks.
+    fn chain(&self, request: &PlacementRequest<'_>) -> router::Chain {
         let mut chain = router::Chain {
             model: self.model.clone(),
             lora: self.adapter.clone(),
-            block_size: self.block_tokens.load(Ordering::Relaxed),
             ..router::Chain::default()
         };
-        if chain.block_size == 0 {
-            let found = hearth.routing().lookup(chain.clone(), Some(self.router_timeout())).await;
-            chain.block_size = found.inspect_err(log_fallback).ok()?.block_size;
-            self.block_tokens.store(chain.block_size, Ordering::Relaxed);
+        if !request.is_estimate && !request.tokens.is_empty() {
+            chain.token_ids = request.tokens.to_vec();
+            chain.cache_salt = request.hints.cache_salt.clone().unwrap_or_default();
         }
-        let salt = request.hints.cache_salt.as_deref();
-        if !request.is_estimate {
-            chain.block_hashes = local_hashes(request.tokens, chain.block_size, Some(&self.adapter), salt);
-        }
-        Some(chain)
+        chain
     }
 }
 
@@ -500,20 +490,20 @@ mod tests {
         assert_eq!(sent(&hints, 32_000), (Some(900), router::Urgency::Urgent));
     }
 
-    /// Asks a router for blocks of 16 tokens, and returns whether the placement still uses that size.
-    async fn keeps_block_size(hearth: &Client) -> bool {
+    /// Asks a router that gives no plan, and returns whether later turns still expect its plans.
+    async fn stays_routed(hearth: &Client) -> bool {
         let placement = Placement::new("m".into(), None, Some(hearth.clone()));
-        placement.block_tokens.store(16, Ordering::Relaxed);
+        placement.is_routed.store(true, Ordering::Relaxed);
         let (tokens, hints) = ((0..40).collect(), RequestHints::default());
         assert!(placement.ask_router(&request(&tokens, &hints), &[]).await.is_none());
-        placement.block_tokens.load(Ordering::Relaxed) == 16
+        placement.is_routed.load(Ordering::Relaxed)
     }
 
     #[tokio::test]
-    async fn the_block_size_survives_a_timeout_but_not_a_router_without_it() {
+    async fn plans_are_expected_after_a_timeout_but_not_from_a_router_without_engines() {
         let connect =
             |address: String| Client::new(ClientConfig::new([address].as_slice())).expect("an address");
-        assert!(keeps_block_size(&connect("127.0.0.1:9".into())).await);
+        assert!(stays_routed(&connect("127.0.0.1:9".into())).await);
         let folder = tempfile::tempdir().expect("a temporary folder");
         let flags = format!(
             "hearthd --data-dir {} --socket-dir off --host-capacity 128MiB --nvme-capacity 0 \
@@ -524,8 +514,8 @@ mod tests {
         let node = Node::start(config, CancellationToken::new()).await.expect("the node starts");
         let hearth = connect(node.endpoints().control.to_string());
         let end = Instant::now() + Duration::from_secs(60);
-        while keeps_block_size(&hearth).await {
-            assert!(Instant::now() < end, "the router has no engine with this size");
+        while stays_routed(&hearth).await {
+            assert!(Instant::now() < end, "the router has no engine");
             tokio::task::yield_now().await;
         }
     }

@@ -4,10 +4,11 @@ use axum::Json;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use hearth_cluster::CommandError;
-use hearth_proto::limits::{CHAIN_BLOCKS_MAX, ROUTER_MEASURES_MAX};
+use hearth_proto::limits::{CHAIN_BLOCKS_MAX, PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
 use hearth_proto::{Classified, ErrorKind, IdError};
 use hearth_router::catalog::{KeyError, QueryError, RegisterError, SelectError};
 use hearth_router::placement::RangeError;
+use hearth_router::stored::LayoutError;
 use hearth_router::workers::RoutingError;
 use tonic::{Code, Status};
 
@@ -50,6 +51,19 @@ pub(crate) enum ApiError {
     TooManyExplanations,
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
+    #[error(
+        "{}; engines have stored blocks under these served names: {served_names:?}",
+        SelectError::UnknownPartition
+    )]
+    UnknownModel { served_names: Vec<String> },
+    #[error("an engine needs 1 to {names_max} served names of 1 to {PARTITION_NAME_BYTES_MAX} bytes")]
+    ServedNames { names_max: usize },
+    #[error("{what} may have {bytes_max} bytes; shorten it")]
+    TooLarge { what: &'static str, bytes_max: usize },
+    #[error("{ROUTER_PUBLISHERS_MAX} engines of this namespace are running, the maximum; stop one")]
+    TooManyEngines,
+    #[error(transparent)]
+    Layout(#[from] LayoutError),
     #[error("{0} is missing or has an unknown value; see /openapi.json")]
     UnknownKind(&'static str),
     #[error(transparent)]
@@ -82,8 +96,8 @@ pub(crate) enum FollowError {
 impl ApiError {
     fn code(&self) -> Code {
         match self {
-            Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => Code::NotFound,
-            Self::TooManyExplanations => Code::ResourceExhausted,
+            Self::UnknownWorker | Self::UnknownModel { .. } => Code::NotFound,
+            Self::TooManyExplanations | Self::TooManyEngines => Code::ResourceExhausted,
             // This includes workers that do not respond. `UNAVAILABLE` would mean that the router itself does not.
             Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,
             _ => Code::InvalidArgument,

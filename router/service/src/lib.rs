@@ -1,8 +1,9 @@
 //! Router of a cluster: it selects the worker for a request from what workers hold and how busy they are.
 //!
-//! This crate connects the pure parts of the `hearth_router` crate with the network. The state has three
-//! owners: the catalog knows the blocks of the workers, the fleet their speed and load, and the registry the
-//! publishers whose events are followed, with one task each.
+//! This crate connects the pure parts of the `hearth_router` crate with the network. The state has four
+//! owners: the catalog knows the blocks of the workers, the fleet their speed and load, the registry the
+//! publishers whose events are followed, and the engine table the engines that use Hearth. Stored blocks are looked up
+//! in the node's copy of the directory.
 //!
 //! One directory node is the router ([`Cluster::router`]). Only that node follows the engines and holds this state. All
 //! other nodes forward their calls to it.
@@ -22,9 +23,9 @@
 //!
 //! | module | content |
 //! |---|---|
-//! | `api` | the `Router` service, over gRPC and as JSON |
+//! | `api` | the `Router` service, over gRPC and as JSON, and the `Engines` service |
 //! | `compat` | routes of Mooncake's conductor and Dynamo's indexer |
-//! | `ingest` | connections to engines, and the application of their KV events |
+//! | `ingest` | reports of engines, connections to them, and the application of their KV events |
 //! | `forwarding` | calls that reach a node which is not the router |
 //! | `usage` | recent prefixes, sessions and misses, for the web console |
 
@@ -46,6 +47,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use futures::future::BoxFuture;
 use hearth_cluster::Cluster;
 use hearth_proto::limits::{GRPC_MESSAGE_BYTES_MAX, ROUTER_REQUEST_BYTES_MAX};
+use hearth_proto::router::engines_server::EnginesServer;
 use hearth_proto::router::router_server::RouterServer;
 use hearth_proto::router_nodes::EvictionRecord;
 pub use hearth_proto::router_nodes::PlacedWorker;
@@ -61,10 +63,10 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
-use self::api::RouterApi;
+use self::api::{EnginesApi, RouterApi};
 use self::forwarding::{RouterConnection, RouterNodesService};
 pub use self::http::local_http_routes;
-use self::ingest::Registry;
+use self::ingest::{EngineTable, Registry};
 pub use self::metrics::describe_metrics;
 pub use self::openapi::openapi_document;
 pub use self::usage::UsageReport;
@@ -93,6 +95,7 @@ struct RoutingInner {
     bytes_max: usize,
     metrics: metrics::RouterMetrics,
     fleet: Mutex<Fleet>,
+    engines: Mutex<EngineTable>,
     usage: Mutex<usage::UsageTables>,
     clock: Clock,
     registry: Registry,
@@ -157,6 +160,7 @@ impl Routing {
             bytes_max,
             metrics: metrics::RouterMetrics::new(),
             fleet: Mutex::new(Fleet::new(placement::PlacementSettings::default())),
+            engines: Mutex::default(),
             usage: Mutex::default(),
             clock: Clock::start(),
             registry: Registry::default(),
@@ -190,7 +194,7 @@ impl Routing {
         Box::pin(async move { self.follow_registrations().await })
     }
 
-    /// Adds the gRPC services `Router` and `RouterNodes` to `routes`. They do not check the permissions of callers.
+    /// Adds the gRPC services `Router`, `Engines` and `RouterNodes` to `routes`. They do not check the permissions of callers.
     /// `http_routes` answer the HTTP requests that other nodes forward, and must not forward them again.
     pub fn add_grpc_services(
         &self,
@@ -203,12 +207,14 @@ impl Routing {
             RouterNodesServer::new(RouterNodesService { routing: self.clone(), cluster_id, http_routes });
         routes
             .add_service(router.max_decoding_message_size(ROUTER_REQUEST_BYTES_MAX))
+            .add_service(EnginesServer::new(EnginesApi(self.clone())))
             .add_service(nodes.max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX))
     }
 
-    /// Discards all reservations, sessions, measurements and usage.
+    /// Discards all reservations, sessions, reports and usage.
     fn reset_placement(&self) {
         *self.fleet() = Fleet::new(placement::PlacementSettings::default());
+        *self.engines() = EngineTable::default();
         *self.0.usage.lock() = usage::UsageTables::default();
     }
 
@@ -230,6 +236,10 @@ impl Routing {
 
     fn fleet(&self) -> MutexGuard<'_, Fleet> {
         self.0.fleet.lock()
+    }
+
+    fn engines(&self) -> MutexGuard<'_, EngineTable> {
+        self.0.engines.lock()
     }
 
     fn clock(&self) -> Clock {

@@ -3,9 +3,8 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use hearth_proto::router::Miss;
+use hearth_proto::router::{Miss, PromptTokens};
 use hearth_router::catalog::{EvictionCounts, PartitionKey, PartitionStats};
-use hearth_router::placement::LoadPlan;
 use hearth_service_common::metrics::latency::{
     LOOKUP_SECONDS, LatencyHistogram, LatencyTimer, PLACE_SECONDS,
 };
@@ -43,13 +42,17 @@ impl RouterMetrics {
         self.place_seconds.time_from(Instant::now())
     }
 
-    /// Counts the tokens of a placed request.
-    pub(crate) fn count_prompt(&self, partition: &PartitionKey, plan: &LoadPlan) {
-        let model = self.model_label(partition);
-        for (result, tokens) in [("cached", plan.cached_tokens), ("computed", plan.new_tokens)] {
-            counter!("hearth_router_prompt_tokens_total", "model" => Arc::clone(&model), "result" => result)
-                .increment(u64::from(tokens));
+    /// Counts the tokens that an engine has reported.
+    pub(crate) fn count_prompt_tokens(&self, model: &str, tokens: &PromptTokens) {
+        let model = self.models.value(model, || model.to_owned());
+        for (source, count) in
+            [("engine", tokens.engine), ("hearth", tokens.hearth), ("computed", tokens.computed)]
+        {
+            counter!("hearth_router_prompt_tokens_total", "model" => Arc::clone(&model), "source" => source)
+                .increment(count);
         }
+        counter!("hearth_router_saved_prefill_milliseconds_total", "model" => model)
+            .increment(tokens.saved_ms);
     }
 
     /// Counts the first missing block of a chain, if there is one.
@@ -115,7 +118,11 @@ pub fn describe_metrics() {
     );
     describe_counter!(
         "hearth_router_prompt_tokens_total",
-        "Prompt tokens of placed requests, by model and result: cached if the worker has or loads them, or computed"
+        "Prompt tokens that engines have reported, by served model and source: engine for its own cache, hearth, or computed"
+    );
+    describe_counter!(
+        "hearth_router_saved_prefill_milliseconds_total",
+        "Estimate of the time in which engines would have computed the tokens that they loaded from Hearth, by served model"
     );
     describe_counter!(
         "hearth_router_misses_total",

@@ -22,8 +22,13 @@ pub(crate) fn model_with_salt<'a>(model: &'a str, salt: &str) -> Cow<'a, str> {
 
 /// Returns the model and the salt from the name of a partition.
 pub(crate) fn model_and_salt(partition: &PartitionKey) -> (&str, Option<&str>) {
-    match partition.model().split_once(SALT) {
+    split_salt(partition.model())
+}
+
+/// Reverses [`model_with_salt`].
+pub(crate) fn split_salt(name: &str) -> (&str, Option<&str>) {
+    match name.split_once(SALT) {
         Some((model, salt)) => (model, Some(salt)),
-        None => (partition.model(), None),
+        None => (name, None),
     }
 }

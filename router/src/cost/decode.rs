@@ -1,14 +1,7 @@
-//! Model for the duration of decoding steps.
+//! Model for the duration of decoding steps. Its coefficients are fixed: they only have to spread running sequences.
 
-use super::fit::LeastSquaresFit;
-use super::range::{RangeError, check, check_count};
-use super::{PLACEMENT_COUNT_MAX, PLACEMENT_SECONDS_MAX, PLACEMENT_SECONDS_MIN};
-
-/// Window of the decode estimate: after this many newer steps, the weight of a measurement has dropped to about a
-/// third.
-const DECODE_WINDOW_REPORTS: u32 = 256;
-
-const _: () = assert!(DECODE_WINDOW_REPORTS > 1);
+use super::PLACEMENT_SECONDS_MAX;
+use super::range::{RangeError, check};
 
 /// The duration of one decoding step: `fixed + sequences * per sequence + blocks * per block` seconds.
 ///
@@ -19,25 +12,6 @@ pub struct DecodeSpeed {
     fixed_s: f64,
     sequence_s: f64,
     block_s: f64,
-}
-
-/// A measured decoding step, or the average of several.
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct DecodeReport {
-    /// Sequences in the batch.
-    pub sequences: u64,
-    /// Blocks that these sequences occupy.
-    pub blocks: u64,
-    /// Duration of one token for each sequence.
-    pub seconds: f64,
-}
-
-/// A [`DecodeSpeed`] that is fitted to reports as they arrive, like a [`PrefillModel`](super::PrefillModel).
-#[derive(Clone, Copy, Debug, PartialEq)]
-pub struct DecodeModel {
-    prior: DecodeSpeed,
-    speed: DecodeSpeed,
-    fit: LeastSquaresFit<3>,
 }
 
 impl DecodeSpeed {
@@ -65,50 +39,6 @@ impl DecodeSpeed {
     /// *Units*: seconds.
     #[inline]
     pub fn token_s(&self, sequences: u64, blocks: u64) -> f64 {
-        self.terms(sequences, blocks).iter().sum()
-    }
-
-    #[inline]
-    fn terms(&self, sequences: u64, blocks: u64) -> [f64; 3] {
-        [self.fixed_s, self.sequence_s * sequences as f64, self.block_s * blocks as f64]
-    }
-}
-
-impl DecodeModel {
-    /// Creates a model from a prior. A coefficient that is zero in the prior stays zero.
-    pub fn new(prior: DecodeSpeed) -> Self {
-        Self { prior, speed: prior, fit: LeastSquaresFit::new(DECODE_WINDOW_REPORTS) }
-    }
-
-    /// Learns from a measured step.
-    ///
-    /// # Errors
-    /// [`RangeError`] if the report is impossible: no sequences, more than `PLACEMENT_COUNT_MAX` sequences or blocks,
-    /// or a duration that is not a number, not positive, or above `PLACEMENT_SECONDS_MAX`. The report is counted and
-    /// ignored. It indicates a defect of its sender.
-    pub fn report(&mut self, report: DecodeReport) -> Result<(), RangeError> {
-        let DecodeReport { sequences, blocks, seconds } = report;
-        check_count("sequences of a step", sequences, 1, PLACEMENT_COUNT_MAX)?;
-        check_count("blocks of a step", blocks, 0, PLACEMENT_COUNT_MAX)?;
-        check("seconds of a step", seconds, PLACEMENT_SECONDS_MIN, PLACEMENT_SECONDS_MAX)?;
-        let terms = self.prior.terms(sequences, blocks);
-        let whole: f64 = terms.iter().sum();
-        if whole <= 0.0 {
-            // A prior without any duration cannot be scaled.
-            return Ok(());
-        }
-        self.fit.learn(terms.map(|term| term / whole), seconds / whole);
-        let [fixed, sequence, block] = self.fit.factors();
-        self.speed = DecodeSpeed {
-            fixed_s: self.prior.fixed_s * fixed,
-            sequence_s: self.prior.sequence_s * sequence,
-            block_s: self.prior.block_s * block,
-        };
-        Ok(())
-    }
-
-    /// Returns the current speed.
-    pub const fn speed(&self) -> DecodeSpeed {
-        self.speed
+        self.fixed_s + self.sequence_s * sequences as f64 + self.block_s * blocks as f64
     }
 }

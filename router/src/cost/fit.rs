@@ -12,6 +12,10 @@
 //! An outlier counts only up to a limit, and reduces the weight of earlier measurements. A single outlier therefore
 //! changes little, while the fit adapts quickly if all measurements are far from the prediction.
 //!
+//! The first measurements are no outliers if they are slower than the prior, because a slow link must be known before
+//! many requests have crossed it. Their errors are relative to themselves, so that a single slow one, which may include
+//! a connection or a compilation, has little weight.
+//!
 //! *Source*: L. Ljung, System Identification, 2nd edition, section 11.2.
 
 /// Largest factor by which measurements can change a coefficient from its prior, in either direction.
@@ -26,6 +30,8 @@ const _: () = assert!(MODEL_OUTLIER_FACTOR > 1.0 && MODEL_OUTLIER_FACTOR < MODEL
 const PRIOR_WEIGHT: f64 = 0.01;
 /// An outlier reduces the weight of earlier measurements as much as this number of ordinary ones.
 const OUTLIER_FORGETTING_STEPS: i32 = 8;
+/// Number of measurements before the fit trusts its prediction.
+pub(super) const FIRST_MEASUREMENTS: u32 = 8;
 const FACTOR_MIN: f64 = 1.0 / MODEL_PRIOR_FACTOR_MAX;
 const FACTOR_MAX: f64 = MODEL_PRIOR_FACTOR_MAX;
 
@@ -41,6 +47,7 @@ pub(super) struct LeastSquaresFit<const N: usize> {
     moments: [f64; N],
     factors: [f64; N],
     forgetting_factor: f64,
+    measurements: u32,
 }
 
 impl<const N: usize> LeastSquaresFit<N> {
@@ -48,7 +55,13 @@ impl<const N: usize> LeastSquaresFit<N> {
     /// dropped to about a third.
     pub(super) fn new(window: u32) -> Self {
         let forgetting_factor = 1.0 - 1.0 / f64::from(window);
-        Self { products: [[0.0; N]; N], moments: [0.0; N], factors: [1.0; N], forgetting_factor }
+        Self {
+            products: [[0.0; N]; N],
+            moments: [0.0; N],
+            factors: [1.0; N],
+            forgetting_factor,
+            measurements: 0,
+        }
     }
 
     /// Returns the factors for the terms of the prior.
@@ -60,7 +73,11 @@ impl<const N: usize> LeastSquaresFit<N> {
     ///
     /// *Invariants*: shares are not negative and add up to one; the ratio is finite and positive.
     pub(super) fn learn(&mut self, shares: [f64; N], ratio: f64) {
-        let expected = dot(&shares, &self.factors);
+        let mut expected = dot(&shares, &self.factors);
+        if self.measurements < FIRST_MEASUREMENTS {
+            expected = ratio.clamp(expected.min(1.0), FACTOR_MAX);
+        }
+        self.measurements = self.measurements.saturating_add(1);
         let clamped = ratio.clamp(expected / MODEL_OUTLIER_FACTOR, expected * MODEL_OUTLIER_FACTOR);
         let is_outlier = clamped != ratio;
         let forgetting_factor = if is_outlier {

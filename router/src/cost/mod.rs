@@ -1,4 +1,5 @@
-//! Models for the duration of prefills, decoding steps and transfers, learned from measurements.
+//! Models for the duration of prefills, decoding steps and transfers. Those of prefills and transfers are learned from
+//! the measurements of engines.
 
 mod decode;
 mod fit;
@@ -8,7 +9,7 @@ mod range;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use decode::{DecodeModel, DecodeReport, DecodeSpeed};
+pub use decode::DecodeSpeed;
 pub use link::{LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId, TransferReport};
 pub use prefill::{PrefillCurve, PrefillModel, PrefillReport, PrefillWork};
 pub use range::RangeError;

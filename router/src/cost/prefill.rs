@@ -42,8 +42,8 @@ pub struct PrefillReport {
 /// that no report determines keep their prior.
 ///
 /// *Invariants*: no coefficient is negative, and no prediction differs from that of the prior by more than
-/// `MODEL_PRIOR_FACTOR_MAX`. A report that differs from the prediction by more than `MODEL_OUTLIER_FACTOR` counts as
-/// if it differed by this factor, so the model approaches a larger difference in steps.
+/// `MODEL_PRIOR_FACTOR_MAX`. After the first few, a report that differs from the prediction by more than
+/// `MODEL_OUTLIER_FACTOR` counts as if it differed by this factor, so the model approaches a larger difference in steps.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct PrefillModel {
     prior: PrefillCurve,

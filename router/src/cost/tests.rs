@@ -1,9 +1,9 @@
 //! Tests of the models against known durations.
 
-use hearth_proto::{Classified, ErrorKind, Tier};
+use hearth_proto::Tier;
 use proptest::prelude::*;
 
-use super::fit::{MODEL_OUTLIER_FACTOR, MODEL_PRIOR_FACTOR_MAX};
+use super::fit::{FIRST_MEASUREMENTS, MODEL_OUTLIER_FACTOR, MODEL_PRIOR_FACTOR_MAX};
 use super::link::LINK_TRANSFER_BYTES_MAX;
 use super::*;
 use super::{PLACEMENT_SECONDS_MAX, PLACEMENT_TOKENS_MAX};
@@ -177,12 +177,18 @@ fn invalid_reports_are_refused_and_counted() {
 }
 
 #[test]
-fn one_report_changes_a_model_by_at_most_the_outlier_factor() {
+fn a_later_report_changes_a_model_by_at_most_the_outlier_factor() {
     for seconds_reported in [1e-9, PLACEMENT_SECONDS_MAX] {
         let mut model = PrefillModel::new(PrefillCurve::PRIOR);
-        model
-            .report(PrefillReport { new_tokens: 2_000, cached_tokens: 0, seconds: seconds_reported })
-            .unwrap();
+        let usual = PrefillReport {
+            new_tokens: 2_000,
+            cached_tokens: 0,
+            seconds: seconds(&PrefillCurve::PRIOR, 2_000, 0),
+        };
+        for _ in 0..FIRST_MEASUREMENTS {
+            model.report(usual).unwrap();
+        }
+        model.report(PrefillReport { seconds: seconds_reported, ..usual }).unwrap();
         let ratio = seconds(&model.curve(), 2_000, 0) / seconds(&PrefillCurve::PRIOR, 2_000, 0);
         assert!((1.0 / MODEL_OUTLIER_FACTOR..=MODEL_OUTLIER_FACTOR).contains(&ratio), "{ratio}");
     }
@@ -215,24 +221,20 @@ fn bytes_in_flight_delay_new_transfers() {
 }
 
 #[test]
-fn a_decode_model_learns_step_times() {
-    let truth = DecodeSpeed::new(0.02, 3e-4, 2e-6).unwrap();
-    let mut model = DecodeModel::new(DecodeSpeed::PRIOR);
-    for step in 0..2_000_u64 {
-        let (sequences, blocks) = (1 + step % 97, step * 7_919 % 30_000);
-        let seconds = truth.token_s(sequences, blocks);
-        model.report(DecodeReport { sequences, blocks, seconds }).unwrap();
-    }
-    for (sequences, blocks) in [(1, 0), (64, 20_000), (90, 100)] {
-        let (learned, true_s) = (model.speed().token_s(sequences, blocks), truth.token_s(sequences, blocks));
-        assert!((learned / true_s - 1.0).abs() < 0.05, "{learned} for {true_s}");
-    }
-    let before = model.speed();
-    for (sequences, blocks, seconds) in
-        [(0, 0, 0.1), (1, u64::MAX, 0.1), (1, 1, f64::NAN), (1, 1, 0.0), (1, 1, -1.0), (1, 1, 1e9)]
-    {
-        let error = model.report(DecodeReport { sequences, blocks, seconds }).unwrap_err();
-        assert_eq!(error.kind(), ErrorKind::FixRequest);
-    }
-    assert_eq!(model.speed(), before);
+fn a_few_transfers_reveal_a_slow_link_and_a_slow_first_one_does_not_mislead() {
+    let prior = LinkSpeed::new(1e-3, 10e9).unwrap();
+    let learned_factor = |factors: &[f64]| {
+        let bytes = 64 << 20;
+        let mut model = LinkModel::new(prior);
+        for factor in factors {
+            model
+                .report(TransferReport { bytes, ahead_bytes: 0, seconds: factor * prior.seconds(bytes) })
+                .unwrap();
+        }
+        model.speed().seconds(bytes) / prior.seconds(bytes)
+    };
+    let slow = learned_factor(&[40.0; 4]);
+    assert!((30.0..=41.0).contains(&slow), "{slow}");
+    let after_slow_start = learned_factor(&[40.0, 1.0]);
+    assert!(after_slow_start < 1.2, "{after_slow_start}");
 }

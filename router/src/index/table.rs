@@ -5,10 +5,10 @@
 use crossbeam_epoch::Guard;
 
 use super::runs::{OFFSET_BITS, RUN_NUMBER_BITS};
-use crate::epoch::{OwnedWords, SharedWords};
 use crate::keyed_hash::keyed_hash;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use crate::sync::epoch::{OwnedWords, SharedWords};
 use crate::sync::{Mutex, MutexGuard};
 
 const SHARDS: usize = 256;

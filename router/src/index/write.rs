@@ -6,9 +6,9 @@ use super::runs::{BLOCKS_MAX, ENTRIES_MIN, HeldInterval, MemberSet, Run, RunBody
 use super::sweep::SweepAction;
 use super::table::{BATCH, BlockLocation};
 use super::{AddResult, IndexError, Member, PrefixIndex, RemoveResult};
-use crate::epoch::OwnedWords;
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::Ordering;
+use crate::sync::epoch::OwnedWords;
 
 /// Minimum capacity of a run for blocks.
 const BLOCKS_MIN: usize = 8;

@@ -1,6 +1,6 @@
 //! The blocks of a chain that one worker has, and those that it can load.
 
-use hearth_proto::{Classified, ErrorKind, NodeId, Tier};
+use hearth_proto::{Classified, ErrorKind, Tier};
 use smallvec::SmallVec;
 
 use super::LOAD_SOURCES_MAX;
@@ -9,11 +9,11 @@ use crate::cost::LinkSpeed;
 /// The location of blocks that a worker can load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// The worker's own machine. The engine loads the blocks itself.
+    /// The engine's own tiers below its GPU memory.
     Worker,
-    /// A node of the cluster.
-    Node(NodeId),
-    /// Several nodes of the cluster. Each block may be on any of them.
+    /// The node on the worker's host.
+    OwnNode,
+    /// The other nodes of the cluster.
     Cluster,
 }
 
@@ -57,7 +57,7 @@ impl WorkerPrefix {
         Self { resident_blocks: blocks, sources: SmallVec::new() }
     }
 
-    /// Adds a source after those that were added before. The caller adds the fastest first.
+    /// Adds a source after those that were added before.
     ///
     /// # Errors
     /// [`TooManySources`]; the caller omits the slowest.

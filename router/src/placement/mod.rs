@@ -38,8 +38,8 @@ use hearth_proto::limits::RESERVATION_MS_DEFAULT;
 
 use crate::cost::PLACEMENT_TOKENS_MAX;
 pub use crate::cost::{
-    DecodeModel, DecodeReport, DecodeSpeed, LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId,
-    PrefillCurve, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport,
+    DecodeSpeed, LinkError, LinkId, LinkModel, LinkModels, LinkSpeed, PathId, PrefillCurve, PrefillModel,
+    PrefillReport, PrefillWork, RangeError, TransferReport,
 };
 pub use choice::{
     Candidate, CandidateCost, CostTerms, EvaluatedCandidate, ExclusionReason, Explanation, PlaceError,
@@ -57,8 +57,9 @@ pub use worker::{PrefillQueue, Worker, WorkerId, WorkerLoad};
 pub(crate) const PLACEMENT_OUTPUT_TOKENS_MAX: u32 = 1 << 20;
 /// Bytes of one block, over all ranks of a worker.
 pub(crate) const PLACEMENT_BLOCK_BYTES_MAX: u64 = 1 << 32;
-/// Maximum number of sources from which one worker loads the blocks of one chain.
-pub(crate) const LOAD_SOURCES_MAX: usize = 4;
+/// Maximum number of sources from which one worker loads the blocks of one chain: memory and disks of each
+/// [`Origin`].
+pub(crate) const LOAD_SOURCES_MAX: usize = 6;
 /// Maximum number of reservations that a router holds at a time.
 pub(crate) const RESERVATIONS_MAX: usize = 131_072;
 /// Longest lifetime of a reservation.

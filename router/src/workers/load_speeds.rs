@@ -1,20 +1,20 @@
 //! Speeds at which workers load blocks from each source.
 
-use hearth_proto::Tier;
+use hearth_proto::{NodeId, Tier};
 
 use crate::placement::{
     LinkError, LinkId, LinkModels, LinkSpeed, Origin, PathId, RangeError, TransferReport, WorkerId,
 };
 
-/// Arbitrary constant that is XORed with a worker's id, so that loads from the cluster and loads within the worker's
-/// machine have different path ids.
+/// Arbitrary constants that are XORed with the id of a worker or a node, so that the paths of the origins differ.
+const OWN_NODE: u64 = 0xbb67_ae85_84ca_a73b;
 const CLUSTER: u64 = 0x6a09_e667_f3bc_c908;
 
 /// A source of blocks for a worker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SourceTier {
-    /// True for the worker's own machine, false for the nodes of the cluster.
-    pub is_local: bool,
+    /// The location of the blocks.
+    pub origin: Origin,
     /// The tier. The router estimates one speed for tiers in memory, and one for the slower ones.
     pub tier: Tier,
 }
@@ -26,14 +26,6 @@ pub(super) struct LoadPaths {
 }
 
 impl SourceTier {
-    /// All sources.
-    pub(super) const ALL: [Self; 4] = [
-        Self { is_local: true, tier: Tier::Host },
-        Self { is_local: false, tier: Tier::Host },
-        Self { is_local: true, tier: Tier::Nvme },
-        Self { is_local: false, tier: Tier::Nvme },
-    ];
-
     /// Returns whether loading from this source runs at the speed of memory rather than of a disk.
     pub(super) const fn is_memory(self) -> bool {
         match self.tier {
@@ -42,20 +34,22 @@ impl SourceTier {
         }
     }
 
-    pub(super) const fn origin(self) -> Origin {
-        if self.is_local { Origin::Worker } else { Origin::Cluster }
-    }
-
-    /// Returns the link from this source to a worker.
-    pub(super) const fn link(self, worker: WorkerId) -> LinkId {
-        let path = if self.is_local { worker.0 } else { worker.0 ^ CLUSTER };
+    /// Returns the link from this source to a worker with its `node`. The workers of a host share its network, so that
+    /// link belongs to the node, and its speed is still known after a restart of an engine.
+    pub(super) fn link(self, worker: WorkerId, node: Option<NodeId>) -> LinkId {
+        let path = match self.origin {
+            Origin::Worker => worker.0,
+            Origin::OwnNode => worker.0 ^ OWN_NODE,
+            Origin::Cluster => node.map_or(worker.0, |node| node.0) ^ CLUSTER,
+        };
         let tier = if self.is_memory() { Tier::Host } else { Tier::Nvme };
         LinkId { tier, path: PathId(path) }
     }
 
     /// Returns the speed that is assumed for a link from this source until it has measurements.
     fn prior(self) -> LinkSpeed {
-        let (latency_s, bytes_per_second) = match (self.is_local, self.is_memory()) {
+        let is_local = self.origin != Origin::Cluster;
+        let (latency_s, bytes_per_second) = match (is_local, self.is_memory()) {
             // Host memory over 16 lanes of PCIe 4.0.
             (true, true) => (2e-4, 20e9),
             // A fast NVMe drive.
@@ -70,28 +64,27 @@ impl SourceTier {
 }
 
 impl LoadPaths {
-    pub(super) fn speed(&self, source_tier: SourceTier, worker: WorkerId) -> LinkSpeed {
-        self.links.speed(source_tier.link(worker)).unwrap_or_else(|| source_tier.prior())
+    pub(super) fn speed(&self, source_tier: SourceTier, link: LinkId) -> LinkSpeed {
+        self.links.speed(link).unwrap_or_else(|| source_tier.prior())
     }
 
     /// Learns from a measured transfer. Transfers over links beyond the limit are ignored.
     pub(super) fn report(
         &mut self,
         source_tier: SourceTier,
-        worker: WorkerId,
+        link: LinkId,
         transfer: TransferReport,
     ) -> Result<(), RangeError> {
-        let (link, prior) = (source_tier.link(worker), source_tier.prior());
-        match self.links.add(link, prior).and_then(|()| self.links.report(link, transfer)) {
+        match self.links.add(link, source_tier.prior()).and_then(|()| self.links.report(link, transfer)) {
             Err(LinkError::InvalidTransfer(error)) => Err(error),
             Ok(()) | Err(LinkError::Unknown | LinkError::Full) => Ok(()),
         }
     }
 
     /// Adds a link with its prior, so that bytes in flight can be counted.
-    pub(super) fn add_link(&mut self, source_tier: SourceTier, worker: WorkerId) {
+    pub(super) fn add_link(&mut self, source_tier: SourceTier, link: LinkId) {
         // Beyond the limit of links, bytes in flight are not counted.
-        let _ = self.links.add(source_tier.link(worker), source_tier.prior());
+        let _ = self.links.add(link, source_tier.prior());
     }
 
     pub(super) fn begin_transfer(&mut self, link: LinkId, bytes: u64) {
@@ -107,8 +100,10 @@ impl LoadPaths {
     }
 
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
-        for source_tier in SourceTier::ALL {
-            self.links.remove(source_tier.link(worker));
+        for origin in [Origin::Worker, Origin::OwnNode, Origin::Cluster] {
+            for tier in [Tier::Host, Tier::Nvme] {
+                self.links.remove(SourceTier { origin, tier }.link(worker, None));
+            }
         }
     }
 }

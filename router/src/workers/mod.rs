@@ -19,23 +19,22 @@ mod working_sets;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-use hearth_proto::hex;
+use hearth_proto::{NodeId, Tier, hex};
 use smallvec::SmallVec;
 
 pub use self::ids::{FamilyId, WorkerRef, session_id};
 use self::load_speeds::LoadPaths;
 pub use self::load_speeds::SourceTier;
 use self::loads_in_flight::{LoadsInFlight, RequestLoads};
-pub use self::request::{ClusterPrefix, RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
+pub use self::request::{RoutingDecision, RoutingError, RoutingRequest, WorkerCandidate};
 use self::sessions::Sessions;
+use self::worker_state::WorkerState;
 pub use self::worker_state::{ReportOutcome, ReportedLoad, WorkerReport};
-use self::worker_state::{WorkerModels, WorkerState};
-pub use self::working_sets::WorkingSets;
-use crate::catalog::TierPrefix;
+use self::working_sets::WorkingSets;
 use crate::placement::{
-    Candidate, ChangeOutcome, DecodeSpeed, Explanation, LoadSource, LoadStep, Origin,
-    PLACEMENT_BLOCK_BYTES_MAX, Placement, PlacementRequest, PlacementSettings, PrefillCurve, Prompt,
-    RequestId, Reservation, ReservationTable, Worker, WorkerId, WorkerPrefix, explain, place,
+    Candidate, ChangeOutcome, DecodeSpeed, Explanation, LOAD_SOURCES_MAX, LoadPlan, LoadSource, Origin,
+    PLACEMENT_BLOCK_BYTES_MAX, Placement, PlacementRequest, PlacementSettings, PrefillCurve, PrefillModel,
+    Prompt, RequestId, Reservation, ReservationTable, Worker, WorkerId, WorkerPrefix, explain, place,
 };
 
 /// Workers whose speed and load the router remembers.
@@ -52,8 +51,8 @@ const _: () = assert!(BLOCK_BYTES_DEFAULT <= PLACEMENT_BLOCK_BYTES_MAX);
 pub struct Fleet {
     settings: PlacementSettings,
     workers: BTreeMap<WorkerId, WorkerState>,
-    /// Models for new workers of each family.
-    families: BTreeMap<FamilyId, WorkerModels>,
+    /// The speed of prefills for new workers of each family.
+    families: BTreeMap<FamilyId, PrefillModel>,
     load_paths: LoadPaths,
     reservations: ReservationTable,
     sessions: Sessions,
@@ -76,23 +75,20 @@ impl Fleet {
         }
     }
 
-    /// Applies the report of a worker. Beyond `ROUTER_WORKERS_MAX` workers, it only updates the models of the
+    /// Applies the report of a worker. Beyond `ROUTER_WORKERS_MAX` workers, it only updates the model of the
     /// worker's family.
     pub fn apply_report(&mut self, worker: WorkerRef, report: &WorkerReport, now_ms: u64) -> ReportOutcome {
         let mut report_outcome = ReportOutcome::default();
-        let mut spare = WorkerState::new(self.family(worker.family));
-        let family = self.families.entry(worker.family).or_insert(spare.models);
-        let own = find_or_add(&mut self.workers, worker, *family).unwrap_or(&mut spare);
+        let family = self.families.entry(worker.family).or_insert(PrefillModel::new(PrefillCurve::PRIOR));
+        let mut spare = WorkerState::new(*family);
+        let own = find_or_add(&mut self.workers, worker, family.curve()).unwrap_or(&mut spare);
         for prefill in &report.prefills {
-            let outcome = family.prefill.report(*prefill);
-            report_outcome.count(outcome.and_then(|()| own.models.prefill.report(*prefill)));
-        }
-        for decode in &report.decodes {
-            let outcome = family.decode.report(*decode);
-            report_outcome.count(outcome.and_then(|()| own.models.decode.report(*decode)));
+            let outcome = family.report(*prefill);
+            report_outcome.count(outcome.and_then(|()| own.prefill.report(*prefill)));
         }
         for (source_tier, transfer) in &report.transfers {
-            report_outcome.count(self.load_paths.report(*source_tier, worker.id, *transfer));
+            let link = source_tier.link(worker.id, report.node);
+            report_outcome.count(self.load_paths.report(*source_tier, link, *transfer));
         }
         own.update(report, now_ms, &mut report_outcome);
         report_outcome
@@ -100,15 +96,14 @@ impl Fleet {
 
     /// Sets whether a worker is offline. An offline worker gets no requests.
     pub fn set_offline(&mut self, worker: WorkerRef, is_offline: bool) {
-        let family = self.family(worker.family);
+        let family = self.family_curve(worker.family);
         if let Some(own) = find_or_add(&mut self.workers, worker, family) {
             own.is_offline = is_offline;
         }
     }
 
-    fn family(&self, family: FamilyId) -> WorkerModels {
-        let known = self.families.get(&family).copied();
-        known.unwrap_or_else(|| WorkerModels::new(PrefillCurve::PRIOR, DecodeSpeed::PRIOR))
+    fn family_curve(&self, family: FamilyId) -> PrefillCurve {
+        self.families.get(&family).map_or(PrefillCurve::PRIOR, PrefillModel::curve)
     }
 
     /// Removes a worker. Its reservations stay until they are complete or expire.
@@ -124,7 +119,7 @@ impl Fleet {
         self.reservations.withdraw_all(worker);
     }
 
-    /// Removes the models of a family, after its last worker was removed.
+    /// Removes the model of a family, after its last worker was removed.
     pub fn remove_family(&mut self, family: FamilyId) {
         self.families.remove(&family);
     }
@@ -137,15 +132,15 @@ impl Fleet {
         &mut self,
         routing_request: &RoutingRequest,
         worker_candidates: &[WorkerCandidate],
-        cluster: ClusterPrefix,
         now_ms: u64,
     ) -> Result<RoutingDecision, RoutingError> {
         self.replace_reservation(routing_request, now_ms, |fleet, preferred| {
             let (request, settings, workers) =
                 fleet.prepare(routing_request, preferred, worker_candidates, now_ms)?;
-            let candidates = fleet.candidates(&workers, worker_candidates, cluster);
+            let candidates = fleet.candidates(&workers, worker_candidates);
             let placement = place(&request, &candidates, &settings)?;
-            Ok(fleet.record_placement(routing_request, &request, placement, now_ms))
+            let node = worker_candidates[placement.candidate_index].stored.node;
+            Ok(fleet.record_placement(routing_request, &request, placement, node, now_ms))
         })
     }
 
@@ -157,16 +152,16 @@ impl Fleet {
         &mut self,
         routing_request: &RoutingRequest,
         worker_candidates: &[WorkerCandidate],
-        cluster: ClusterPrefix,
         now_ms: u64,
     ) -> Result<(RoutingDecision, Explanation), RoutingError> {
         self.replace_reservation(routing_request, now_ms, |fleet, preferred| {
             let (request, settings, workers) =
                 fleet.prepare(routing_request, preferred, worker_candidates, now_ms)?;
-            let candidates = fleet.candidates(&workers, worker_candidates, cluster);
+            let candidates = fleet.candidates(&workers, worker_candidates);
             let explanation = explain(&request, &candidates, &settings);
             let placement = explanation.placement.clone()?;
-            Ok((fleet.record_placement(routing_request, &request, placement, now_ms), explanation))
+            let node = worker_candidates[placement.candidate_index].stored.node;
+            Ok((fleet.record_placement(routing_request, &request, placement, node, now_ms), explanation))
         })
     }
 
@@ -195,11 +190,10 @@ impl Fleet {
         let expected = self.reservations.load(worker.id);
         let working_set_tokens = self.working_sets.tokens(worker.id);
         let Some(state) = self.workers.get(&worker.id) else {
-            let family = self.families.get(&worker.family);
             return Worker {
                 id: worker.id,
-                prefill: family.map_or(PrefillCurve::PRIOR, |models| models.prefill.curve()),
-                decode: family.map_or(DecodeSpeed::PRIOR, |models| models.decode.speed()),
+                prefill: self.family_curve(worker.family),
+                decode: DecodeSpeed::PRIOR,
                 load: expected,
                 working_set_tokens,
                 blocks_max: BLOCKS_MAX_UNKNOWN,
@@ -209,8 +203,8 @@ impl Fleet {
         };
         Worker {
             id: worker.id,
-            prefill: state.models.prefill.curve(),
-            decode: state.models.decode.speed(),
+            prefill: state.prefill.curve(),
+            decode: DecodeSpeed::PRIOR,
             load: state.load(expected, now_ms),
             working_set_tokens,
             blocks_max: state.blocks_max.unwrap_or(BLOCKS_MAX_UNKNOWN),
@@ -290,49 +284,53 @@ impl Fleet {
         &self,
         workers: &'a [Worker],
         worker_candidates: &[WorkerCandidate],
-        cluster: ClusterPrefix,
     ) -> Vec<Candidate<'a>> {
         let both = workers.iter().zip(worker_candidates);
         both.map(|(worker, worker_candidate)| Candidate {
             worker,
-            prefix: self.worker_prefix(worker.id, worker_candidate.prefix, cluster),
+            prefix: self.worker_prefix(worker_candidate),
         })
         .collect()
     }
 
-    /// Returns the blocks that a worker has and can load, the fastest source first.
-    fn worker_prefix(&self, worker: WorkerId, prefix: TierPrefix, cluster: ClusterPrefix) -> WorkerPrefix {
+    /// Returns the blocks that a worker has and can load. An engine uses its own host memory first, and then either its
+    /// own disks or the nodes.
+    fn worker_prefix(&self, candidate: &WorkerCandidate) -> WorkerPrefix {
+        let WorkerCandidate { worker, prefix, stored } = candidate;
+        let source = |origin, tier, prefix_blocks| {
+            let source_tier = SourceTier { origin, tier };
+            let speed = self.load_paths.speed(source_tier, source_tier.link(worker.id, stored.node));
+            LoadSource { tier, origin, prefix_blocks, speed }
+        };
+        let mut sources = SmallVec::<[LoadSource; LOAD_SOURCES_MAX]>::new();
+        if prefix.host_blocks > prefix.gpu_blocks {
+            sources.push(source(Origin::Worker, Tier::Host, prefix.host_blocks));
+        }
+        if prefix.disk_blocks > prefix.host_blocks + stored.blocks() {
+            sources.push(source(Origin::Worker, Tier::Nvme, prefix.disk_blocks));
+        } else {
+            // The segments of a prompt alternate between nodes in any order. With the slowest first, no plan assumes
+            // that the worker can load the fast ones without the others.
+            let mut end = prefix.host_blocks;
+            for (origin, tier, blocks) in stored.slowest_first() {
+                end += blocks;
+                sources.push(source(origin, tier, end));
+            }
+        }
         let mut worker_prefix = WorkerPrefix::resident(prefix.gpu_blocks);
-        let there = |source_tier: SourceTier| match (source_tier.is_local, source_tier.is_memory()) {
-            (true, true) => prefix.host_blocks,
-            (true, false) => prefix.disk_blocks,
-            (false, true) => cluster.host_blocks,
-            (false, false) => cluster.disk_blocks,
-        };
-        let source = |source_tier: SourceTier| LoadSource {
-            tier: source_tier.tier,
-            origin: source_tier.origin(),
-            prefix_blocks: there(source_tier),
-            speed: self.load_paths.speed(source_tier, worker),
-        };
-        let useful = SourceTier::ALL
-            .into_iter()
-            .filter(|source_tier| there(*source_tier) > prefix.gpu_blocks)
-            .map(source);
-        let mut sources: SmallVec<[LoadSource; SourceTier::ALL.len()]> = useful.collect();
-        sources.sort_by(|a, b| b.speed.bytes_per_second().total_cmp(&a.speed.bytes_per_second()));
         for source in sources {
             worker_prefix.add(source).expect("the number of sources is within the limit");
         }
         worker_prefix
     }
 
-    /// Reserves the chosen worker, unless the request is a dry run.
+    /// Reserves the chosen worker, whose host has `node`, unless the request is a dry run.
     fn record_placement(
         &mut self,
         routing_request: &RoutingRequest,
         request: &PlacementRequest,
         placement: Placement,
+        node: Option<NodeId>,
         now_ms: u64,
     ) -> RoutingDecision {
         if routing_request.is_dry_run {
@@ -345,7 +343,7 @@ impl Fleet {
         let is_reserved = matches!(reserved, Ok(ChangeOutcome::Changed | ChangeOutcome::Known));
         if is_reserved {
             let loads =
-                self.request_loads(placement.worker, &placement.plan.loads, request.prompt.block_bytes());
+                self.request_loads(placement.worker, node, &placement.plan, request.prompt.block_bytes());
             self.loads_in_flight.end(routing_request.request, &mut self.load_paths);
             self.loads_in_flight.begin(routing_request.request, loads, &mut self.load_paths, now_ms);
         }
@@ -364,31 +362,36 @@ impl Fleet {
         }
     }
 
-    fn request_loads(&mut self, worker: WorkerId, steps: &[LoadStep], block_bytes: u64) -> RequestLoads {
-        let load = |step: &LoadStep| {
-            let source_tier = SourceTier { is_local: step.origin == Origin::Worker, tier: step.tier };
-            self.load_paths.add_link(source_tier, worker);
-            (source_tier.link(worker), u64::from(step.blocks) * block_bytes)
-        };
-        steps.iter().map(load).collect()
+    fn request_loads(
+        &mut self,
+        worker: WorkerId,
+        node: Option<NodeId>,
+        plan: &LoadPlan,
+        block_bytes: u64,
+    ) -> RequestLoads {
+        let mut loads = RequestLoads::new();
+        for step in &plan.loads {
+            let source_tier = SourceTier { origin: step.origin, tier: step.tier };
+            let link = source_tier.link(worker, node);
+            self.load_paths.add_link(source_tier, link);
+            loads.push((link, u64::from(step.blocks) * block_bytes));
+        }
+        loads
     }
 }
 
-/// Returns the state of a worker. A new worker starts with the models of its family. Returns `None` if the limit of
+/// Returns the state of a worker. A new worker starts with the curve of its family. Returns `None` if the limit of
 /// workers is reached.
 fn find_or_add(
     workers: &mut BTreeMap<WorkerId, WorkerState>,
     worker: WorkerRef,
-    family: WorkerModels,
+    family: PrefillCurve,
 ) -> Option<&mut WorkerState> {
     let known = workers.len();
     match workers.entry(worker.id) {
         Entry::Occupied(own) => Some(own.into_mut()),
         Entry::Vacant(_) if known >= ROUTER_WORKERS_MAX => None,
-        Entry::Vacant(own) => {
-            let models = WorkerModels::new(family.prefill.curve(), family.decode.speed());
-            Some(own.insert(WorkerState::new(models)))
-        }
+        Entry::Vacant(own) => Some(own.insert(WorkerState::new(PrefillModel::new(family)))),
     }
 }
 

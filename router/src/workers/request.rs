@@ -8,6 +8,7 @@ use crate::placement::{
     PLACEMENT_OUTPUT_TOKENS_MAX, PlaceError, Placement, PlacementSettings, RESERVATION_MS_MAX, RangeError,
     RequestId, Reservation, WhenFull,
 };
+use crate::stored::StoreSources;
 
 /// A request to be placed.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -44,15 +45,8 @@ pub struct WorkerCandidate {
     pub worker: WorkerRef,
     /// The blocks that it holds.
     pub prefix: TierPrefix,
-}
-
-/// The blocks of a chain that the nodes of the cluster hold together, from its start without a gap.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ClusterPrefix {
-    /// Blocks that are each in the memory of some node.
-    pub host_blocks: u32,
-    /// Blocks that are each in the memory or on the disks of some node.
-    pub disk_blocks: u32,
+    /// The blocks after those in its own memory that it can load from nodes.
+    pub stored: StoreSources,
 }
 
 /// The result of a placement.

@@ -1,10 +1,11 @@
 //! Tests of a fleet with few workers: what it learns, and which workers it chooses.
 
-use hearth_proto::{ErrorKind, Tier};
+use hearth_proto::ErrorKind;
 
 use super::*;
-use crate::catalog::{PartitionKey, WorkerKey};
-use crate::placement::{DecodeReport, PlaceError, PrefillReport, PrefillWork, TransferReport, WorkerLoad};
+use crate::catalog::{PartitionKey, TierPrefix, WorkerKey};
+use crate::placement::{PlaceError, PrefillReport, PrefillWork, TransferReport, WorkerLoad};
+use crate::stored::StoreSources;
 
 const NOW_MS: u64 = 1_700_000_000_000;
 const BLOCK_TOKENS: u32 = 64;
@@ -20,7 +21,7 @@ fn fleet() -> Fleet {
 
 fn candidate(number: u32, gpu: u32, host: u32, disk: u32) -> WorkerCandidate {
     let prefix = TierPrefix { gpu_blocks: gpu, host_blocks: host, disk_blocks: disk };
-    WorkerCandidate { worker: worker(number), prefix }
+    WorkerCandidate { worker: worker(number), prefix, stored: StoreSources::default() }
 }
 
 fn ask(request: u128) -> RoutingRequest {
@@ -36,7 +37,7 @@ fn placed_requests_count_until_they_are_over() {
     let mut fleet = fleet();
     let mut counts = [0; 4];
     for request in 0..40 {
-        let outcome = fleet.place(&ask(request), &idle(4), ClusterPrefix::default(), NOW_MS).unwrap();
+        let outcome = fleet.place(&ask(request), &idle(4), NOW_MS).unwrap();
         counts[(0..4).position(|number| worker(number).id == outcome.placement.worker).unwrap()] += 1;
         assert!(outcome.reservation.is_some());
     }
@@ -53,14 +54,7 @@ fn placed_requests_count_until_they_are_over() {
     }
     // The other reservations expire.
     let much_later = NOW_MS + ask(0).expires_in_ms;
-    fleet
-        .place(
-            &RoutingRequest { is_dry_run: true, ..ask(99) },
-            &idle(4),
-            ClusterPrefix::default(),
-            much_later,
-        )
-        .unwrap();
+    fleet.place(&RoutingRequest { is_dry_run: true, ..ask(99) }, &idle(4), much_later).unwrap();
     assert_eq!(fleet.reservation_count(), 0);
     assert_eq!(fleet.worker(worker(0), much_later).load, WorkerLoad::default());
 }
@@ -69,7 +63,7 @@ fn placed_requests_count_until_they_are_over() {
 fn a_dry_run_changes_nothing() {
     let mut fleet = fleet();
     let dry = RoutingRequest { is_dry_run: true, session: Some(5), ..ask(1) };
-    let (outcome, explanation) = fleet.explain(&dry, &idle(3), ClusterPrefix::default(), NOW_MS).unwrap();
+    let (outcome, explanation) = fleet.explain(&dry, &idle(3), NOW_MS).unwrap();
     assert_eq!((outcome.reservation, explanation.candidates.len()), (None, 3));
     assert_eq!(Ok(outcome.placement), explanation.placement);
     assert_eq!((fleet.reservation_count(), fleet.sessions.worker(5)), (0, None));
@@ -78,17 +72,12 @@ fn a_dry_run_changes_nothing() {
 #[test]
 fn a_session_stays_with_its_worker() {
     let mut fleet = fleet();
-    let first = fleet.place(
-        &RoutingRequest { session: Some(7), ..ask(1) },
-        &idle(8),
-        ClusterPrefix::default(),
-        NOW_MS,
-    );
+    let first = fleet.place(&RoutingRequest { session: Some(7), ..ask(1) }, &idle(8), NOW_MS);
     let first = first.unwrap().placement.worker;
     fleet.complete(RequestId(1), NOW_MS);
     for request in 2..20 {
         let again = RoutingRequest { session: Some(7), ..ask(request) };
-        let placed = fleet.place(&again, &idle(8), ClusterPrefix::default(), NOW_MS).unwrap().placement;
+        let placed = fleet.place(&again, &idle(8), NOW_MS).unwrap().placement;
         assert_eq!((placed.worker, placed.terms.affinity_s > 0.0), (first, true));
         fleet.complete(RequestId(request), NOW_MS);
     }
@@ -101,51 +90,87 @@ fn a_session_stays_with_its_worker() {
 #[test]
 fn near_blocks_are_loaded_first_and_slow_ones_computed() {
     let mut fleet = fleet();
-    let cluster = ClusterPrefix { host_blocks: 70, disk_blocks: 99 };
-    let candidates = [candidate(0, 10, 30, 40)];
-    let plan = fleet.place(&ask(1), &candidates, cluster, NOW_MS).unwrap().placement.plan;
+    let stored = StoreSources { other_memory_blocks: 40, other_disk_blocks: 29, ..StoreSources::default() };
+    let candidates = [WorkerCandidate { stored, ..candidate(0, 10, 30, 40) }];
+    let plan = fleet.place(&ask(1), &candidates, NOW_MS).unwrap().placement.plan;
     let steps: Vec<_> = plan.loads.iter().map(|step| (step.tier, step.origin, step.blocks)).collect();
     assert_eq!(plan.resident_blocks, 10);
-    // The worker's own disk has no blocks after those in the memory of the cluster.
+    // The worker's own disk has fewer blocks than the nodes.
     assert_eq!(
         steps,
         [
             (Tier::Host, Origin::Worker, 20),
-            (Tier::Host, Origin::Cluster, 40),
-            (Tier::Nvme, Origin::Cluster, 29)
+            (Tier::Nvme, Origin::Cluster, 29),
+            (Tier::Host, Origin::Cluster, 40)
         ]
     );
     fleet.complete(RequestId(1), NOW_MS);
     // Very slow paths are not used.
     let slow = TransferReport { bytes: 64 << 20, ahead_bytes: 0, seconds: 20.0 };
-    let transfers = [Tier::Host, Tier::Nvme].map(|tier| (SourceTier { is_local: false, tier }, slow));
+    let transfers = [Tier::Host, Tier::Nvme].map(|tier| (SourceTier { origin: Origin::Cluster, tier }, slow));
     let report = WorkerReport { transfers: transfers.repeat(200), ..WorkerReport::default() };
     assert_eq!(fleet.apply_report(worker(0), &report, NOW_MS).accepted, 400);
-    let plan = fleet.place(&ask(2), &candidates, cluster, NOW_MS).unwrap().placement.plan;
-    assert_eq!((plan.compute_from_block, plan.not_worth_loading_blocks), (40, 59));
+    let plan = fleet.place(&ask(2), &candidates, NOW_MS).unwrap().placement.plan;
+    assert_eq!((plan.compute_from_block, plan.not_worth_loading_blocks), (30, 69));
+}
+
+#[test]
+fn sources_are_ranked_from_the_gpu_to_computing() {
+    let none = StoreSources::default();
+    let on_host = |number, stored| WorkerCandidate { stored, ..candidate(number, 0, 0, 0) };
+    let candidates = [
+        candidate(0, 99, 99, 99),
+        on_host(1, StoreSources { own_memory_blocks: 99, ..none }),
+        on_host(2, StoreSources { own_memory_blocks: 90, other_memory_blocks: 9, ..none }),
+        on_host(3, StoreSources { other_memory_blocks: 99, ..none }),
+        on_host(4, StoreSources { own_disk_blocks: 99, ..none }),
+        on_host(5, StoreSources { other_disk_blocks: 99, ..none }),
+        on_host(6, none),
+    ];
+    let (_, explanation) = fleet().explain(&ask(1), &candidates, NOW_MS).unwrap();
+    assert!(explanation.candidates.iter().map(|candidate| candidate.candidate_index).eq(0..7));
+}
+
+#[test]
+fn the_speed_of_a_hosts_network_outlives_its_engines() {
+    let mut fleet = fleet();
+    let node = Some(NodeId(3));
+    let slow = TransferReport { bytes: 64 << 20, ahead_bytes: 0, seconds: 20.0 };
+    let transfers = vec![(SourceTier { origin: Origin::Cluster, tier: Tier::Host }, slow); 8];
+    fleet.apply_report(worker(0), &WorkerReport { transfers, node, ..WorkerReport::default() }, NOW_MS);
+    fleet.reset_worker(worker(0).id);
+    for (node, loaded_blocks) in [(node, 0), (Some(NodeId(4)), 99)] {
+        let stored = StoreSources { node, other_memory_blocks: 99, ..StoreSources::default() };
+        let candidates = [WorkerCandidate { stored, ..candidate(1, 0, 0, 0) }];
+        let placed =
+            fleet.place(&RoutingRequest { is_dry_run: true, ..ask(1) }, &candidates, NOW_MS).unwrap();
+        assert_eq!(placed.placement.plan.loaded_blocks(), loaded_blocks);
+    }
 }
 
 #[test]
 fn loads_in_flight_delay_later_ones_until_they_end() {
     let mut fleet = fleet();
-    let source_tier = SourceTier { is_local: false, tier: Tier::Host };
-    let cluster = ClusterPrefix { host_blocks: 99, disk_blocks: 99 };
-    let start = |fleet: &Fleet| fleet.load_paths.speed(source_tier, worker(0).id).start_s();
+    let source_tier = SourceTier { origin: Origin::Cluster, tier: Tier::Host };
+    let stored = StoreSources { other_memory_blocks: 99, ..StoreSources::default() };
+    let candidates = [WorkerCandidate { stored, ..candidate(0, 0, 0, 0) }];
+    let start =
+        |fleet: &Fleet| fleet.load_paths.speed(source_tier, source_tier.link(worker(0).id, None)).start_s();
     let before = start(&fleet);
-    fleet.place(&ask(1), &idle(1), cluster, NOW_MS).unwrap();
+    fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     let busy = start(&fleet);
     // 99 blocks of 2 MiB at 10 GB/s.
     assert!((busy - before - 99.0 * f64::from(2 << 20) / 10e9).abs() < 1e-6, "{before} {busy}");
     fleet.prefill_done(RequestId(1), NOW_MS);
     assert!((start(&fleet) - before).abs() < 1e-12);
     // Transfers without a report time out.
-    fleet.place(&ask(2), &idle(1), cluster, NOW_MS).unwrap();
+    fleet.place(&ask(2), &candidates, NOW_MS).unwrap();
     fleet.complete(RequestId(77), NOW_MS + 60_000);
     assert!((start(&fleet) - before).abs() < 1e-12);
 }
 
 #[test]
-fn a_new_worker_starts_with_the_models_of_its_family() {
+fn a_new_worker_starts_with_the_model_of_its_family() {
     let mut fleet = fleet();
     let slow = PrefillCurve::new(0.05, 4e-4, 1.3e-8).unwrap();
     let prefills = (1..400_u32)
@@ -182,7 +207,7 @@ fn the_higher_of_reported_and_expected_load_counts() {
     let seen = fleet.worker(worker(0), NOW_MS + 9_000);
     assert_eq!((seen.load.queue.total().tokens(), seen.load.queue.total().requests()), (40_000, 4));
     assert_eq!((seen.load.sequences, seen.load.blocks, seen.blocks_max), (13, 500, 900));
-    fleet.place(&ask(1), &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+    fleet.place(&ask(1), &idle(1), NOW_MS).unwrap();
     let both = fleet.worker(worker(0), NOW_MS).load;
     assert_eq!((both.queue.total().tokens(), both.sequences, both.blocks), (40_000, 13, 500));
     let stale = fleet.worker(worker(0), NOW_MS + 11_000).load;
@@ -200,12 +225,12 @@ fn reports_mark_draining_and_full_workers() {
     let load = ReportedLoad { blocks: 1_990, ..ReportedLoad::default() };
     let full = WorkerReport { load: Some(load), blocks_max: Some(1_000), ..WorkerReport::default() };
     fleet.apply_report(worker(1), &full, NOW_MS);
-    let outcome = fleet.place(&ask(1), &idle(3), ClusterPrefix::default(), NOW_MS).unwrap();
+    let outcome = fleet.place(&ask(1), &idle(3), NOW_MS).unwrap();
     assert_eq!((outcome.placement.worker, outcome.placement.is_overloaded), (worker(2).id, false));
-    let overloaded = fleet.place(&ask(2), &idle(2), ClusterPrefix::default(), NOW_MS).unwrap().placement;
+    let overloaded = fleet.place(&ask(2), &idle(2), NOW_MS).unwrap().placement;
     assert_eq!((overloaded.worker, overloaded.is_overloaded), (worker(1).id, true));
     let refused = RoutingRequest { refuse_when_full: true, ..ask(3) };
-    let error = fleet.place(&refused, &idle(2), ClusterPrefix::default(), NOW_MS).unwrap_err();
+    let error = fleet.place(&refused, &idle(2), NOW_MS).unwrap_err();
     assert_eq!(hearth_proto::Classified::kind(&error), ErrorKind::Retry);
     assert!(matches!(error, RoutingError::Place(PlaceError::AllExcluded { draining: 1, memory: 1, .. })));
 }
@@ -214,12 +239,11 @@ fn reports_mark_draining_and_full_workers() {
 fn invalid_reports_change_nothing() {
     let mut fleet = fleet();
     let prefill = PrefillReport { new_tokens: 0, cached_tokens: 0, seconds: 1.0 };
-    let decode = DecodeReport { sequences: 1, blocks: 0, seconds: f64::NAN };
     let transfer = TransferReport { bytes: 0, ahead_bytes: 0, seconds: 1.0 };
     let report = WorkerReport {
         prefills: vec![prefill; 3],
-        decodes: vec![decode],
-        transfers: vec![(SourceTier { is_local: true, tier: Tier::Host }, transfer)],
+        node: None,
+        transfers: vec![(SourceTier { origin: Origin::Worker, tier: Tier::Host }, transfer)],
         load: Some(ReportedLoad { blocks: u64::MAX, ..ReportedLoad::default() }),
         blocks_max: Some(0),
         block_bytes: Some(u64::MAX),
@@ -227,7 +251,7 @@ fn invalid_reports_change_nothing() {
     };
     let before = fleet.worker(worker(0), NOW_MS);
     let taken = fleet.apply_report(worker(0), &report, NOW_MS);
-    assert_eq!((taken.accepted, taken.rejected.len()), (0, 6), "{taken:?}");
+    assert_eq!((taken.accepted, taken.rejected.len()), (0, 5), "{taken:?}");
     assert_eq!(fleet.worker(worker(0), NOW_MS), before);
 }
 
@@ -235,9 +259,9 @@ fn invalid_reports_change_nothing() {
 fn requests_out_of_range_are_refused() {
     let mut fleet = fleet();
     let none = RoutingRequest { prompt_tokens: 0, ..ask(1) };
-    let error = fleet.place(&none, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap_err();
+    let error = fleet.place(&none, &idle(1), NOW_MS).unwrap_err();
     assert_eq!(hearth_proto::Classified::kind(&error), ErrorKind::FixRequest);
-    let error = fleet.place(&ask(1), &[], ClusterPrefix::default(), NOW_MS).unwrap_err();
+    let error = fleet.place(&ask(1), &[], NOW_MS).unwrap_err();
     assert_eq!(error, RoutingError::Place(PlaceError::NoCandidates));
     assert!(
         ask(1).with_expiry(0).is_err()
@@ -260,19 +284,19 @@ fn requests_out_of_range_are_refused() {
 fn a_repeated_request_stays_and_counts_once() {
     let mut fleet = fleet();
     let candidates = [candidate(0, 90, 90, 90), candidate(1, 0, 0, 0)];
-    let first = fleet.place(&ask(1), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
+    let first = fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     let load = fleet.worker(worker(0), NOW_MS).load;
-    let again = fleet.place(&ask(1), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
+    let again = fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     assert_eq!((first.placement.worker, first.reservation), (worker(0).id, again.reservation));
     assert_eq!((fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()), (load, 1));
     // If the request cannot be placed again, its reservation is unchanged.
     fleet.prefill_done(RequestId(1), NOW_MS);
     let load = fleet.worker(worker(0), NOW_MS).load;
-    fleet.place(&ask(1), &[], ClusterPrefix::default(), NOW_MS).unwrap_err();
+    fleet.place(&ask(1), &[], NOW_MS).unwrap_err();
     assert_eq!((fleet.worker(worker(0), NOW_MS).load, fleet.reservation_count()), (load, 1));
     // A complete request is not reserved again.
     fleet.complete(RequestId(1), NOW_MS);
-    let late = fleet.place(&ask(1), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
+    let late = fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     assert_eq!((late.reservation, fleet.reservation_count()), (None, 0));
 }
 
@@ -281,7 +305,7 @@ fn a_restarted_worker_has_no_load() {
     let mut fleet = fleet();
     for request in 1..=3 {
         let candidate = candidate(u32::from(request == 3), 0, 0, 0);
-        fleet.place(&ask(request), &[candidate], ClusterPrefix::default(), NOW_MS).unwrap();
+        fleet.place(&ask(request), &[candidate], NOW_MS).unwrap();
     }
     let other = fleet.worker(worker(1), NOW_MS).load;
     fleet.reset_worker(worker(0).id);
@@ -294,10 +318,10 @@ fn an_offline_worker_is_not_chosen() {
     let mut fleet = fleet();
     let candidates = [candidate(0, 90, 90, 90), candidate(1, 0, 0, 0)];
     fleet.set_offline(worker(0), true);
-    let outcome = fleet.place(&ask(1), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
+    let outcome = fleet.place(&ask(1), &candidates, NOW_MS).unwrap();
     assert_eq!(outcome.placement.worker, worker(1).id);
     fleet.set_offline(worker(0), false);
-    let outcome = fleet.place(&ask(2), &candidates, ClusterPrefix::default(), NOW_MS).unwrap();
+    let outcome = fleet.place(&ask(2), &candidates, NOW_MS).unwrap();
     assert_eq!(outcome.placement.worker, worker(0).id);
 }
 
@@ -305,7 +329,7 @@ fn an_offline_worker_is_not_chosen() {
 fn serve(fleet: &mut Fleet, session: u64, candidates: &[WorkerCandidate], now_ms: u64) -> WorkerId {
     let request =
         RoutingRequest { session: Some(session), ..ask(u128::from(session) << 64 | u128::from(now_ms)) };
-    let placed = fleet.place(&request, candidates, ClusterPrefix::default(), now_ms).unwrap();
+    let placed = fleet.place(&request, candidates, now_ms).unwrap();
     fleet.complete(request.request, now_ms);
     placed.placement.worker
 }
@@ -319,7 +343,7 @@ fn a_long_session_avoids_the_worker_of_one_that_runs_a_tool() {
         sized_workers.iter().for_each(|number| drop(fleet.apply_report(worker(*number), &report, NOW_MS)));
         serve(&mut fleet, 1, &idle(1), NOW_MS);
         let short = RoutingRequest { prompt_tokens: 500, ..ask(1) };
-        fleet.place(&short, &idle(2)[1..], ClusterPrefix::default(), NOW_MS + pause_ms).unwrap();
+        fleet.place(&short, &idle(2)[1..], NOW_MS + pause_ms).unwrap();
         serve(&mut fleet, 2, &idle(2), NOW_MS + pause_ms)
     };
     assert_eq!(second_worker(&[0, 1], 5_000), worker(1).id);
@@ -335,7 +359,7 @@ fn sessions_count_until_they_are_idle_or_their_worker_restarts() {
             fleet.complete(RequestId(1), NOW_MS);
         }
         let request = RoutingRequest { session: Some(7), ..ask(1) };
-        fleet.place(&request, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+        fleet.place(&request, &idle(1), NOW_MS).unwrap();
         if !is_completed_first {
             fleet.complete(RequestId(1), NOW_MS);
         }
@@ -356,7 +380,7 @@ fn sessions_become_idle_although_a_request_id_is_reused() {
             fleet.complete(RequestId(1), NOW_MS);
         }
         let request = RoutingRequest { session: Some(session), ..ask(1) };
-        fleet.place(&request, &idle(1), ClusterPrefix::default(), NOW_MS).unwrap();
+        fleet.place(&request, &idle(1), NOW_MS).unwrap();
     }
     serve(&mut fleet, 4, &idle(2)[1..], NOW_MS + 60_000);
     assert_eq!(fleet.worker(worker(0), NOW_MS).working_set_tokens, 0);

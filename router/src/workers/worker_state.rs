@@ -1,11 +1,10 @@
 //! The state of one worker, except its blocks.
 
-use hearth_proto::Urgency;
+use hearth_proto::{NodeId, Urgency};
 
 use super::load_speeds::SourceTier;
 use crate::cost::{
-    DecodeModel, DecodeReport, DecodeSpeed, PLACEMENT_COUNT_MAX, PrefillCurve, PrefillModel, PrefillReport,
-    PrefillWork, RangeError, TransferReport, check_count,
+    PLACEMENT_COUNT_MAX, PrefillModel, PrefillReport, PrefillWork, RangeError, TransferReport, check_count,
 };
 use crate::placement::{PLACEMENT_BLOCK_BYTES_MAX, WorkerLoad};
 
@@ -17,10 +16,10 @@ const LOAD_REPORT_VALID_MS: u64 = 10_000;
 pub struct WorkerReport {
     /// Completed prefills.
     pub prefills: Vec<PrefillReport>,
-    /// Decoding steps.
-    pub decodes: Vec<DecodeReport>,
     /// Completed loads with their sources.
     pub transfers: Vec<(SourceTier, TransferReport)>,
+    /// The node on the worker's host, to which the loads from other nodes are attributed.
+    pub node: Option<NodeId>,
     /// The current load.
     pub load: Option<ReportedLoad>,
     /// Capacity of the GPU memory in blocks.
@@ -66,24 +65,11 @@ impl ReportOutcome {
     }
 }
 
-/// The models for prefills and for decoding.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct WorkerModels {
-    pub(super) prefill: PrefillModel,
-    pub(super) decode: DecodeModel,
-}
-
-impl WorkerModels {
-    pub(super) fn new(prefill: PrefillCurve, decode: DecodeSpeed) -> Self {
-        Self { prefill: PrefillModel::new(prefill), decode: DecodeModel::new(decode) }
-    }
-}
-
 /// The state of one worker.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WorkerState {
-    /// The models, learned from the worker's own reports. They start with the values that the family had.
-    pub(super) models: WorkerModels,
+    /// Learned from the worker's own reports. It starts with the curve that the family had.
+    pub(super) prefill: PrefillModel,
     load: Option<(ReportedLoad, u64)>,
     pub(super) blocks_max: Option<u64>,
     pub(super) block_bytes: Option<u64>,
@@ -93,9 +79,9 @@ pub(super) struct WorkerState {
 }
 
 impl WorkerState {
-    pub(super) fn new(models: WorkerModels) -> Self {
+    pub(super) fn new(prefill: PrefillModel) -> Self {
         Self {
-            models,
+            prefill,
             load: None,
             blocks_max: None,
             block_bytes: None,

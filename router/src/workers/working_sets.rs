@@ -29,7 +29,7 @@ const EXPIRED_PER_CALL_MAX: usize = 1_024;
 /// *Invariants*: each session is either in `active` or in `inactive`. The [`tokens`](Self::tokens) of a worker are
 /// exactly the sum of its active sessions. A prefix that sessions share is counted for each of them.
 #[derive(Clone, Debug)]
-pub struct WorkingSets {
+pub(super) struct WorkingSets {
     sessions: BTreeMap<u64, SessionUse>,
     /// The session of each request that is the latest of its session and not complete.
     requests: BTreeMap<RequestId, u64>,
@@ -69,7 +69,7 @@ impl Default for WorkingSets {
 
 impl WorkingSets {
     /// Records a placed request. It replaces the earlier request of its session.
-    pub fn record(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
+    pub(super) fn record(&mut self, session: u64, reservation: &Reservation, now_ms: u64) {
         let Reservation { request, worker, expires_ms, .. } = *reservation;
         let mut tokens = reservation.new_tokens.saturating_add(reservation.cached_tokens);
         if let Some(earlier) = self.remove(session) {
@@ -93,7 +93,7 @@ impl WorkingSets {
     }
 
     /// Records the end of a request, with which the pause of its session begins.
-    pub fn complete(&mut self, request: RequestId, now_ms: u64) {
+    pub(super) fn complete(&mut self, request: RequestId, now_ms: u64) {
         if let Some(&session) = self.requests.get(&request)
             && let Some(latest) = self.remove(session)
         {
@@ -102,7 +102,7 @@ impl WorkingSets {
     }
 
     /// Stops counting sessions that have been idle for too long. Call it before [`tokens`](Self::tokens).
-    pub fn expire(&mut self, now_ms: u64) {
+    pub(super) fn expire(&mut self, now_ms: u64) {
         let window_ms = (WINDOW_PAUSES * self.pause_mean_ms) as u64;
         let is_idle = |(end_ms, _): &&(u64, u64)| now_ms.saturating_sub(*end_ms) > window_ms;
         for _ in 0..EXPIRED_PER_CALL_MAX {
@@ -113,7 +113,7 @@ impl WorkingSets {
     }
 
     /// Returns the size of a worker's working set in tokens.
-    pub fn tokens(&self, worker: WorkerId) -> u64 {
+    pub(super) fn tokens(&self, worker: WorkerId) -> u64 {
         self.tokens.get(&worker).copied().unwrap_or_default()
     }
 

@@ -18,7 +18,7 @@ pub(crate) enum CallGroup {
     Public,
     /// The list of nodes, which every client needs.
     Nodes,
-    /// Blocks of the caller's namespace.
+    /// Blocks and layouts of the caller's namespace.
     Blocks,
     /// Placement of requests, and the router's view of the engines.
     Routing,
@@ -33,7 +33,7 @@ pub(crate) enum CallGroup {
 use CallGroup::{Blocks, Membership, Nodes, Operation, Public, Routing as Router, Status};
 
 /// The group of each call: of gRPC methods, and of HTTP paths.
-pub(crate) const CALLS: [(&str, CallGroup); 86] = [
+pub(crate) const CALLS: [(&str, CallGroup); 90] = [
     ("/hearth.v1.Admin/ReadStatus", Status),
     ("/hearth.v1.Announce/AnnounceBlocks", Membership),
     ("/hearth.v1.Claims/ClaimBlock", Blocks),
@@ -84,11 +84,15 @@ pub(crate) const CALLS: [(&str, CallGroup); 86] = [
     ("/hearth.v1.Retention/UnpinBlocks", Blocks),
     ("/hearth.v1.StatusRelay/ListStatuses", Membership),
     ("/hearth.v1.StatusRelay/ReportStatus", Membership),
+    ("/hearth.router.v1.Engines/ListLayouts", Blocks),
+    ("/hearth.router.v1.Engines/ListModels", Status),
+    ("/hearth.router.v1.Engines/ReportEngine", Blocks),
     ("/hearth.router.v1.Router/ExplainMiss", Router),
     ("/hearth.router.v1.Router/LookupPrefix", Router),
     ("/hearth.router.v1.Router/PlacePrompt", Router),
     ("/hearth.router.v1.Router/ReportCompletion", Router),
     ("/hearth.router.v1.Router/ReportMeasurements", Router),
+    ("/hearth.router.nodes.v1.RouterNodes/ForwardEngineReport", Membership),
     ("/hearth.router.nodes.v1.RouterNodes/ForwardHttp", Membership),
     ("/hearth.router.nodes.v1.RouterNodes/ListEvictions", Membership),
     ("/livez", Public),

@@ -69,6 +69,7 @@ pub(crate) const KINDS: &[FindingKind] = &[
     CERTIFICATE_REFUSED,
     CERTIFICATE_EXPIRING,
     ENGINE_EVENTS_DISCONNECTED,
+    ENGINE_HASHES_UNKNOWN,
     ROUTER_MEMORY_FULL,
     NODE_DOWN,
     DUPLICATE_NAME,
@@ -274,6 +275,16 @@ pub(super) const ENGINE_EVENTS_DISCONNECTED: FindingKind = FindingKind {
     title: "The router receives no KV events from engines",
     fix: "start the engine with KV events at the registered address (`hearth engine-config`), or remove it \
           with `POST /unregister`",
+};
+
+pub(super) const ENGINE_HASHES_UNKNOWN: FindingKind = FindingKind {
+    code: "engine_hashes_unknown",
+    check: "router",
+    is_error: false,
+    scope: FindingScope::Node,
+    title: "The router cannot find the stored blocks of engines",
+    fix: "start all engines of the model with `--prefix-caching-hash-algo sha256_cbor`, as `hearth engine-config` \
+          prints it. Until then they store and load blocks, but only their KV events guide the placement",
 };
 
 pub(super) const ROUTER_MEMORY_FULL: FindingKind = FindingKind {

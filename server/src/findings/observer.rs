@@ -142,6 +142,7 @@ impl NodeObserver {
             certificate_problem: cluster.tls().and_then(Tls::problem),
             certificate_validity: cluster.tls().map(remaining_validity),
             disconnected_engines,
+            unknown_hashes: self.routing.models_with_unknown_hashes(),
         }
     }
 

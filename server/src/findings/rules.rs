@@ -41,6 +41,8 @@ pub(super) struct NodeFacts {
     pub(super) certificate_validity: Option<Duration>,
     /// Each engine whose KV events do not arrive, with its address and the cause.
     pub(super) disconnected_engines: Vec<String>,
+    /// Each model whose keys the router cannot compute, with the cause.
+    pub(super) unknown_hashes: Vec<String>,
 }
 
 /// Numbers of events within some time.
@@ -90,6 +92,7 @@ impl NodeFacts {
             (catalog::CERTIFICATE_REFUSED, self.certificate_problem.clone()),
             (catalog::CERTIFICATE_EXPIRING, self.expiring_certificate()),
             (catalog::ENGINE_EVENTS_DISCONNECTED, list(self.disconnected_engines.clone())),
+            (catalog::ENGINE_HASHES_UNKNOWN, list(self.unknown_hashes.clone())),
             (catalog::ROUTER_MEMORY_FULL, count(router_evictions, "forgotten blocks in the last minute")),
         ]);
         if let Some(finding) = self.readiness() {
@@ -311,6 +314,7 @@ mod tests {
                 "7 days",
             ),
             (|facts| facts.disconnected_engines = vec!["e0".into()], "engine_events_disconnected", "e0"),
+            (|facts| facts.unknown_hashes = vec!["model m".into()], "engine_hashes_unknown", "model m"),
             (|facts| facts.last_minute.router_evictions = 8, "router_memory_full", "8 forgotten"),
         ];
         for (fault, code, text) in cases {

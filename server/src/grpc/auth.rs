@@ -3,21 +3,11 @@
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
-use hearth_proto::NamespaceId;
+use hearth_service_common::grpc::request::CallerNamespace;
 use hearth_service_common::grpc::status::refused;
 use tonic::metadata::MetadataMap;
 
 use crate::callers::AccessControl;
-
-/// The namespace of a caller. It is an extension of the request.
-#[derive(Debug, Clone, Copy)]
-struct CallerNamespace(NamespaceId);
-
-/// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
-/// namespace.
-pub(crate) fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
-    request.extensions().get::<CallerNamespace>().map_or(NamespaceId::DEFAULT, |caller| caller.0)
-}
 
 /// Middleware that refuses calls that are meant for another cluster (INV-MEMBER). It then identifies the caller, and
 /// refuses calls to which its role has no access (INV-TENANT).

@@ -7,7 +7,7 @@ use hearth_cluster::{ClaimGrant, ClaimState, Cluster, CommandError, Freshness, R
 use hearth_proto::limits::{CLAIM_ROUNDS_MAX, CLAIMANT_BYTES_MAX};
 use hearth_proto::v1::claims_server::Claims;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, v1};
-use hearth_service_common::grpc::request::{deadline_of, key_of, keys_of};
+use hearth_service_common::grpc::request::{deadline_of, key_of, keys_of, namespace_of};
 use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::Store;
 use rustc_hash::FxHashSet;
@@ -15,8 +15,6 @@ use tonic::{Request, Response, Status};
 use v1::claim_block_response::Result as Claimed;
 use v1::renew_claim_response::Result as Renewed;
 use v1::watch_claim_response::Result as Watched;
-
-use super::auth::namespace_of;
 
 /// Finds missing blocks with the directory, the local store and the announcements of other nodes. Claims
 /// themselves are committed by Raft.

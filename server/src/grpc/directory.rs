@@ -9,11 +9,10 @@ use hearth_proto::limits::{BLOCK_BYTES_MAX, DIRECTORY_GROUPS_MAX, SECTOR_BYTES};
 use hearth_proto::router::MissReason;
 use hearth_proto::v1::directory_server::Directory;
 use hearth_proto::{BlockId, BlockKey, GroupId, LogIndex, NamespaceId, NodeId, v1};
-use hearth_service_common::grpc::request::{deadline_of, keys_of};
+use hearth_service_common::grpc::request::{deadline_of, keys_of, namespace_of};
 use hearth_store::Store;
 use tonic::{Request, Response, Status};
 
-use super::auth::namespace_of;
 use crate::findings::NodeObserver;
 use crate::replication::pool::Pool;
 use crate::replication::purge::Purger;
@@ -81,7 +80,6 @@ impl Directory for DirectoryService {
             replica_nodes.extend(overflow.iter().map(|part| part.node_id));
         } else {
             let outcome = self.outcome(namespace, &keys, &blocks, answer.is_miss_offline);
-            self.pool.record_hits(outcome.hit_count, outcome.miss_count);
             self.pool.record_lookup(namespace, &keys, &blocks);
             outcome.record(&self.cluster, started_at);
         }

@@ -3,12 +3,13 @@
 use hearth_cluster::Cluster;
 use hearth_proto::v1::retention_server::Retention as RetentionRpc;
 use hearth_proto::{BlockId, Priority, Retention, v1};
-use hearth_service_common::grpc::request::{deadline_of, keys_of, pin_id_of, refresh_deadline_of};
+use hearth_service_common::grpc::request::{
+    deadline_of, keys_of, namespace_of, pin_id_of, refresh_deadline_of,
+};
 use hearth_service_common::grpc::status::{malformed, status_of};
 use hearth_store::{LocalTier, Store};
 use tonic::{Request, Response, Status};
 
-use super::auth::namespace_of;
 use crate::replication::{PrefetchTarget, Prefetcher};
 
 /// Commits pins and retentions by Raft. The store of each node receives them when the node

@@ -1,9 +1,10 @@
-//! Parsing of fields that several services share: the deadline, the keys of blocks and the ids of pins.
+//! Parsing of fields that several services share: the deadline, the namespace, the keys of blocks and the ids of
+//! pins.
 
 use std::time::{Duration, Instant};
 
-use hearth_proto::BlockKey;
 use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, CALL_DEADLINE_MS_MAX, CHAIN_BLOCKS_MAX};
+use hearth_proto::{BlockKey, NamespaceId};
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
@@ -11,6 +12,16 @@ use super::status::malformed;
 
 /// Part of a call's time that is reserved for the transmission of the answer.
 const RESPONSE_MARGIN: Duration = Duration::from_millis(20);
+
+/// The namespace of a caller. The authorization of a call adds it to the extensions of the request.
+#[derive(Debug, Clone, Copy)]
+pub struct CallerNamespace(pub NamespaceId);
+
+/// Returns the namespace of a call: the tenant's namespace if the caller is a tenant, and otherwise the default
+/// namespace.
+pub fn namespace_of<T>(request: &tonic::Request<T>) -> NamespaceId {
+    request.extensions().get::<CallerNamespace>().map_or(NamespaceId::DEFAULT, |caller| caller.0)
+}
 
 /// Returns the time by which a call must be answered, so that the answer reaches the caller before its
 /// deadline (INV-DEADLINE).

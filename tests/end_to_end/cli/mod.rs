@@ -246,6 +246,8 @@ async fn engine_config_prints_settings_for_every_engine() {
         "the address of the command is first"
     );
     assert!(config.get("kv_events_config").is_none());
+    assert_eq!(config["prefix_caching_hash_algo"], "sha256_cbor", "the router can repeat these hashes");
+    assert_eq!(hearth(&address, &["engine-config", "dynamo", "-o", "json"]).json(), config);
 
     let tier = [
         "engine-config",

@@ -5,6 +5,7 @@ mod engine;
 mod explain;
 mod indexer;
 mod placement;
+pub(crate) mod stored;
 mod takeover;
 
 use hearth_tests::{TIMEOUT, http_post};

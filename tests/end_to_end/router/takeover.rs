@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use hearth_proto::router::{LookupPrefixRequest, PlacePromptRequest, ReportCompletionRequest};
+use hearth_proto::router::{
+    LookupPrefixRequest, PlacePromptRequest, PromptTokens, ReportCompletionRequest, ReportEngineRequest,
+};
 use hearth_tests::{TIMEOUT, TestCluster, http_get, http_post};
 use serde_json::{Value, json};
 use tonic::metadata::BinaryMetadataValue;
@@ -131,13 +133,24 @@ async fn every_node_gives_the_answers_of_the_router() {
         let (code, body) = http_get(port, path, TIMEOUT).await.expect("the node answers");
         assert!(code == 200 && body.contains(expected), "{path}: {code} {body}");
     }
-    wait_until("the console shows the placement", async || {
+    let client = cluster.client(other).await.expect("the node answers");
+    for hearth in [0, 32] {
+        let tokens = Some(PromptTokens { hearth, ..PromptTokens::default() });
+        let report = ReportEngineRequest {
+            process: "e".into(),
+            models: vec!["m".into()],
+            tokens,
+            ..Default::default()
+        };
+        client.report_engine(report, Some(TIMEOUT)).await.expect("the report is valid");
+    }
+    wait_until("the console shows the tokens", async || {
         let (_, status) = http_get(port, "/console/status", TIMEOUT).await.expect("the node answers");
         let status: Value = serde_json::from_str(&status).expect("JSON");
-        let cached = status["history"]["counters"]["hearth_router_prompt_tokens_total:cached"].as_array();
+        let loaded = status["history"]["counters"]["hearth_router_prompt_tokens_total:hearth"].as_array();
         status["router"]["workers"]["m"] == 1
-            && status["models"]["m"]["cached"] == 32
-            && cached.and_then(|column| column.last()) == Some(&json!(32))
+            && status["models"][0]["tokens"]["hearth"] == 32
+            && loaded.and_then(|column| column.last()) == Some(&json!(32))
     })
     .await;
 }

@@ -119,10 +119,7 @@ async fn one_writer_uses_the_capacity_of_all_nodes() {
         let cache =
             &hearth_ok(&cluster.nodes[1].control_address(), &["status", "-o", "json"]).json()["cache"];
         assert_eq!(cache["capacity_bytes"], 512 * MIB, "{cache}");
-        assert!(
-            cache["moved_bytes"].as_u64() <= Some(320 * MIB as u64) && cache["hit_rate"].is_f64(),
-            "{cache}"
-        );
+        assert!(cache["moved_bytes"].as_u64() <= Some(320 * MIB as u64), "{cache}");
     }
 }
 

@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::fs::File;
 use std::io::Read;
 
-use hearth_client::{Chain, Client};
-use hearth_proto::{AckLevel, LayoutId};
+use hearth_client::{CallError, Chain, Client, RouteError};
+use hearth_proto::{AckLevel, LayoutId, router};
 use hearth_tests::blocks::{chain, chain_in, get_all, get_until_found, put_all};
 use hearth_tests::{CertificateAuthority, NodeProcess, TIMEOUT};
 use hearth_workload::content;
 
 use super::{BLOCK, config, start_alone};
+use crate::router::stored::{engine_layout, report_of, segments_of};
 use crate::support::{hearth, hearth_ok, start_nodes, wait_until};
 
 /// Whether the node's slab has the first bytes of any of these blocks.
@@ -58,6 +59,59 @@ async fn a_deleted_namespace_leaves_no_bytes_and_other_tenants_keep_theirs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_erase_them() {
+    let authority = CertificateAuthority::new().expect("keys");
+    let folder = tempfile::tempdir().expect("a folder");
+    let certificate = authority.issue_role("hearth", "hearth://node").expect("a certificate is issued");
+    let node = start_alone(folder.path(), certificate.path()).await;
+    let tls = format!("--tls-dir={}", certificate.path().display());
+    hearth_ok(&node.control_address(), &[&tls, "namespace", "put", "alice"]);
+    let mut clients = Vec::new();
+    for name in ["alice", "default"] {
+        let certificate = authority.issue_to_tenant(name).expect("a certificate is issued");
+        clients
+            .push(Client::connect(config(&node, Some(certificate.path()))).await.expect("the node answers"));
+    }
+    let [alice, default] = &clients[..] else { panic!("there are two clients") };
+
+    let prompt: Vec<u32> = (0..256).collect();
+    let blocks = segments_of(&engine_layout(1), &prompt);
+    put_all(alice, &blocks, BLOCK, AckLevel::Durable).await.expect("stored");
+    alice
+        .report_engine(report_of("a", Some(engine_layout(1))), Some(TIMEOUT))
+        .await
+        .expect("tenants may report");
+    assert_eq!(alice.layouts("m").await.expect("the node answers").len(), 1);
+    assert_eq!(default.layouts("m").await.expect("the node answers"), []);
+    let chain = |tenant: &str| router::Chain {
+        model: "m".into(),
+        tenant: tenant.into(),
+        token_ids: prompt.clone(),
+        ..Default::default()
+    };
+    assert!(matches!(alice.routing().lookup(chain(""), None).await, Err(RouteError::Refused { .. })));
+    for client in &clients {
+        assert!(matches!(client.served_models().await, Err(CallError::Refused { .. })));
+    }
+
+    // An engine of another namespace with the same layout finds nothing.
+    default
+        .report_engine(report_of("d", Some(engine_layout(1))), Some(TIMEOUT))
+        .await
+        .expect("the report is valid");
+    let found = default.routing().lookup(chain(""), Some(TIMEOUT)).await.expect("the model is known");
+    assert_eq!(found.cluster.map(|cluster| cluster.disk_blocks), Some(0));
+    assert!(matches!(
+        default.routing().lookup(chain("alice"), Some(TIMEOUT)).await,
+        Err(RouteError::Unknown { .. })
+    ));
+
+    hearth(&node.control_address(), &[&tls, "status"]).assert_printed(0, "m (alice)");
+    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=m"]);
+    assert!(!has_traces(&node, &blocks));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
     let mut cluster = start_nodes(3).await;
     let address = cluster.nodes[0].control_address();
@@ -66,10 +120,13 @@ async fn a_purge_reaches_a_node_that_returns_later_and_one_that_drains() {
     for (blocks, node) in chains.iter().zip([0, 2, 1, 1]) {
         cluster.put_on(node, blocks, BLOCK, AckLevel::Durable).await.expect("stored");
     }
-    hearth(&address, &["purge", "--model=c"]).assert_refused("check the name");
+    hearth(&address, &["purge", "--model=a"]).assert_refused("nothing was erased");
+    assert!(has_traces(&cluster.nodes[0], &chains[0]));
+    hearth(&address, &["purge", "--layout-model=c"]).assert_refused("check the name");
 
     cluster.nodes[2].kill().expect("the node runs");
-    hearth(&address, &["purge", "--model=a"]).assert_printed(0, "it erases the blocks when it returns");
+    hearth(&address, &["purge", "--layout-model=a"])
+        .assert_printed(0, "it erases the blocks when it returns");
     assert!(!has_traces(&cluster.nodes[0], &chains[0]) && has_traces(&cluster.nodes[2], &chains[1]));
     cluster.launch_all().await.expect("the node returns");
     wait_until("no node is pending", async || hearth(&address, &["purge", "--status"]).code == Some(0)).await;
@@ -94,8 +151,10 @@ async fn a_purge_waits_for_a_disk_tier_that_is_switched_off() {
     cluster.nodes[0].kill().expect("the node runs");
     let capacity = std::mem::replace(&mut cluster.nodes[0].options.nvme_capacity, "0".into());
     cluster.launch_all().await.expect("the node returns");
-    let mut purge =
-        hearth_tests::hearth_command(&address).args(["purge", "--model=a"]).spawn().expect("it starts");
+    let mut purge = hearth_tests::hearth_command(&address)
+        .args(["purge", "--layout-model=a"])
+        .spawn()
+        .expect("it starts");
     let status = || hearth(&address, &["purge", "--status"]);
     wait_until("the purge waits", async || status().out.contains("is switched off")).await;
     purge.kill().and_then(|()| purge.wait()).expect("the command ends");

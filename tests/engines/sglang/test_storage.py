@@ -5,7 +5,9 @@ the store is only a miss.
 import logging
 import re
 import time
+from array import array
 from threading import Thread, Timer
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,9 +17,15 @@ from engine_log import client_lines
 from models import PAGE_TOKENS
 from nodes import until
 from prometheus_client import REGISTRY
+from sglang.srt.managers.req import FINISH_LENGTH, Req
+from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
 from sglang.srt.mem_cache import hicache_storage
 from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.mem_cache.radix_cache import RadixKey
+from sglang.srt.mem_cache.utils import get_storage_hash_str
+from sglang.srt.sampling.sampling_params import SamplingParams
 
+from hearth.sglang import reports
 from hearth.sglang.host_pool import key_of
 
 HEADS = 2
@@ -102,6 +110,45 @@ def test_engines_that_share_no_pages_log_the_reason(engine, node, caplog):
     engine(addr=[node.addr], revision="other")
     until(lambda: "does not share blocks" in caplog.text)
     assert "revision: " in caplog.text
+
+
+@pytest.mark.parametrize("kind", ["mha", "mla", "swa", "mamba"])
+def test_the_router_predicts_the_tokens_that_an_engine_loads(engine, node, kind):
+    """A model with a window or a state can continue only at the end of the stored prompt."""
+    tokens, options = prompt(), {"addr": [node.addr], "served": {"served_model_name": "m"}, "lookup_timeout_ms": 10_000}
+    engine(kind, **options).save(tokens)
+    until(lambda: node.stored_tokens("m", tokens + prompt()) == PROMPT_TOKENS)
+    branch = tokens[:PAGE_TOKENS] + prompt()
+    assert node.stored_tokens("m", branch) == (0 if kind in ("swa", "mamba") else PAGE_TOKENS)
+
+
+@pytest.mark.parametrize("is_bigram", [False, True])
+def test_the_router_repeats_the_hashes_of_sglang(engine, node, monkeypatch, is_bigram):
+    monkeypatch.setattr(reports, "BIGRAM_ALGORITHMS", [None] * is_bigram)
+    ours = engine(addr=[node.addr], served={"served_model_name": "m"})
+    for salt in (None, "sält"):
+        tokens = prompt(2 * PAGE_TOKENS + is_bigram)
+        key = RadixKey(array("q", tokens), cache_salt=salt, is_bigram=is_bigram)
+        hashes = get_storage_hash_str(key, None, page_size=PAGE_TOKENS)
+        assert all(ours.controller.storage_backend.batch_set_v1(hashes, ours.pools[PoolName.KV].alloc(2 * PAGE_TOKENS)))
+        until(lambda tokens=tokens, salt=salt: node.stored_tokens("m", tokens, cache_salt=salt or "") == 2 * PAGE_TOKENS)
+
+
+def test_a_request_is_counted_once_when_it_ends(engine, node):
+    engine(addr=[node.addr], served={"served_model_name": "m"})
+    request = Req("request", "", array("q", prompt(100)), SamplingParams())
+    request.cached_tokens, request.cached_tokens_storage = 64, 48
+    request.output_ids.append(5)
+
+    def send(requests: list[Req], *_: object) -> None:
+        request.finished_output = request.finished()
+
+    streamer = SimpleNamespace(defer_outputs=False, is_generation=True, _stream_output_generation=send)
+    for reason in (None, FINISH_LENGTH(1), FINISH_LENGTH(1)):
+        request.finished_reason = reason
+        SchedulerOutputStreamer.stream_output(streamer, [request], False)
+    expected = {"engine": 16, "hearth": 48, "computed": 36, "saved_ms": 0}
+    until(lambda: node.models().get("m", {}).get("tokens") == expected)
 
 
 def test_ranks_with_equal_pages_share_them(engine):

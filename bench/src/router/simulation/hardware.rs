@@ -1,6 +1,6 @@
 //! Parameters of the simulated hardware.
 
-use hearth_router::placement::{DecodeSpeed, LinkSpeed, PrefillCurve, PrefillWork, RangeError};
+use hearth_router::placement::{DecodeSpeed, PrefillCurve, PrefillWork, RangeError};
 
 /// A worker with its connections and memory. All workers of a fleet are equal.
 ///
@@ -16,8 +16,6 @@ pub(super) struct Hardware {
     pub(super) noise: f64,
     /// Seconds for a decoding step, for each sequence, and for each cached token that is read.
     pub(super) decode_s: [f64; 3],
-    /// The values of `decode_s` that the router assumes, because it receives no measurements of them.
-    pub(super) decode_prior_s: [f64; 3],
     /// Maximum number of prompt tokens in one step.
     pub(super) chunk_tokens: u32,
     /// Maximum number of sequences that are loaded, computed or decoded at the same time.
@@ -36,8 +34,6 @@ pub(super) struct Hardware {
     pub(super) store_link: [f64; 2],
     /// Total bandwidth of the store, in bytes per second and worker.
     pub(super) store_bytes_per_second: f64,
-    /// Bandwidth that the router assumes at first, as a factor of the real one.
-    pub(super) link_prior_factor: f64,
     /// Urgent requests overtake others that arrived up to this many seconds earlier.
     pub(super) urgent_ahead_s: f64,
     /// Seconds for which the blocks of urgent requests are evicted last.
@@ -50,7 +46,6 @@ impl Default for Hardware {
             prefill_s: [8e-3, 5.2e-5, 1.9e-9],
             noise: 0.1,
             decode_s: [9e-3, 1e-4, 2.4e-8],
-            decode_prior_s: [7e-3, 1e-4, 2e-8],
             chunk_tokens: 2_048,
             sequences_max: 64,
             token_bytes: 64 << 10,
@@ -60,7 +55,6 @@ impl Default for Hardware {
             store_tokens: 40_000_000,
             store_link: [2e-3, 12.5e9],
             store_bytes_per_second: 12.5e9,
-            link_prior_factor: 0.7,
             urgent_ahead_s: 30.0,
             retained_s: 600.0,
         }
@@ -75,8 +69,8 @@ impl Hardware {
     }
 
     /// Returns the time of decoding, for blocks of `block_tokens`.
-    pub(super) fn decode(seconds: [f64; 3], block_tokens: u32) -> Result<DecodeSpeed, RangeError> {
-        let [fixed, sequence, token] = seconds;
+    pub(super) fn decode(&self, block_tokens: u32) -> Result<DecodeSpeed, RangeError> {
+        let [fixed, sequence, token] = self.decode_s;
         DecodeSpeed::new(fixed, sequence, token * f64::from(block_tokens))
     }
 
@@ -84,11 +78,6 @@ impl Hardware {
     pub(super) fn least_prefill_s(&self, work: PrefillWork) -> f64 {
         let [base, token, pair] = self.prefill_s;
         (base + token * work.tokens() as f64 + pair * work.pairs()) * (-2.0 * self.noise).exp()
-    }
-
-    /// Returns the speed of a connection that the router assumes at first.
-    pub(super) fn link_prior(&self, link: [f64; 2]) -> Result<LinkSpeed, RangeError> {
-        LinkSpeed::new(link[0], link[1] * self.link_prior_factor)
     }
 
     /// Returns the same hardware with other capacities.
@@ -103,7 +92,6 @@ impl Hardware {
             "router_prior_s_each_and_per_token_and_pair": PrefillCurve::PRIOR.coefficients(),
             "noise_of_a_step_log_deviation": self.noise,
             "decode_s_per_token_and_sequence_and_cached_token": self.decode_s,
-            "router_prior_decode_s": self.decode_prior_s,
             "chunk_tokens": self.chunk_tokens,
             "sequences_max": self.sequences_max,
             "cache_bytes_per_token": self.token_bytes,
@@ -113,7 +101,6 @@ impl Hardware {
             "store_tokens_per_worker": self.store_tokens,
             "store_latency_s_and_bytes_per_s_to_a_worker": self.store_link,
             "store_bytes_per_s_per_worker_all_together": self.store_bytes_per_second,
-            "router_prior_bandwidth_factor": self.link_prior_factor,
             "urgent_ahead_s": self.urgent_ahead_s,
             "retained_s": self.retained_s,
         })

@@ -25,12 +25,7 @@ pub(super) enum FleetNotification {
         location: BlockLocation,
         blocks: Vec<BlockNumber>,
     },
-    /// A worker starts to load blocks.
-    Began {
-        worker: usize,
-        tier: Tier,
-        bytes: u64,
-    },
+    /// A worker has loaded blocks.
     Moved {
         worker: usize,
         tier: Tier,
@@ -38,6 +33,7 @@ pub(super) enum FleetNotification {
     },
     /// The first token of a request was computed.
     Prefilled {
+        worker: usize,
         job: u32,
         report: PrefillReport,
         resident_tokens: u32,

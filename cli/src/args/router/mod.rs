@@ -7,9 +7,10 @@ use std::path::{Path, PathBuf};
 use clap::{Args, ValueEnum, ValueHint};
 use hearth_proto::json::Hash64;
 use hearth_proto::{LayoutId, PrefixHash, hex, router};
+use serde_json::{Map, Value, json};
 
-use self::number_file::read_numbers;
-use super::raw_layout;
+use self::number_file::{read_numbers, read_text};
+use super::{EngineUrl, raw_layout};
 use crate::exit::BadRequest;
 
 #[derive(Debug, Args)]
@@ -49,13 +50,15 @@ pub(crate) struct PlaceArgs {
     #[arg(long, value_delimiter = ',', value_name = "NAME,...")]
     instances: Vec<String>,
     #[command(flatten)]
-    chain: ChainArgs,
+    pub(crate) chain: ChainArgs,
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Examples:\n  hearth explain --model llama 17 -4 0xff\n  \
+#[command(
+    after_help = "Examples:\n  hearth explain --model llama --engine http://10.0.0.7:8000 --request chat.json\n  \
     hearth explain --model llama --tokens-file prompt.json\n\n\
-    Exit status 3: at least one block is not cached.")]
+    Exit status 3: at least one block is not cached."
+)]
 pub(crate) struct ExplainArgs {
     #[command(flatten)]
     pub(crate) chain: ChainArgs,
@@ -77,7 +80,7 @@ pub(crate) struct CompleteArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Chain")]
 pub(crate) struct ChainArgs {
-    /// Model name, as in the registration of its workers.
+    /// Served name of the model.
     #[arg(long, value_name = "NAME")]
     model: String,
     /// Tenant of the workers. Default: `default`.
@@ -94,11 +97,17 @@ pub(crate) struct ChainArgs {
     additional_salt: String,
     #[command(flatten)]
     prompt: PromptArgs,
+    /// The engine whose /tokenize converts --text and --request to tokens.
+    #[arg(long, value_name = "URL")]
+    pub(crate) engine: Option<EngineUrl>,
+    /// API key of that engine.
+    #[arg(long, env = "HEARTH_ENGINE_API_KEY", hide_env_values = true, value_name = "KEY")]
+    pub(crate) api_key: Option<String>,
     /// Salt of this prompt's block hashes. Only used with tokens.
     #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
     cache_salt: String,
-    /// Includes the blocks on Hearth nodes. The value is the id of their layout, or the --model name that
-    /// `put` stored them under.
+    /// For blocks that no engine has stored: the id of their layout, or the --model name that `put` stored them
+    /// under.
     #[arg(long, value_name = "HEX|NAME")]
     layout: Option<LayoutName>,
     /// Prefix hashes of the blocks on the nodes, in chain order. Default: each HASH as 8 bytes.
@@ -119,6 +128,12 @@ struct PromptArgs {
     /// File with the token ids: a JSON array, or numbers separated by spaces or commas. - is standard input.
     #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
     tokens_file: Option<PathBuf>,
+    /// Text of the prompt, as for /v1/completions.
+    #[arg(long, requires = "engine", value_name = "TEXT")]
+    text: Option<String>,
+    /// File with the JSON of a request to /v1/chat/completions or /v1/completions. - is standard input.
+    #[arg(long, requires = "engine", value_hint = ValueHint::FilePath, value_name = "FILE")]
+    request: Option<PathBuf>,
     /// File with the hashes, in the format of --tokens-file.
     #[arg(long, value_hint = ValueHint::FilePath, value_name = "FILE")]
     seq_hashes_file: Option<PathBuf>,
@@ -128,6 +143,32 @@ struct PromptArgs {
 }
 
 impl ChainArgs {
+    /// Returns the request for the engine's `/tokenize`, if the prompt is text or a request.
+    ///
+    /// # Errors
+    /// [`BadRequest`] with the name of the file and the problem.
+    pub(crate) fn tokenize_request(&self) -> Result<Option<Value>, BadRequest> {
+        let mut request = match (&self.prompt.text, &self.prompt.request) {
+            (Some(text), _) => json!({ "prompt": text }),
+            (None, Some(path)) => {
+                let (name, text) = read_text(path)?;
+                let fields = serde_json::from_str::<Map<_, _>>(&text);
+                fields.map_err(|error| BadRequest(format!("{name} is no JSON object: {error}")))?.into()
+            }
+            (None, None) => return Ok(None),
+        };
+        request["model"] = json!(if self.lora.is_empty() { &self.model } else { &self.lora });
+        Ok(Some(request))
+    }
+
+    /// Sets the tokens of a request from [`Self::tokenize_request`], and its salt unless the command line has one.
+    pub(crate) fn set_tokens(&mut self, request: &Value, tokens: Vec<u32>) {
+        self.prompt.tokens = tokens;
+        if self.cache_salt.is_empty() {
+            self.cache_salt = request["cache_salt"].as_str().unwrap_or_default().to_owned();
+        }
+    }
+
     /// Builds the chain, and reads the file with its tokens or hashes if one is given.
     ///
     /// # Errors

@@ -21,6 +21,19 @@ pub(super) fn read_numbers<T>(path: &Path) -> Result<Vec<T>, BadRequest>
 where
     T: FromStr<Err: Display> + DeserializeOwned,
 {
+    let (name, text) = read_text(path)?;
+    match parse(&text) {
+        Ok(numbers) if numbers.is_empty() => Err(BadRequest(format!("{name} has no numbers"))),
+        Ok(numbers) => Ok(numbers),
+        Err(problem) => Err(BadRequest(format!("{name}: {problem}"))),
+    }
+}
+
+/// Returns the name of a file for messages, and its text. `-` is standard input.
+///
+/// # Errors
+/// [`BadRequest`] if the file cannot be read, or exceeds the size limit of requests.
+pub(super) fn read_text(path: &Path) -> Result<(String, String), BadRequest> {
     let (name, read) = if path == Path::new("-") {
         ("standard input".to_owned(), read(std::io::stdin()))
     } else {
@@ -32,11 +45,7 @@ where
             "{name} has more than {ROUTER_REQUEST_BYTES_MAX} bytes; use a shorter prompt"
         )));
     }
-    match parse(&text) {
-        Ok(numbers) if numbers.is_empty() => Err(BadRequest(format!("{name} has no numbers"))),
-        Ok(numbers) => Ok(numbers),
-        Err(problem) => Err(BadRequest(format!("{name}: {problem}"))),
-    }
+    Ok((name, text))
 }
 
 /// Reads at most one byte more than the limit, so that the caller can detect an oversized file.

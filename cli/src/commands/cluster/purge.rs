@@ -1,8 +1,10 @@
 //! `purge`, and the progress of the purge that `namespace delete` starts.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use bytes::Bytes;
 use futures::future::join_all;
 use hearth_client::Client;
 use hearth_proto::{LayoutId, v1};
@@ -22,31 +24,52 @@ pub(crate) async fn purge(
     format: OutputFormat,
     args: PurgeArgs,
 ) -> anyhow::Result<ExitStatus> {
-    let (tag, subject) = match (args.model, args.layout) {
-        (Some(model), _) => (LayoutId::model_tag(&model).to_vec(), format!("model {model}")),
-        (_, Some(layout)) => (layout.tag().to_vec(), format!("layout {layout}")),
+    let (tags, subject) = match (args.model, args.layout_model, args.layout) {
+        (Some(model), ..) => (tags_of_served_model(client, &model).await?, format!("model {model}")),
+        (_, Some(model), _) => (vec![LayoutId::model_tag(&model).to_vec().into()], format!("model {model}")),
+        (.., Some(layout)) => (vec![layout.tag().to_vec().into()], format!("layout {layout}")),
         _ => {
             let state = client.purges().await?;
             print_state(client, format, &state, false).await?;
             return Ok(if is_finished(&state) { ExitStatus::Done } else { ExitStatus::Failed });
         }
     };
-    client.start_purge(v1::StartPurgeRequest { tag: tag.clone().into(), subject }).await?;
-    follow(client, format, &tag, &args.wait).await
+    for tag in &tags {
+        client.start_purge(v1::StartPurgeRequest { tag: tag.clone(), subject: subject.clone() }).await?;
+    }
+    follow(client, format, &tags, &args.wait).await
 }
 
-/// Shows the progress of the purge of `tag` until only nodes that are down have not finished it.
+/// Returns the tags of all layouts that engines have registered under a served name, in any namespace.
+async fn tags_of_served_model(client: &Client, name: &str) -> anyhow::Result<Vec<Bytes>> {
+    let models = client.served_models().await?;
+    let named = models.iter().filter(|model| model.name == name);
+    let tags: BTreeSet<&Bytes> = named.flat_map(|model| &model.purge_tags).collect();
+    if tags.is_empty() {
+        let with_layouts = models.iter().filter(|model| !model.purge_tags.is_empty());
+        let known: BTreeSet<&str> = with_layouts.map(|model| model.name.as_str()).collect();
+        return Err(BadRequest(format!(
+            "no engine has registered the model {name:?}, so nothing was erased; the served names are {:?}. For blocks \
+             that no engine has stored, use --layout-model",
+            Vec::from_iter(known)
+        ))
+        .into());
+    }
+    Ok(tags.into_iter().cloned().collect())
+}
+
+/// Shows the progress of the purges of `tags` until only nodes that are down have not finished them.
 pub(crate) async fn follow(
     client: &Client,
     format: OutputFormat,
-    tag: &[u8],
+    tags: &[Bytes],
     wait: &PurgeWaitArgs,
 ) -> anyhow::Result<ExitStatus> {
     let (started, mut last_line) = (Instant::now(), String::new());
     loop {
         let mut state =
             client.purges().await.context("the purge continues; follow it with `hearth purge --status`")?;
-        state.purges.retain(|purge| purge.tag == tag);
+        state.purges.retain(|purge| tags.contains(&purge.tag));
         let running = state.pending_nodes.iter().find(|node| node.state() != v1::NodeState::Down);
         if let Some(node) = running.filter(|_| started.elapsed().as_secs() < wait.timeout_seconds) {
             let line = format!(
@@ -65,11 +88,8 @@ pub(crate) async fn follow(
         print_state(client, format, &state, true).await?;
         return match &state.purges[..] {
             _ if running.is_some() => Ok(ExitStatus::Failed),
-            [v1::Purge { blocks: 0, subject, .. }] if !tag.is_empty() && is_finished(&state) => {
-                Err(BadRequest(format!(
-                    "no node had blocks of the {subject}; check the name, which engines log when they start"
-                ))
-                .into())
+            [v1::Purge { blocks: 0, subject, tag, .. }] if !tag.is_empty() && is_finished(&state) => {
+                Err(BadRequest(format!("no node had blocks of the {subject}; check the name")).into())
             }
             _ => Ok(ExitStatus::Done),
         };

@@ -1,10 +1,12 @@
-//! `status`: the figures of the whole cache, the usage of every node, the Raft groups, and the findings of the nodes.
+//! `status`: the prompt tokens of each model, the figures of the whole cache, the usage of every node, the Raft groups, and
+//! the findings of the nodes.
 
 use std::collections::BTreeMap;
 
 use futures::{StreamExt, stream};
-use hearth_client::{Client, StatusError};
+use hearth_client::{CallError, Client, StatusError};
 use hearth_pool::PoolSummary;
+use hearth_proto::router::{PromptTokens, ServedModel};
 use hearth_proto::v1;
 use hearth_server::findings::{self, StatusAnswer};
 use serde_json::json;
@@ -29,7 +31,11 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
     let listed = client.nodes().await?;
     let calls = stream::iter(&listed.nodes).map(|node| NodeRow::ask(client, node));
     // In any order, so that a silent node does not delay the nodes after it.
-    let mut rows: Vec<NodeRow<'_>> = calls.buffer_unordered(NODES_IN_FLIGHT_MAX).collect().await;
+    let rows = calls.buffer_unordered(NODES_IN_FLIGHT_MAX).collect::<Vec<NodeRow<'_>>>();
+    let (mut rows, mut models) = tokio::join!(rows, client.served_models());
+    if let Ok(models) = &mut models {
+        models.retain(|model| !model.is_alias);
+    }
     rows.sort_by_key(|row| row.node.node_id);
 
     let cache = PoolSummary::of(rows.iter().filter_map(|row| row.status()?.pool.as_ref()));
@@ -39,11 +45,13 @@ pub(crate) async fn status(client: &Client, format: OutputFormat) -> anyhow::Res
         output::print_json(&json!({
             "cluster_id": format_cluster_id(&listed.cluster_id),
             "cluster_name": listed.cluster_name,
+            "models": models.ok().map(|models| models.iter().map(model_json).collect::<Vec<_>>()),
             "cache": cache,
             "nodes": rows.iter().map(NodeRow::to_json).collect::<Vec<_>>(),
             "findings": findings.iter().map(findings::to_json).collect::<Vec<_>>(),
         }))?;
     } else {
+        print_models(&models);
         print_cache(&listed, &cache, &rows);
         print_node_table(&rows);
         print_group_table(&rows);
@@ -123,14 +131,79 @@ impl<'a> NodeRow<'a> {
     }
 }
 
+/// Shows where the prompt tokens of each model came from, and of all models together.
+fn print_models(models: &Result<Vec<ServedModel>, CallError>) {
+    let models = match models {
+        Ok(models) if models.is_empty() => {
+            return output::print_line(format_args!("{:<14}none; see `hearth engine-config`", "engines"));
+        }
+        Ok(models) => models,
+        Err(error) => return output::print_line(format_args!("{:<14}unknown: {error}", "engines")),
+    };
+    let mut rows = Vec::new();
+    let mut all_tokens = PromptTokens::default();
+    for model in models {
+        let tokens = model.tokens.unwrap_or_default();
+        let name = match model.namespace.as_str() {
+            "default" => model.name.escape_debug().to_string(),
+            tenant => format!("{} ({tenant})", model.name.escape_debug()),
+        };
+        rows.push(model_cells(name, model.engines, &tokens));
+        all_tokens.add(&tokens);
+    }
+    if models.len() > 1 {
+        rows.push(model_cells("all".into(), models.iter().map(|model| model.engines).sum(), &all_tokens));
+    }
+    let header = [
+        "MODEL",
+        "ENGINES",
+        "HIT RATE",
+        "ENGINE'S CACHE",
+        "FROM HEARTH",
+        "COMPUTED",
+        "PREFILL SAVED (ESTIMATE)",
+    ];
+    output::print_table(&header, rows);
+}
+
+fn model_cells(name: String, engines: u32, tokens: &PromptTokens) -> Vec<String> {
+    let with_share =
+        |count: u64| format!("{count} tokens ({})", percent(count as f64 / tokens.total().max(1) as f64));
+    let saved = match tokens.saved_ms {
+        0 if tokens.hearth > 0 => "not measured".into(),
+        ..10_000 => format!("{:.1} s", tokens.saved_ms as f64 / 1e3),
+        saved_ms => format_duration(saved_ms as f64 / 1e3),
+    };
+    vec![
+        name,
+        engines.to_string(),
+        tokens.hit_rate().map_or_else(|| "-".into(), percent),
+        with_share(tokens.engine),
+        with_share(tokens.hearth),
+        with_share(tokens.computed),
+        saved,
+    ]
+}
+
+fn model_json(model: &ServedModel) -> serde_json::Value {
+    let tokens = model.tokens.unwrap_or_default();
+    json!({
+        "name": model.name, "namespace": model.namespace, "engines": model.engines, "hit_rate": tokens.hit_rate(),
+        "engine_tokens": tokens.engine, "hearth_tokens": tokens.hearth, "computed_tokens": tokens.computed,
+        "estimated_saved_ms": tokens.saved_ms,
+    })
+}
+
+fn percent(share: f64) -> String {
+    format!("{:.1}%", 100.0 * share)
+}
+
 fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[NodeRow<'_>]) {
     // During a takeover, no node or two nodes may report this role.
     let routers = rows.iter().filter(|row| row.status().is_some_and(|status| status.is_router));
     let routers: Vec<&str> = routers.map(|row| row.node.name.as_str()).collect();
     let members = listed.nodes.iter().filter(|node| !node.is_retired()).count();
-    let percent = |share: f64| format!("{:.1}%", 100.0 * share);
     let used = percent(cache.used_bytes as f64 / cache.capacity_bytes.max(1) as f64);
-    let hit_rate = cache.hit_rate.map(|rate| format!("{} of the blocks in recent lookups", percent(rate)));
     let age = cache.eviction_age_s.map(|seconds| format!("{} after the last use", format_duration(seconds)));
     let slow = listed.nodes.iter().filter(|node| cache.slow_node_ids.contains(&node.node_id));
     let slow = slow.map(|node| node.name.as_str()).collect::<Vec<_>>().join(", ");
@@ -140,7 +213,6 @@ fn print_cache(listed: &v1::ListNodesResponse, cache: &PoolSummary, rows: &[Node
             format!("{} on {} of {members} nodes", output::format_bytes(cache.capacity_bytes), cache.nodes),
         ),
         ("used", format!("{} ({used})", output::format_bytes(cache.used_bytes))),
-        ("hit rate", hit_rate.unwrap_or_else(|| "no recent lookups".into())),
         ("eviction age", age.unwrap_or_else(|| "no recent evictions".into())),
         ("slow nodes", slow),
         ("router", if routers.is_empty() { "none answers".into() } else { routers.join(", ") }),

@@ -113,7 +113,7 @@ fn describe_reason(miss: &Miss, block: &str, holder: &str, now_ms: u64) -> Strin
         MissReason::Expired => format!("{block} was dropped{on} when its retention ended{age}"),
         MissReason::StateLost => format!("the record of cached blocks{on} was lost{age}"),
         MissReason::LayoutDiffers => {
-            format!("{block} is cached{on} with another block size or for another adapter")
+            format!("{block} is cached{on} in another layout")
         }
         // The other tenant's nodes are not disclosed.
         MissReason::NamespaceDiffers => return format!("{block} is cached for another tenant"),

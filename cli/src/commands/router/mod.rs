@@ -5,12 +5,13 @@ mod describe;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use hearth_client::Client;
-use hearth_proto::router;
+use hearth_proto::{hex, router};
 
 use self::describe::{
     describe_end, describe_miss, describe_plan, describe_prefix, describe_terms, format_ms, worker_name,
 };
-use crate::args::{CompleteArgs, ExplainArgs, LookupArgs, OutputFormat, PlaceArgs, RequestId};
+use super::engine::HttpEngine;
+use crate::args::{ChainArgs, CompleteArgs, ExplainArgs, LookupArgs, OutputFormat, PlaceArgs, RequestId};
 use crate::exit::ExitStatus;
 use crate::output;
 
@@ -18,8 +19,9 @@ use crate::output;
 pub(crate) async fn lookup(
     client: &Client,
     format: OutputFormat,
-    args: LookupArgs,
+    mut args: LookupArgs,
 ) -> anyhow::Result<ExitStatus> {
+    tokenize(&mut args.chain).await?;
     let lookup = client.routing().lookup(args.chain.chain()?, None).await?;
     if format == OutputFormat::Json {
         output::print_json(&lookup)?;
@@ -33,8 +35,9 @@ pub(crate) async fn lookup(
 pub(crate) async fn place(
     client: &Client,
     format: OutputFormat,
-    args: PlaceArgs,
+    mut args: PlaceArgs,
 ) -> anyhow::Result<ExitStatus> {
+    tokenize(&mut args.chain).await?;
     let request = args.request()?;
     let (is_dry, explains) = (request.dry_run, request.explain);
     let placed = client.routing().place(request, None).await?;
@@ -79,8 +82,9 @@ pub(crate) async fn place(
 pub(crate) async fn explain(
     client: &Client,
     format: OutputFormat,
-    args: ExplainArgs,
+    mut args: ExplainArgs,
 ) -> anyhow::Result<ExitStatus> {
+    tokenize(&mut args.chain).await?;
     let answer = client.routing().explain(args.chain.chain()?, None).await?;
     let lookup = answer.lookup.clone().unwrap_or_default();
     if format == OutputFormat::Json {
@@ -91,6 +95,7 @@ pub(crate) async fn explain(
     for line in describe_ends(&answer, now_ms()) {
         output::print_line(line);
     }
+    print_store(&lookup);
     print_miss(&lookup);
     for node in &answer.unresponsive_nodes {
         output::print_line(format_args!(
@@ -125,9 +130,29 @@ pub(crate) async fn complete(
     Ok(ExitStatus::Done)
 }
 
-/// The exit status is "missed" if any block of the chain is not cached.
+/// Converts a prompt that is text or a request to tokens.
+async fn tokenize(chain: &mut ChainArgs) -> anyhow::Result<()> {
+    if let (Some(request), Some(url)) = (chain.tokenize_request()?, &chain.engine) {
+        let tokens = HttpEngine::new(url, chain.api_key.as_deref())?.tokenize(&request).await?;
+        chain.set_tokens(&request, tokens);
+    }
+    Ok(())
+}
+
+/// The exit status is "missed" if any block of the chain is not cached, and could be.
 fn exit_status(lookup: &router::LookupPrefixResponse) -> ExitStatus {
-    if held_blocks(lookup) < lookup.blocks { ExitStatus::Missed } else { ExitStatus::Done }
+    if held_blocks(lookup) < lookup.blocks && !is_stored(lookup) {
+        ExitStatus::Missed
+    } else {
+        ExitStatus::Done
+    }
+}
+
+/// Whether the nodes have all complete segments of the chain.
+fn is_stored(lookup: &router::LookupPrefixResponse) -> bool {
+    lookup.miss.is_none()
+        && !lookup.layouts.is_empty()
+        && lookup.cluster.is_some_and(|all| all.disk_blocks > 0)
 }
 
 /// Length of the longest cached prefix, in blocks.
@@ -140,6 +165,8 @@ fn held_blocks(lookup: &router::LookupPrefixResponse) -> u32 {
 fn print_miss(lookup: &router::LookupPrefixResponse) {
     if let Some(miss) = &lookup.miss {
         output::print_line(describe_miss(miss, now_ms()));
+    } else if held_blocks(lookup) < lookup.blocks && is_stored(lookup) {
+        output::print_line("the remaining blocks are less than a segment, and are always computed");
     } else if held_blocks(lookup) < lookup.blocks {
         output::print_line(format_args!("block {} is not cached", held_blocks(lookup)));
     }
@@ -162,7 +189,22 @@ fn print_lookup(lookup: &router::LookupPrefixResponse) {
             None => "the age of the data about nodes is unknown".into(),
         });
     }
+    print_store(lookup);
     print_miss(lookup);
+}
+
+/// Prints how many tokens can be loaded from Hearth, for each layout of the model.
+fn print_store(lookup: &router::LookupPrefixResponse) {
+    for layout in &lookup.layouts {
+        let id = hex::encode(&layout.layout_id);
+        let in_layout = if lookup.layouts.len() > 1 { format!(" in layout {id}") } else { String::new() };
+        output::print_line(match layout.cluster {
+            Some(all) => {
+                format!("Hearth has the first {} tokens{in_layout}", prefix_tokens(lookup, all.disk_blocks))
+            }
+            None => format!("what Hearth has{in_layout} is unknown: {}", layout.problem),
+        });
+    }
 }
 
 fn describe_request(lookup: &router::LookupPrefixResponse) -> String {
@@ -182,16 +224,18 @@ fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Ve
     })
 }
 
-/// One row per node, and one for all nodes together.
+/// One row per node, and one for all nodes together. The tokens of a node include those after a gap.
 fn node_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Vec<String>> {
-    let row = |id: String, name: &str, host_blocks: u32, disk_blocks: u32| {
+    let row = |id: String, name: &str, host_blocks: u32, disk_blocks: u32, total_blocks: u32| {
         let [host, disk] = [host_blocks, disk_blocks].map(|blocks| blocks.to_string());
-        vec![id, name.to_owned(), host, disk, prefix_tokens(lookup, disk_blocks)]
+        vec![id, name.to_owned(), host, disk, prefix_tokens(lookup, total_blocks)]
     };
     let node_row = move |node: &router::NodeMatch| {
-        row(node.node_id.to_string(), &node.name, node.host_blocks, node.disk_blocks)
+        row(node.node_id.to_string(), &node.name, node.host_blocks, node.disk_blocks, node.total_blocks)
     };
-    let total = lookup.cluster.map(|all| row("all".into(), "together", all.host_blocks, all.disk_blocks));
+    let total = lookup
+        .cluster
+        .map(|all| row("all".into(), "together", all.host_blocks, all.disk_blocks, all.disk_blocks));
     lookup.nodes.iter().map(node_row).chain(total)
 }
 
@@ -263,11 +307,18 @@ mod tests {
                     gpu_blocks: 1,
                     host_blocks: 2,
                     disk_blocks: 3,
+                    ..WorkerMatch::default()
                 },
                 WorkerMatch { instance: "b".into(), disk_blocks: 4, ..WorkerMatch::default() },
                 WorkerMatch { instance: "c".into(), ..WorkerMatch::default() },
             ],
-            nodes: vec![NodeMatch { node_id: 7, name: "n".into(), host_blocks: 0, disk_blocks: 4 }],
+            nodes: vec![NodeMatch {
+                node_id: 7,
+                name: "n".into(),
+                host_blocks: 0,
+                disk_blocks: 4,
+                total_blocks: 4,
+            }],
             cluster: Some(ClusterMatch { host_blocks: 1, disk_blocks: 4 }),
             ..LookupPrefixResponse::default()
         }

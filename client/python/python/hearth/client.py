@@ -1,7 +1,8 @@
 """The class `Client`: looks up, reads, writes and removes blocks, with a deadline for every call."""
 
+import json
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, Self
 
 from ._hearth import BlockResults, CompletionQueue, Gpu, GpuBlock, Job, NativeClient
@@ -452,13 +453,22 @@ class Client:
         """
         return self._native.probe_gpu(transport, source, target, self._deadline(deadline_ms))
 
-    def report_bandwidth(self, model: str, instance: str, dp_rank: int = 0) -> None:
+    def report_bandwidth(self, model: str, engine_id: str, dp_rank: int = 0) -> None:
         """Starts to report the load throughput of this process to the cluster's router.
 
-        Returns at once. The router identifies the engine by the `instance` under which it is registered for `model`, and
-        ignore reports of unregistered engines.
+        Returns at once. The router attributes it to the engine of `model` whose reports have this `engine_id` and rank.
         """
-        self._native.report_bandwidth(model, instance, dp_rank)
+        self._native.report_bandwidth(model, engine_id, dp_rank)
+
+    def report_engine(self, report: Mapping[str, Any], *, deadline_ms: int | None = None) -> tuple[int, list[str]] | None:
+        """Sends the report of an engine, with the fields of `ReportEngineRequest` and bytes in hexadecimal digits.
+
+        Returns the milliseconds until the next report, and the traits of other engines; `None` if no node has answered.
+
+        Raises:
+            RequestError: The cluster refuses the report.
+        """
+        return self._native.report_engine(json.dumps(report), self._deadline(deadline_ms))
 
     def close(self) -> None:
         """Closes the connections, also for clients created by `with_layout`. Running jobs continue."""

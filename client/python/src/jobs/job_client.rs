@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use hearth_client::{
-    Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, ProbeError,
+    CallError, Chain, Client, ClientConfig, GetOptions, Gpu, GpuPath, GpuProbe, MissReason, ProbeError,
     RING_BYTES_DEFAULT, StoreBreaker, TransferMemory, with_trace,
 };
 use hearth_proto::{Urgency, router};
@@ -25,7 +25,7 @@ use crate::error::ClientError;
 /// Limit of jobs in flight per client. Further jobs end at once with misses.
 const CLIENT_JOBS_MAX: usize = 1_024;
 /// Interval at which an engine reports its load throughput to routers, if it has loaded blocks.
-const TRANSFER_REPORT_INTERVAL_MS: u64 = 10_000;
+const TRANSFER_REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// A client of one cluster that executes jobs.
 ///
@@ -237,10 +237,31 @@ impl JobClient {
         &self,
         worker: router::ReportMeasurementsRequest,
     ) -> Result<(), ClientError> {
+        // The router does not place the engines of tenants, and refuses their calls.
+        if self.config.tenant().is_some() {
+            return Ok(());
+        }
         let mut state = self.state.lock();
         self.current_state(&mut state)?.start_reports(worker.clone());
         *self.worker.lock() = Some(worker);
         Ok(())
+    }
+
+    /// Runs [`Client::report_engine`] and waits for it.
+    ///
+    /// # Errors
+    /// [`ClientError::Closed`]. The inner error is that of the call.
+    pub(crate) fn report_engine(
+        &self,
+        report: router::ReportEngineRequest,
+        timeout: Duration,
+    ) -> Result<Result<router::ReportEngineResponse, CallError>, ClientError> {
+        let mut state = self.state.lock();
+        let ProcessState { runtime, executor, .. } = self.current_state(&mut state)?;
+        let runtime = *runtime;
+        let client = executor.breaker.client().clone();
+        drop(state);
+        Ok(runtime.block_on(client.report_engine(report, Some(timeout))))
     }
 
     /// Creates a job and starts it, unless it ends at once.

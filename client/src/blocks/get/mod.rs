@@ -268,7 +268,8 @@ impl ClientState {
             }
             return pending;
         }
-        let mut transfer = self.transfer_log.begin(capacity_bytes, transport);
+        let is_from_own_node = self.topology.local_node() == Some(peer.node);
+        let mut transfer = self.transfer_log.begin(capacity_bytes, transport, is_from_own_node);
         let mut measured = MeasuredTransfer::begin(&peer, &pending);
         let started = Instant::now();
         let mut completions = connection.with_trace(trace).get(items, incarnation, urgency, until);

@@ -1,7 +1,8 @@
-//! State of the control group: the cluster's identity, its nodes, engines, namespaces and pins.
+//! State of the control group: the cluster's identity, its nodes, engines, layouts, namespaces and pins.
 
 mod directory_size;
 mod engines;
+mod layouts;
 mod membership;
 pub(super) mod namespaces;
 mod node_index;
@@ -21,6 +22,7 @@ use v1::command::Body;
 use v1::{NodeState, RefusalReason};
 
 use self::engines::Engines;
+use self::layouts::Layouts;
 use self::node_index::NodeIndex;
 use self::tenancy::Tenancy;
 use super::outcome::{self, refused};
@@ -42,6 +44,7 @@ pub(crate) struct Control {
     by_uuid: NodeIndex,
     by_name: NodeIndex,
     engines: Engines,
+    layouts: Layouts,
     tenancy: Tenancy,
 }
 
@@ -137,10 +140,12 @@ impl Control {
             | Body::PutPolicy(_)
             | Body::PutEngine(_)
             | Body::RemoveEngine(_)
+            | Body::PutLayout(_)
             | Body::AdvanceTime(_) => match &mut self.cluster {
                 Some(cluster) => match body {
                     Body::PutEngine(put) => self.engines.put(put, &mut cluster.engine_revision),
                     Body::RemoveEngine(remove) => self.engines.remove(remove, &mut cluster.engine_revision),
+                    Body::PutLayout(record) => self.layouts.put(record, cluster.time_ms),
                     _ => self.tenancy.apply(cluster, body),
                 },
                 None => refused(RefusalReason::NotFounded, "the cluster is not bootstrapped yet"),
@@ -179,6 +184,11 @@ impl Control {
     /// Number of the last change of the registered engines.
     pub(crate) fn engine_revision(&self) -> u64 {
         self.cluster.as_ref().map_or(0, |cluster| cluster.engine_revision)
+    }
+
+    /// The layouts that engines have registered.
+    pub(crate) fn layouts(&self) -> &Layouts {
+        &self.layouts
     }
 
     /// Namespaces and pins.
@@ -379,6 +389,7 @@ impl Control {
             RecordKey::Cluster => self.cluster.as_ref().map(|cluster| cluster.encode_raw(out)).is_some(),
             RecordKey::Node(id) => self.nodes.get(id).map(|node| node.encode_raw(out)).is_some(),
             RecordKey::Engine(revision) => self.engines.read_record(*revision, out),
+            RecordKey::Layout(namespace, id) => self.layouts.read_record(*namespace, id, out),
             _ => self.tenancy.read_record(key, out),
         }
     }
@@ -408,6 +419,7 @@ impl Control {
                 self.insert_node(record);
             }
             RecordKey::Engine(revision) => self.engines.restore(revision, value)?,
+            RecordKey::Layout(namespace, id) => self.layouts.restore(namespace, id, value)?,
             _ => self.tenancy.restore(key, value)?,
         }
         Ok(())
@@ -428,7 +440,11 @@ impl Control {
     pub(super) fn record_keys(&self) -> Vec<RecordKey> {
         let cluster = self.cluster.iter().map(|_| RecordKey::Cluster);
         let nodes = self.nodes.keys().map(|id| RecordKey::Node(*id));
-        cluster.chain(nodes).chain(self.engines.record_keys()).chain(self.tenancy.record_keys()).collect()
+        let mut keys: Vec<RecordKey> = cluster.chain(nodes).collect();
+        keys.extend(self.engines.record_keys());
+        keys.extend(self.tenancy.record_keys());
+        keys.extend(self.layouts.record_keys());
+        keys
     }
 }
 

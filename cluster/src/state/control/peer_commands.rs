@@ -109,6 +109,7 @@ impl Control {
                 | Body::PutPolicy(_)
                 | Body::PutEngine(_)
                 | Body::RemoveEngine(_)
+                | Body::PutLayout(_)
                 | Body::ClaimPrefill(_)
                 | Body::RenewClaim(_)
                 | Body::ReleaseClaim(_)

@@ -8,6 +8,7 @@ use hearth_proto::{BlockKey, LayoutId, PrefixHash};
 use hearth_router::catalog::hashes::local_hashes;
 use hearth_router::catalog::{PartitionSelector, Query};
 
+use super::stored::StoreQuery;
 use crate::error::ApiError;
 use crate::partition_names::{model_with_salt, tenant_or_default};
 
@@ -16,6 +17,8 @@ use crate::partition_names::{model_with_salt, tenant_or_default};
 pub(super) struct ChainQuery<'a> {
     chain: &'a Chain,
     model: Cow<'a, str>,
+    /// Whether the store is also searched in layouts that no running engine uses.
+    pub(super) includes_unused_layouts: bool,
 }
 
 impl<'a> ChainQuery<'a> {
@@ -33,7 +36,11 @@ impl<'a> ChainQuery<'a> {
         if token_ids.is_empty() && !chain.cache_salt.is_empty() {
             return Err(ApiError::SaltWithHashes);
         }
-        Ok(Self { chain, model: model_with_salt(&chain.model, &chain.additional_salt) })
+        Ok(Self {
+            chain,
+            model: model_with_salt(&chain.model, &chain.additional_salt),
+            includes_unused_layouts: false,
+        })
     }
 
     /// Returns the selector for the chain's partition.
@@ -62,6 +69,25 @@ impl<'a> ChainQuery<'a> {
         }
     }
 
+    /// Returns the query for the layouts that engines have registered.
+    pub(super) fn store_query(&self) -> StoreQuery<'a> {
+        let Chain { model, tenant, lora, token_ids, cache_salt, .. } = self.chain;
+        StoreQuery {
+            model,
+            tenant: tenant_or_default(tenant),
+            lora: Some(lora.as_str()).filter(|lora| !lora.is_empty()),
+            tokens: token_ids,
+            salt: Some(cache_salt.as_str()).filter(|salt| !salt.is_empty()),
+            includes_unused: self.includes_unused_layouts,
+        }
+    }
+
+    /// Returns the number of complete blocks.
+    pub(super) fn blocks(&self, block_size: u32) -> usize {
+        let Chain { token_ids, seq_hashes, block_hashes, .. } = self.chain;
+        token_ids.len() / block_size as usize + seq_hashes.len() + block_hashes.len()
+    }
+
     /// Returns the number of tokens in the prompt, if the request contains them.
     pub(super) fn prompt_tokens(&self) -> Option<usize> {
         Some(self.chain.token_ids.len()).filter(|tokens| *tokens > 0)
@@ -79,8 +105,8 @@ impl<'a> ChainQuery<'a> {
         first.or_else(hash_of_tokens).unwrap_or(0)
     }
 
-    /// Returns the keys under which nodes store the blocks, or `None` if the request does not ask for nodes.
-    pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<Vec<BlockKey>>, ApiError> {
+    /// Returns the layout and the keys under which nodes store the blocks, if the request states them.
+    pub(super) fn stored_keys(&self, blocks: usize) -> Result<Option<(LayoutId, Vec<BlockKey>)>, ApiError> {
         let Some(StoredChain { layout_id, prefix_hashes }) = &self.chain.stored else { return Ok(None) };
         let given = layout_id.len();
         let layout = <[u8; 32]>::try_from(&layout_id[..]).map_err(|_| ApiError::Bytes {
@@ -95,13 +121,13 @@ impl<'a> ChainQuery<'a> {
         }
         if prefix_hashes.is_empty() && hashes.len() == blocks {
             let key = |hash: &u64| Ok(BlockKey::derive(layout, &PrefixHash::new(&hash.to_be_bytes())?));
-            return hashes.iter().map(key).collect::<Result<_, _>>().map(Some);
+            return Ok(Some((layout, hashes.iter().map(key).collect::<Result<_, ApiError>>()?)));
         }
         if prefix_hashes.len() != blocks {
             return Err(ApiError::StoredChain { given: prefix_hashes.len(), blocks });
         }
         let key = |hash: &bytes::Bytes| Ok(BlockKey::derive(layout, &PrefixHash::new(hash)?));
-        prefix_hashes.iter().map(key).collect::<Result<_, _>>().map(Some)
+        Ok(Some((layout, prefix_hashes.iter().map(key).collect::<Result<_, ApiError>>()?)))
     }
 }
 
@@ -150,7 +176,7 @@ mod tests {
         let prefixed = StoredChain { layout_id: layout_id.clone(), prefix_hashes: hashes };
         let (numbers, prefixed) =
             (keys(&with(Some(numbers))).expect("keys"), keys(&with(Some(prefixed))).expect("keys"));
-        let (numbers, prefixed) = (numbers.expect("some"), prefixed.expect("some"));
+        let (numbers, prefixed) = (numbers.expect("some").1, prefixed.expect("some").1);
         assert_eq!((numbers.len(), prefixed.len(), numbers[0]), (2, 2, prefixed[0]));
         assert_ne!(numbers[1], prefixed[1]);
         let short = StoredChain { layout_id, prefix_hashes: vec![vec![0; 8].into()] };

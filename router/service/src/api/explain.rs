@@ -11,19 +11,20 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
+use hearth_cluster::{Cluster, ReplicaLocation};
 use hearth_proto::router::{ExplainMissRequest, ExplainMissResponse, LookupPrefixResponse, Miss, MissReason};
 use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
 use hearth_proto::router_nodes::{EvictionRecord, ListEvictionsRequest};
 use hearth_proto::v1;
 use hearth_proto::{BlockId, BlockKey, NamespaceId, NodeId};
-use hearth_router::catalog::{Partition, PrefixEnd, Query, QueryResult};
+use hearth_router::catalog::{PartitionKey, PrefixEnd, Query, QueryResult};
 use hearth_service_common::peers::{is_serving, open_channel};
 use hearth_service_common::run_blocking;
 
 use super::chain::ChainQuery;
 use super::lookup::LookupResult;
 use super::reasons;
+use super::stored::StoredSegments;
 use crate::Routing;
 use crate::error::ApiError;
 
@@ -68,29 +69,44 @@ impl Routing {
         found: &LookupResult<'_>,
     ) -> Option<Miss> {
         let first = found.first_missing();
-        if first >= found.result.blocks() {
+        if first >= found.blocks {
             return None;
         }
-        let worker_eviction = self.worker_eviction(chain_query.partition_query(), found, first);
-        let store_eviction = found.keys.get(first).and_then(|key| self.eviction_records(&[*key]).pop());
+        let query = chain_query.partition_query();
+        let stored = found.store.best();
+        let missing_segment = stored.map(|stored| found.segment_of(stored, first));
+        let key = stored.zip(missing_segment).and_then(|(stored, segment)| stored.keys.get(segment));
+        let store_eviction = key.and_then(|key| self.eviction_records(&[*key]).pop());
         let store_eviction =
             store_eviction.and_then(|record| reasons::from_node(first, || self.node_name(), record));
-        let cause = latest(worker_eviction.into_iter().chain(store_eviction));
+
+        // If the store has the longest prefix, it does not matter that engines have lost the start of the next segment.
+        if let Some(stored) = stored
+            && first > 0
+            && first == found.stored_blocks()
+        {
+            // The remaining blocks are no complete segment, which engines never store.
+            key?;
+            let last_block =
+                found.first_block_of(stored, found.segment_of(stored, first) + 1).max(first + 1) - 1;
+            let worker_eviction = self.worker_eviction(query, found, last_block);
+            let worker_eviction = worker_eviction.map(|miss| Miss { block: first as u32, ..miss });
+            let cause = latest(worker_eviction.into_iter().chain(store_eviction));
+            return Some(cause.unwrap_or_else(|| self.never_stored(found, first, String::new())));
+        }
+
+        let cause = latest(self.worker_eviction(query, found, first).into_iter().chain(store_eviction));
         let state_loss = || {
-            let (loss, at_ms) =
-                found.partition.state_loss(chain_query.partition_query(), found.result, first)?;
+            let (partition, result) = found.events?;
+            let (loss, at_ms) = partition.state_loss(query, result, first)?;
             Some(reasons::state_lost(first, String::new(), loss, self.clock().unix_ms_at(at_ms)))
         };
-        Some(
-            cause
-                .or_else(state_loss)
-                .unwrap_or_else(|| self.never_stored(found.partition, first, String::new())),
-        )
+        Some(cause.or_else(state_loss).unwrap_or_else(|| self.never_stored(found, first, String::new())))
     }
 
-    fn never_stored(&self, partition: &Partition, block: usize, holder: String) -> Miss {
-        let forgotten_ms = partition.forgotten_until_ms().map(|at_ms| self.clock().unix_ms_at(at_ms));
-        reasons::never_stored(block, holder, forgotten_ms)
+    fn never_stored(&self, found: &LookupResult<'_>, block: usize, holder: String) -> Miss {
+        let forgotten_ms = found.events.and_then(|(partition, _)| partition.forgotten_until_ms());
+        reasons::never_stored(block, holder, forgotten_ms.map(|at_ms| self.clock().unix_ms_at(at_ms)))
     }
 
     /// Returns the records of blocks that this node's store evicted, one for each key. The record of an
@@ -113,7 +129,8 @@ impl Routing {
         let routing = self.clone();
         let explanation = run_blocking(move || {
             let request = read()?;
-            let chain_query = ChainQuery::parse(request.chain.as_ref())?;
+            let mut chain_query = ChainQuery::parse(request.chain.as_ref())?;
+            chain_query.includes_unused_layouts = true;
             routing.lookup_chain(&chain_query, |found| Ok(routing.explain_locally(&chain_query, &found)))
         })
         .await?;
@@ -122,34 +139,28 @@ impl Routing {
     }
 
     fn explain_locally(&self, chain_query: &ChainQuery<'_>, found: &LookupResult<'_>) -> ChainExplanation {
-        let (query, first) = (chain_query.partition_query(), found.first_missing());
-        let ends = found.partition.prefix_ends(query, found.result);
+        let query = chain_query.partition_query();
+        let first = found.first_missing();
+        let ends =
+            found.events.map(|(partition, result)| partition.prefix_ends(query, result)).unwrap_or_default();
         let miss_at_end = |end: &PrefixEnd| {
             let known = reasons::prefix_end(end, self.clock());
-            known.unwrap_or_else(|| {
-                self.never_stored(found.partition, end.block, reasons::worker_name(&end.worker))
-            })
+            known.unwrap_or_else(|| self.never_stored(found, end.block, reasons::worker_name(&end.worker)))
         };
         let ends: Vec<Miss> = ends.iter().map(miss_at_end).collect();
-        let first_key = found.keys.get(first).copied();
-        let stored = self.cluster().zip(found.replicas.as_ref());
-        let nodes =
-            stored.map(|(cluster, replicas)| node_ends(cluster, &found.keys, replicas)).unwrap_or_default();
-        let is_missing = first < found.result.blocks();
-        let in_other_partitions = if is_missing {
-            self.find_in_other_partitions(query, found.partition, first)
-        } else {
-            Vec::new()
-        };
-        ChainExplanation {
-            found: self.lookup_response(chain_query, found),
-            evicted: self.worker_eviction(query, found, first).into_iter().collect(),
-            ends,
-            first,
-            first_key,
-            in_other_partitions,
-            nodes,
+        let stored = found.store.best();
+        let first_key = stored.and_then(|stored| stored.keys.get(found.segment_of(stored, first)).copied());
+        let nodes = self.cluster().zip(stored).map(|(cluster, stored)| node_ends(cluster, found, stored));
+        let nodes = nodes.unwrap_or_default();
+        let mut in_other_partitions = Vec::new();
+        if first < found.blocks {
+            in_other_partitions.extend(find_in_unused_layouts(found, first));
+            in_other_partitions.extend(self.find_in_other_partitions(query, found.key, first));
         }
+        let response = self.lookup_response(chain_query, found);
+        let evicted =
+            response.miss.iter().filter(|miss| miss.reason() == MissReason::Evicted).cloned().collect();
+        ChainExplanation { found: response, evicted, ends, first, first_key, in_other_partitions, nodes }
     }
 
     async fn query_nodes(&self, explanation: ChainExplanation, deadline: Instant) -> ExplainMissResponse {
@@ -229,28 +240,27 @@ impl Routing {
 
     /// Returns the latest eviction of a block by a worker.
     fn worker_eviction(&self, query: Query<'_>, found: &LookupResult<'_>, block: usize) -> Option<Miss> {
-        let eviction = found.partition.last_eviction(query, found.result, block)?;
+        let (partition, result) = found.events?;
+        let eviction = partition.last_eviction(query, result, block)?;
         Some(reasons::evicted_by_worker(block, &eviction, self.clock()))
     }
 
     /// Returns the other partitions of the model that hold more of the chain. Partitions of the same tenant, which
     /// differ in block size or adapter, come before those of other tenants. Token ids can be compared with
     /// all partitions, hashes only with partitions that compute them in the same way.
-    fn find_in_other_partitions(&self, query: Query<'_>, partition: &Partition, first: usize) -> Vec<Miss> {
-        let own = partition.key();
+    fn find_in_other_partitions(&self, query: Query<'_>, own: &PartitionKey, first: usize) -> Vec<Miss> {
         let by_tokens = matches!(query, Query::Tokens { .. });
         let partitions = self.catalog().partitions().into_iter().filter(|other| {
             let key = other.key();
             let names_alike = key.block_size() == own.block_size() && key.lora() == own.lora();
             key != own && key.model() == own.model() && (by_tokens || names_alike)
         });
-        let tokens =
-            |blocks: usize, partition: &Partition| blocks as u64 * u64::from(partition.key().block_size());
+        let tokens = |blocks: usize, key: &PartitionKey| blocks as u64 * u64::from(key.block_size());
         let mut answer = QueryResult::new();
         let held = partitions.take(EXPLAIN_PARTITIONS_MAX).filter_map(|other| {
             other.query(query, &mut answer).ok()?;
             let best = answer.workers().max_by_key(|found| found.prefix.disk_blocks)?;
-            let is_more = tokens(best.prefix.disk_blocks as usize, &other) > tokens(first, partition);
+            let is_more = tokens(best.prefix.disk_blocks as usize, other.key()) > tokens(first, own);
             is_more.then(|| reasons::in_other_partition(first, own, other.key(), best.worker))
         });
         let mut held: Vec<Miss> = held.collect();
@@ -265,37 +275,70 @@ impl Routing {
 
 impl LookupResult<'_> {
     fn first_missing(&self) -> usize {
-        let workers = self.result.workers().map(|worker| worker.prefix.disk_blocks);
-        let cluster = self.holdings.iter().map(|holdings| holdings.cluster.disk_blocks);
-        workers.chain(cluster).max().unwrap_or(0) as usize
+        let held = self.workers.iter().map(|worker| worker.prefix.disk_blocks as usize);
+        held.max().unwrap_or(0).max(self.stored_blocks())
     }
+
+    /// Returns the number of blocks that can be loaded from the nodes.
+    fn stored_blocks(&self) -> usize {
+        self.store.best().map_or(0, |stored| (stored.prefix.tokens() / self.key.block_size()) as usize)
+    }
+
+    /// Returns the position of the segment in which a block begins.
+    fn segment_of(&self, stored: &StoredSegments, block: usize) -> usize {
+        block * self.key.block_size() as usize / stored.prefix.segment_tokens() as usize
+    }
+
+    fn first_block_of(&self, stored: &StoredSegments, segment: usize) -> usize {
+        segment * stored.prefix.segment_tokens() as usize / self.key.block_size() as usize
+    }
+}
+
+/// Returns a reason for each layout without a running engine that has block `first`.
+fn find_in_unused_layouts(found: &LookupResult<'_>, first: usize) -> Vec<Miss> {
+    let mut misses = Vec::new();
+    for layout in found.store.layouts.iter().filter(|layout| !layout.is_in_use) {
+        let tokens = layout.found.as_ref().map_or(0, |stored| stored.prefix.tokens());
+        if (tokens / found.key.block_size()) as usize > first {
+            misses.push(reasons::in_unused_layout(first, &layout.layout_id));
+        }
+    }
+    misses
 }
 
 /// Returns nodes that are up and lack a part of the chain, with the end of their prefixes. It prefers this node, and
 /// then the nodes with most replicas of the chain, because they have most likely held the rest.
-fn node_ends(cluster: &Cluster, keys: &[BlockKey], replicas: &ChainReplicas) -> Vec<NodePrefixEnd> {
+fn node_ends(cluster: &Cluster, found: &LookupResult<'_>, stored: &StoredSegments) -> Vec<NodePrefixEnd> {
     let mut ranks = BTreeMap::<NodeId, usize>::new();
-    for replica in replicas.iter().flatten() {
+    for replica in stored.replicas.iter().flatten() {
         *ranks.entry(replica.node).or_default() += 1;
     }
     ranks.insert(cluster.node_id(), usize::MAX);
     let mut nodes = cluster.nodes();
     nodes.sort_by_key(|node| Reverse(ranks.get(&NodeId(node.node_id))));
-    let ends =
-        nodes.into_iter().filter(is_serving).filter_map(|node| NodePrefixEnd::of(node, keys, replicas));
+    let ends = nodes.into_iter().filter(is_serving).filter_map(|node| NodePrefixEnd::of(node, found, stored));
     let mut ends: Vec<NodePrefixEnd> = ends.take(EXPLAIN_NODES_MAX).collect();
     ends.sort_by_key(|end| end.node);
     ends
 }
 
 impl NodePrefixEnd {
-    fn of(node: v1::Node, keys: &[BlockKey], replicas: &ChainReplicas) -> Option<Self> {
+    fn of(node: v1::Node, found: &LookupResult<'_>, stored: &StoredSegments) -> Option<Self> {
         let id = NodeId(node.node_id);
         let holds = |views: &[ReplicaLocation]| views.iter().any(|view| view.node == id);
-        let block = replicas.iter().position(|views| !holds(views))?;
-        let next_held = replicas.iter().skip(block).position(holds).map(|more| block + more);
-        let (name, address) = (name(&node), node.control_address);
-        Some(Self { node: id, name, address, block, key: *keys.get(block)?, next_held })
+        let segment = stored.replicas.iter().position(|views| !holds(views))?;
+        let next_held = stored.replicas.iter().skip(segment).position(holds);
+        Some(Self {
+            node: id,
+            name: name(&node),
+            address: node.control_address,
+            block: found.first_block_of(stored, segment),
+            key: *stored.keys.get(segment)?,
+            // The node's later segments are useful if other nodes have the earlier ones.
+            next_held: next_held
+                .map(|more| found.first_block_of(stored, segment + more))
+                .filter(|block| *block >= found.stored_blocks()),
+        })
     }
 }
 

@@ -1,15 +1,15 @@
 //! The `LookupPrefix` call: the prefix of a chain that each worker and each node holds.
 
 use std::cell::RefCell;
-use std::sync::Arc;
 
-use hearth_cluster::ChainReplicas;
-use hearth_proto::router::{LookupPrefixRequest, LookupPrefixResponse, WorkerMatch};
-use hearth_proto::{BlockKey, NamespaceId};
-use hearth_router::catalog::{Partition, QueryResult};
+use hearth_proto::router::{
+    ClusterMatch, LayoutMatch, LookupPrefixRequest, LookupPrefixResponse, NodeMatch, WorkerMatch,
+};
+use hearth_router::catalog::{Partition, PartitionKey, QueryResult, SelectError, TierPrefix, WorkerKey};
+use hearth_router::stored::StoredPrefix;
 
 use super::chain::ChainQuery;
-use super::holdings::ClusterHoldings;
+use super::stored::{StoreMatches, WorkerStore};
 use crate::Routing;
 use crate::error::ApiError;
 
@@ -18,33 +18,76 @@ thread_local! {
     static RESULT: RefCell<QueryResult> = RefCell::new(QueryResult::new());
 }
 
+/// Everything that the router knows about a chain.
 pub(super) struct LookupResult<'a> {
-    pub(super) partition: &'a Arc<Partition>,
-    pub(super) result: &'a QueryResult,
-    pub(super) holdings: Option<ClusterHoldings>,
-    pub(super) replicas: Option<ChainReplicas>,
-    /// Keys of the stored blocks; empty if the request does not ask for nodes.
-    pub(super) keys: Vec<BlockKey>,
+    /// The model, tenant, adapter and block size of the chain.
+    pub(super) key: &'a PartitionKey,
+    /// Number of blocks in the chain.
+    pub(super) blocks: usize,
+    /// The index of the engines' events with its result; `None` if no engine of this partition publishes any.
+    pub(super) events: Option<(&'a Partition, &'a QueryResult)>,
+    pub(super) store: &'a StoreMatches,
+    /// All workers, ordered by name.
+    pub(super) workers: Vec<WorkerHoldings<'a>>,
+}
+
+/// The blocks that a worker has, and those that it can load.
+pub(super) struct WorkerHoldings<'a> {
+    pub(super) worker: &'a WorkerKey,
+    pub(super) prefix: TierPrefix,
+    pub(super) store: WorkerStore<'a>,
 }
 
 impl Routing {
-    /// Looks up a chain and calls `then` with the result, which borrows the buffer of this thread. The stored blocks are
-    /// looked up in this node's copy of the directory.
+    /// Looks up a chain in the index of events and in the directory, and calls `then` with the result, which borrows the
+    /// buffer of this thread.
     pub(super) fn lookup_chain<T>(
         &self,
         chain_query: &ChainQuery<'_>,
         then: impl FnOnce(LookupResult<'_>) -> Result<T, ApiError>,
     ) -> Result<T, ApiError> {
-        let partition = self.catalog().select(&chain_query.partition_selector())?;
+        let selector = chain_query.partition_selector();
+        let partition = match self.catalog().select(&selector) {
+            Ok(partition) => Some(partition),
+            Err(SelectError::UnknownPartition) => None,
+            Err(error) => return Err(error.into()),
+        };
+        let block_size = partition.as_ref().map(|partition| partition.key().block_size());
+        let store = self.lookup_store(chain_query, block_size)?;
+        let key = match (&partition, store.block_tokens()) {
+            (Some(partition), _) => partition.key().clone(),
+            (None, Some(block_tokens)) => {
+                let block_size = selector.block_size.unwrap_or(block_tokens);
+                PartitionKey::new(selector.model, selector.tenant, selector.lora, block_size)?
+            }
+            (None, None) => return Err(ApiError::UnknownModel { served_names: self.served_names() }),
+        };
+
         RESULT.with_borrow_mut(|result| {
-            partition.query(chain_query.partition_query(), result)?;
-            let keys = chain_query.stored_keys(result.blocks())?;
-            let keys_and_cluster = keys.as_ref().zip(self.cluster());
-            let stored = keys_and_cluster.map(|(keys, cluster)| cluster.lookup(NamespaceId::DEFAULT, keys));
-            let holdings = stored.as_ref().map(ClusterHoldings::of);
-            let (replicas, keys) = (stored.map(|stored| stored.replicas), keys.unwrap_or_default());
-            then(LookupResult { partition: &partition, result, holdings, replicas, keys })
+            if let Some(partition) = &partition {
+                partition.query(chain_query.partition_query(), result)?;
+            }
+            let events = partition.as_deref().map(|partition| (partition, &*result));
+            let workers = list_workers(events.map(|(_, result)| result), &store);
+            let blocks = chain_query.blocks(key.block_size());
+            then(LookupResult { key: &key, blocks, events, store: &store, workers })
         })
+    }
+
+    /// Looks up the keys that the request states, or else those of the registered layouts. `block_size` is that of the
+    /// chain's partition, if there is one.
+    fn lookup_store(
+        &self,
+        chain_query: &ChainQuery<'_>,
+        block_size: Option<u32>,
+    ) -> Result<StoreMatches, ApiError> {
+        if let Some(block_size) = block_size
+            && let Some((layout_id, keys)) = chain_query.stored_keys(chain_query.blocks(block_size))?
+            && let Some(cluster) = self.cluster()
+        {
+            return Ok(StoreMatches::of_keys(cluster, layout_id.0.to_vec().into(), keys, block_size));
+        }
+        Ok(self.find_stored(&chain_query.store_query()))
     }
 
     /// Answers `LookupPrefix`.
@@ -53,8 +96,8 @@ impl Routing {
         let chain_query = ChainQuery::parse(request.chain.as_ref())?;
         self.lookup_chain(&chain_query, |found| {
             let response = self.lookup_response(&chain_query, &found);
-            self.metrics().count_miss(found.partition.key(), response.miss.as_ref());
-            self.record_chain_usage(request.chain.as_ref(), found.partition.key(), response.miss.as_ref());
+            self.metrics().count_miss(found.key, response.miss.as_ref());
+            self.record_chain_usage(request.chain.as_ref(), found.key, response.miss.as_ref());
             Ok(response)
         })
     }
@@ -64,26 +107,75 @@ impl Routing {
         chain_query: &ChainQuery<'_>,
         found: &LookupResult<'_>,
     ) -> LookupPrefixResponse {
-        let LookupResult { result, holdings, .. } = found;
-        let worker = |found: hearth_router::catalog::WorkerMatch<'_>| WorkerMatch {
-            instance: found.worker.instance().to_owned(),
-            dp_rank: found.worker.dp_rank(),
-            gpu_blocks: found.prefix.gpu_blocks,
-            host_blocks: found.prefix.host_blocks,
-            disk_blocks: found.prefix.disk_blocks,
-        };
-        let nodes = holdings.as_ref().zip(self.cluster());
+        let block_size = found.key.block_size();
+        let best = found.store.best();
+        let layouts = found.store.layouts.iter().map(|layout| LayoutMatch {
+            layout_id: layout.layout_id.clone(),
+            cluster: layout.found.as_ref().ok().map(|found| cluster_match(&found.prefix, block_size)),
+            problem: layout.found.as_ref().err().cloned().unwrap_or_default(),
+        });
         LookupPrefixResponse {
-            blocks: result.blocks() as u32,
-            block_size: result.block_size(),
-            workers: result.workers().map(worker).collect(),
-            nodes: nodes.map(|(holdings, cluster)| holdings.node_matches(cluster)).unwrap_or_default(),
-            cluster: holdings.as_ref().map(ClusterHoldings::cluster_match),
-            staleness_ms: holdings
-                .as_ref()
-                .and_then(|holdings| holdings.staleness)
-                .map(|staleness| staleness.as_millis() as u64),
+            blocks: found.blocks as u32,
+            block_size,
+            workers: found.workers.iter().map(|worker| worker_match(worker, block_size)).collect(),
+            nodes: best.map(|best| self.node_matches(&best.prefix, block_size)).unwrap_or_default(),
+            cluster: best.map(|best| cluster_match(&best.prefix, block_size)),
+            staleness_ms: best.and_then(|best| best.staleness).map(|staleness| staleness.as_millis() as u64),
             miss: self.explain_miss(chain_query, found),
+            layouts: layouts.collect(),
         }
     }
+
+    fn node_matches(&self, prefix: &StoredPrefix, block_size: u32) -> Vec<NodeMatch> {
+        let mut matches = Vec::new();
+        for id in prefix.nodes() {
+            let held = prefix.on_node(id);
+            let node = self.cluster().and_then(|cluster| cluster.node(id));
+            matches.push(NodeMatch {
+                node_id: id.0,
+                name: node.map(|node| node.name).unwrap_or_default(),
+                host_blocks: held.memory_prefix / block_size,
+                disk_blocks: held.prefix / block_size,
+                total_blocks: held.total / block_size,
+            });
+        }
+        matches
+    }
+}
+
+/// Returns the workers that publish events, and the named engines that do not.
+fn list_workers<'a>(events: Option<&'a QueryResult>, store: &'a StoreMatches) -> Vec<WorkerHoldings<'a>> {
+    let holdings = |worker: &'a WorkerKey, prefix| WorkerHoldings {
+        worker,
+        prefix,
+        store: store.of_worker(worker.instance(), worker.dp_rank()),
+    };
+    let mut without_events = store.workers();
+    let mut workers = Vec::new();
+    for found in events.into_iter().flat_map(QueryResult::workers) {
+        without_events.remove(&(found.worker.instance(), found.worker.dp_rank()));
+        workers.push(holdings(found.worker, found.prefix));
+    }
+    if !without_events.is_empty() {
+        workers.extend(without_events.into_values().map(|worker| holdings(worker, TierPrefix::default())));
+        workers.sort_by_key(|holdings| holdings.worker);
+    }
+    workers
+}
+
+fn worker_match(holdings: &WorkerHoldings<'_>, block_size: u32) -> WorkerMatch {
+    WorkerMatch {
+        instance: holdings.worker.instance().to_owned(),
+        dp_rank: holdings.worker.dp_rank(),
+        gpu_blocks: holdings.prefix.gpu_blocks,
+        host_blocks: holdings.prefix.host_blocks,
+        disk_blocks: holdings.prefix.disk_blocks,
+        stored_blocks: holdings.store.prefix.map_or(0, |prefix| prefix.tokens() / block_size),
+        node_id: holdings.store.node.map_or(0, |node| node.0),
+    }
+}
+
+fn cluster_match(prefix: &StoredPrefix, block_size: u32) -> ClusterMatch {
+    let held = prefix.in_cluster();
+    ClusterMatch { host_blocks: held.memory_prefix / block_size, disk_blocks: held.prefix / block_size }
 }

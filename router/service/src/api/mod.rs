@@ -1,14 +1,17 @@
-//! Implementation of the `Router` service, shared by gRPC and JSON.
+//! Implementation of the `Router` service, shared by gRPC and JSON, and of the `Engines` service.
 
 mod chain;
+mod engines;
 mod explain;
 mod grpc;
-mod holdings;
 mod json;
 mod lookup;
 mod place;
 mod reasons;
 mod report;
+mod stored;
 
+pub(crate) use self::engines::EnginesApi;
 pub(crate) use self::grpc::RouterApi;
 pub(crate) use self::json::routes;
+pub(crate) use self::stored::{StoreMatches, StoreQuery};

@@ -10,6 +10,7 @@ use hearth_proto::router_nodes::PlacedWorker;
 use hearth_router::placement::{
     CandidateCost, ChangeOutcome, CostTerms, Explanation, LoadPlan, LoadStep, Origin, RequestId,
 };
+use hearth_router::stored::StoreSources;
 use hearth_router::workers::{
     FamilyId, RoutingDecision, RoutingRequest, WorkerCandidate, parse_request_id, session_id,
 };
@@ -39,25 +40,23 @@ impl Routing {
         self.lookup_chain(&chain_query, |found| {
             let routing_request = build_request(request, &chain_query, &found)?;
             let candidates = PlacementCandidates::of(&found, &request.instances)?;
-            let cluster = found.holdings.as_ref().map(|holdings| holdings.cluster).unwrap_or_default();
             let now_ms = unix_ms();
             let (outcome, explanation) = {
                 let mut fleet = self.fleet();
                 match request.explain {
                     true => fleet
-                        .explain(&routing_request, &candidates.workers, cluster, now_ms)
+                        .explain(&routing_request, &candidates.workers, now_ms)
                         .map(|(outcome, explanation)| (outcome, Some(explanation)))?,
-                    false => (fleet.place(&routing_request, &candidates.workers, cluster, now_ms)?, None),
+                    false => (fleet.place(&routing_request, &candidates.workers, now_ms)?, None),
                 }
             };
             let miss = self.explain_miss(&chain_query, &found);
             if !request.dry_run {
-                self.metrics().count_prompt(found.partition.key(), &outcome.placement.plan);
-                self.metrics().count_miss(found.partition.key(), miss.as_ref());
+                self.metrics().count_miss(found.key, miss.as_ref());
             }
             let response =
                 PlacePromptResponse { miss, ..candidates.response(&routing_request, outcome, explanation) };
-            self.record_placement_usage(request, found.partition.key(), &response);
+            self.record_placement_usage(request, found.key, &response);
             Ok(response)
         })
     }
@@ -88,7 +87,8 @@ fn build_request(
         "" => RequestId(uuid::Uuid::new_v4().as_u128()),
         text => parse_request_id(text).ok_or_else(|| ApiError::RequestId(text.to_owned()))?,
     };
-    let (blocks, block_size) = (found.result.blocks(), found.result.block_size());
+    let blocks = found.blocks;
+    let block_size = found.key.block_size();
     let min_tokens = blocks as u64 * u64::from(block_size);
     let tokens = match (request.prompt_tokens, chain_query.prompt_tokens()) {
         (0, Some(tokens)) => tokens as u64,
@@ -107,10 +107,12 @@ fn build_request(
     let session = Some(&request.session).filter(|session| !session.is_empty());
     let expires_in_ms =
         if request.expires_in_ms == 0 { RESERVATION_MS_DEFAULT } else { request.expires_in_ms };
+    let registered_bytes =
+        found.store.layouts.iter().map(|layout| layout.token_bytes.saturating_mul(block_size.into()));
     let routing_request = RoutingRequest {
-        block_bytes: Some(request.block_bytes).filter(|bytes| *bytes > 0),
+        block_bytes: std::iter::once(request.block_bytes).chain(registered_bytes).find(|bytes| *bytes > 0),
         urgency: urgency.into(),
-        session: session.map(|session| session_id(found.partition.key(), session)),
+        session: session.map(|session| session_id(found.key, session)),
         first_block: chain_query.first_block_hash(block_size),
         refuse_when_full: request.refuse_when_full,
         is_dry_run: request.dry_run,
@@ -123,11 +125,20 @@ impl<'a> PlacementCandidates<'a> {
     /// Selects the workers of the named instances, or all workers if `instances` is empty.
     fn of(found: &LookupResult<'a>, instances: &[String]) -> Result<Self, ApiError> {
         let named: BTreeSet<&str> = instances.iter().map(String::as_str).collect();
-        let family = FamilyId::of(found.partition.key());
+        let family = FamilyId::of(found.key);
         let (mut workers, mut names) = (Vec::new(), Vec::new());
-        for known in found.result.workers() {
+        for known in &found.workers {
             if named.is_empty() || named.contains(known.worker.instance()) {
-                workers.push(WorkerCandidate { worker: family.worker(known.worker), prefix: known.prefix });
+                let node = known.store.node;
+                let stored = match known.store.prefix {
+                    Some(prefix) => prefix.sources(node, known.prefix.host_blocks, found.key.block_size()),
+                    None => StoreSources { node, ..StoreSources::default() },
+                };
+                workers.push(WorkerCandidate {
+                    worker: family.worker(known.worker),
+                    prefix: known.prefix,
+                    stored,
+                });
                 names.push((known.worker.instance(), known.worker.dp_rank()));
             }
         }
@@ -183,7 +194,7 @@ fn terms(terms: &CostTerms) -> router::CostTerms {
 fn plan(plan: &LoadPlan) -> router::LoadPlan {
     let step = |step: &LoadStep| router::LoadStep {
         tier: router::Tier::from(step.tier).into(),
-        is_local: step.origin == Origin::Worker,
+        is_local: step.origin != Origin::Cluster,
         blocks: step.blocks,
     };
     router::LoadPlan {

@@ -1,6 +1,7 @@
 //! Conversion of eviction records and other causes of missing blocks to the wire format.
 
 use hearth_cluster::OfflineReplica;
+use hearth_proto::hex;
 use hearth_proto::router::{Miss, MissReason, Tier};
 use hearth_proto::router_nodes::EvictionRecord;
 use hearth_router::catalog::{MissCause, PartitionKey, PrefixEnd, StateLoss, WorkerEviction, WorkerKey};
@@ -105,6 +106,12 @@ pub(super) fn in_other_partition(
     };
     let reason = reason.into();
     Miss { block: block as u32, reason, holder: worker_name(worker), detail, ..Miss::default() }
+}
+
+/// Returns the reason for a block that is stored in a layout which no running engine uses.
+pub(super) fn in_unused_layout(block: usize, layout_id: &[u8]) -> Miss {
+    let detail = format!("stored in layout {}, which no running engine uses", hex::encode(layout_id));
+    Miss { block: block as u32, reason: MissReason::LayoutDiffers.into(), detail, ..Miss::default() }
 }
 
 /// Returns the reason for a block whose worker's whole history was dropped, so that its own fate is unknown.

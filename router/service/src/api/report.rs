@@ -1,15 +1,18 @@
 //! The `ReportMeasurements` call: measurements and load of workers.
 
-use hearth_proto::Tier;
+use std::sync::Arc;
+
 use hearth_proto::limits::ROUTER_MEASURES_MAX;
 use hearth_proto::router::{self, ReportMeasurementsRequest, ReportMeasurementsResponse};
-use hearth_router::catalog::WorkerKey;
-use hearth_router::placement::{DecodeReport, PrefillReport, TransferReport};
+use hearth_proto::{NamespaceId, NodeId, Tier};
+use hearth_router::catalog::{PartitionKey, WorkerKey};
+use hearth_router::placement::{Origin, PrefillReport, TransferReport};
 use hearth_router::workers::{FamilyId, ReportedLoad, SourceTier, WorkerReport};
 use metrics::counter;
 
 use crate::error::ApiError;
-use crate::partition_names::{model_with_salt, tenant_or_default};
+use crate::ingest::ReportingEngine;
+use crate::partition_names::{DEFAULT_TENANT, model_with_salt, tenant_or_default};
 use crate::{Routing, unix_ms};
 
 impl Routing {
@@ -18,16 +21,26 @@ impl Routing {
         &self,
         request: &ReportMeasurementsRequest,
     ) -> Result<ReportMeasurementsResponse, ApiError> {
-        let lengths = [request.prefills.len(), request.decodes.len(), request.transfers.len()];
-        if lengths.into_iter().any(|len| len > ROUTER_MEASURES_MAX) {
+        if request.prefills.len().max(request.transfers.len()) > ROUTER_MEASURES_MAX {
             return Err(ApiError::TooManyMeasurements);
         }
+        let engine = self.find_reporting_engine(request);
+        let worker = match engine.as_ref().map(|engine| &engine.worker) {
+            Some(Some(worker)) => worker.clone(),
+            // The router places no requests on an engine without a name.
+            Some(None) => {
+                count_loads(&request.transfers);
+                return Ok(ReportMeasurementsResponse::default());
+            }
+            None => WorkerKey::new(&request.instance, request.dp_rank)?,
+        };
         let model = model_with_salt(&request.model, &request.additional_salt);
-        let worker = WorkerKey::new(&request.instance, request.dp_rank)?;
-        let family = self
-            .find_family(&model, tenant_or_default(&request.tenant), &worker)
-            .ok_or(ApiError::UnknownWorker)?;
-        let report = parse_report(request)?;
+        let mut family = self.find_family(&model, tenant_or_default(&request.tenant), &worker);
+        if engine.is_some() {
+            family = family.or_else(|| default_family(&model));
+        }
+        let family = family.ok_or(ApiError::UnknownWorker)?;
+        let report = parse_report(request, engine.and_then(|engine| engine.node))?;
         let outcome = self.fleet().apply_report(family.worker(&worker), &report, unix_ms());
         count_loads(&request.transfers);
         Ok(ReportMeasurementsResponse {
@@ -36,8 +49,25 @@ impl Routing {
         })
     }
 
-    /// Returns the family of a registered worker and records that the worker was active.
-    fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
+    /// Returns the engine of a report, if it uses Hearth. A report with an id and an instance gives the engine that name.
+    fn find_reporting_engine(&self, request: &ReportMeasurementsRequest) -> Option<Arc<ReportingEngine>> {
+        if tenant_or_default(&request.tenant) != DEFAULT_TENANT {
+            return None;
+        }
+        let now_ms = self.now_ms();
+        let mut table = self.engines();
+        let Ok(worker) = WorkerKey::new(&request.instance, request.dp_rank) else {
+            return table.find_by_id(&request.engine_id, request.dp_rank, now_ms);
+        };
+        table.name_engine(&request.engine_id, &worker, now_ms);
+        let mut engines = table.engines(NamespaceId::DEFAULT);
+        engines
+            .find(|engine| engine.worker.as_ref() == Some(&worker) && engine.serves(&request.model))
+            .cloned()
+    }
+
+    /// Returns the family of a worker whose events are followed, and records that the worker was active.
+    pub(super) fn find_family(&self, model: &str, tenant: &str, worker: &WorkerKey) -> Option<FamilyId> {
         let now_ms = self.now_ms();
         let mut family = None;
         for partition in self.catalog().partitions() {
@@ -63,17 +93,21 @@ fn count_loads(transfers: &[router::TransferMeasure]) {
     }
 }
 
-fn parse_report(request: &ReportMeasurementsRequest) -> Result<WorkerReport, ApiError> {
-    let prefill = |measure: &router::PrefillMeasure| PrefillReport {
+/// Returns the family of a model's workers in the default tenant.
+pub(super) fn default_family(model: &str) -> Option<FamilyId> {
+    PartitionKey::new(model, DEFAULT_TENANT, None, 1).ok().map(|key| FamilyId::of(&key))
+}
+
+pub(super) fn prefill_report(measure: &router::PrefillMeasure) -> PrefillReport {
+    PrefillReport {
         new_tokens: measure.new_tokens,
         cached_tokens: measure.cached_tokens,
         seconds: measure.seconds,
-    };
-    let decode = |measure: &router::DecodeMeasure| DecodeReport {
-        sequences: measure.sequences,
-        blocks: measure.blocks,
-        seconds: measure.seconds,
-    };
+    }
+}
+
+/// Converts the report of a worker whose host has `node`.
+fn parse_report(request: &ReportMeasurementsRequest, node: Option<NodeId>) -> Result<WorkerReport, ApiError> {
     let transfer = |measure: &router::TransferMeasure| {
         let tier = match router::Tier::try_from(measure.tier) {
             Ok(router::Tier::Host) => Tier::Host,
@@ -82,7 +116,12 @@ fn parse_report(request: &ReportMeasurementsRequest) -> Result<WorkerReport, Api
                 return Err(ApiError::UnknownKind("`tier` of a transfer (host, nvme or remote)"));
             }
         };
-        let source_tier = SourceTier { is_local: measure.is_local, tier };
+        let origin = match (measure.is_local, measure.transport()) {
+            (true, router::Transport::Unspecified) => Origin::Worker,
+            (true, _) => Origin::OwnNode,
+            (false, _) => Origin::Cluster,
+        };
+        let source_tier = SourceTier { origin, tier };
         let router::TransferMeasure { bytes, ahead_bytes, seconds, .. } = *measure;
         Ok((source_tier, TransferReport { bytes, ahead_bytes, seconds }))
     };
@@ -93,8 +132,8 @@ fn parse_report(request: &ReportMeasurementsRequest) -> Result<WorkerReport, Api
         blocks: load.blocks,
     };
     Ok(WorkerReport {
-        prefills: request.prefills.iter().map(prefill).collect(),
-        decodes: request.decodes.iter().map(decode).collect(),
+        prefills: request.prefills.iter().map(prefill_report).collect(),
+        node,
         transfers: request.transfers.iter().map(transfer).collect::<Result<_, _>>()?,
         load: request.load.as_ref().map(load),
         blocks_max: request.blocks_max,

@@ -148,7 +148,11 @@ async fn answer_query(
 
 fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<InstanceMatches, CompatError> {
     let _timer = routing.metrics().time_lookup();
-    let partitions = partitions(routing, prefix_query)?;
+    let store = routing.find_stored(&prefix_query.store_query());
+    let partitions = match partitions(routing, prefix_query) {
+        Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
+        partitions => partitions?,
+    };
     let rolled;
     let partition_query = match &prefix_query.chain {
         QueriedChain::Tokens(tokens) => Query::Tokens { tokens, salt: prefix_query.salt.as_deref() },
@@ -166,7 +170,7 @@ fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Instanc
         Ok(found)
     };
     let found: Result<Vec<QueryResult>, QueryError> = partitions.iter().map(ask).collect();
-    Ok(responses::matches(prefix_query, &found?))
+    Ok(responses::matches(prefix_query, &found?, &store))
 }
 
 /// Returns the partitions that a query covers.

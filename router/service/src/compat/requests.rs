@@ -10,8 +10,9 @@ use hearth_router::catalog::{KeyError, PartitionKey, PartitionSelector, WorkerKe
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::StoreQuery;
 use crate::ingest::{AddressError, PublisherAddress, Registration};
-use crate::partition_names::{DEFAULT_TENANT, model_with_salt};
+use crate::partition_names::{DEFAULT_TENANT, model_with_salt, split_salt};
 
 /// Error in a request. Each message names the fix.
 #[derive(Debug, thiserror::Error)]
@@ -257,6 +258,22 @@ impl PrefixQuery {
     /// adapter, so its queries need not name one.
     pub(super) fn matches_any_adapter(&self) -> bool {
         self.lora.is_none() && matches!(self.chain, QueriedChain::Local(_))
+    }
+
+    /// Returns the query for the store, which needs tokens to find anything.
+    pub(super) fn store_query(&self) -> StoreQuery<'_> {
+        let tokens = match &self.chain {
+            QueriedChain::Tokens(tokens) => tokens.as_slice(),
+            QueriedChain::Sequence(_) | QueriedChain::Local(_) => &[],
+        };
+        StoreQuery {
+            model: split_salt(&self.model).0,
+            tenant: &self.tenant,
+            lora: self.lora.as_deref(),
+            tokens,
+            salt: self.salt.as_deref(),
+            includes_unused: false,
+        }
     }
 
     pub(super) fn partition_selector(&self) -> PartitionSelector<'_> {

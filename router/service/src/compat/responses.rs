@@ -8,6 +8,7 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::requests::{InstanceName, PrefixQuery, WorkerSelector};
+use crate::api::StoreMatches;
 use crate::ingest::{Registration, WorkerView};
 use crate::partition_names::model_and_salt;
 
@@ -51,9 +52,9 @@ pub(super) struct DynamoMatch {
     gpu: u64,
     /// In the accelerator memory, by rank.
     dp: BTreeMap<String, u64>,
-    /// In the accelerator memory or the host memory.
+    /// In the accelerator memory or the host memory, which includes that of the Hearth node on the instance's host.
     cpu: u64,
-    /// In any tier.
+    /// In any tier, or on any Hearth node.
     disk: u64,
 }
 
@@ -67,9 +68,9 @@ pub(crate) struct MooncakeMatch {
     gpu: u64,
     /// In the accelerator memory, by rank.
     dp: BTreeMap<String, u64>,
-    /// In the accelerator memory or the host memory.
+    /// In the accelerator memory or the host memory, which includes that of the Hearth node on the instance's host.
     cpu: u64,
-    /// In any tier.
+    /// In any tier, or on any Hearth node.
     disk: u64,
 }
 
@@ -83,6 +84,15 @@ impl InstanceSummary {
             let tokens = self.ranks.entry(rank.dp_rank).or_default();
             *tokens = (*tokens).max(rank.gpu_tokens);
         }
+    }
+
+    /// Adds what one rank can load from the nodes.
+    fn add_stored(&mut self, store: &StoreMatches, instance: &str, dp_rank: u32) {
+        let worker = store.of_worker(instance, dp_rank);
+        let Some(prefix) = worker.prefix else { return };
+        let in_own_memory = worker.node.map_or(0, |node| prefix.on_node(node).memory_prefix);
+        self.host = self.host.max(in_own_memory.into());
+        self.disk = self.disk.max(prefix.tokens().into());
     }
 
     fn longest(&self) -> u64 {
@@ -105,18 +115,24 @@ impl From<InstanceSummary> for MooncakeMatch {
     }
 }
 
-/// Builds the response to a query from the results of all its partitions.
-pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult]) -> InstanceMatches {
-    let is_requested = |name: &str| query.instance.as_deref().is_none_or(|wanted| wanted == name);
-    // Dynamo's format omits instances that hold nothing.
+/// Builds the response to a query from the results of all its partitions, and from the store.
+pub(super) fn matches(query: &PrefixQuery, answers: &[QueryResult], store: &StoreMatches) -> InstanceMatches {
+    // Dynamo's format omits instances and ranks that hold nothing.
     let is_reported = |tokens: u64| tokens > 0 || !query.uses_dynamo_format;
     let mut instances = BTreeMap::<&str, InstanceSummary>::new();
     for found in answers.iter().flat_map(QueryResult::instances) {
-        if is_requested(found.instance) && is_reported(found.longest_tokens) {
-            let summary = instances.entry(found.instance).or_default();
-            summary.add(&found, |rank| is_reported(rank.longest_tokens));
+        let summary = instances.entry(found.instance).or_default();
+        summary.add(&found, |rank| is_reported(rank.longest_tokens));
+        for rank in found.ranks() {
+            summary.add_stored(store, found.instance, rank.dp_rank);
         }
     }
+    for (instance, dp_rank) in store.workers().into_keys() {
+        instances.entry(instance).or_default().add_stored(store, instance, dp_rank);
+    }
+    instances.retain(|name, summary| {
+        is_reported(summary.longest()) && query.instance.as_deref().is_none_or(|wanted| wanted == *name)
+    });
     match query.uses_dynamo_format {
         true => InstanceMatches::Dynamo(dynamo_matches(instances)),
         false => InstanceMatches::Mooncake(BTreeMap::from([(query.tenant.clone(), by_instance(instances))])),

@@ -5,7 +5,8 @@
 //!
 //! The node that receives a call from a client checks the client's permissions, and counts the call's memory for the
 //! client's connection. It then calls the router with its own certificate. This grants nothing more, because the
-//! permission for a call depends only on its path, and the answer does not depend on the caller (INV-TENANT).
+//! permission for a call depends only on its path, and the answer does not depend on the caller (INV-TENANT). The
+//! report of an engine does depend on its caller, and is forwarded in a call of its own that only nodes may use.
 
 mod http;
 mod service;
@@ -21,7 +22,10 @@ use bytes::Bytes;
 use hearth_cluster::Cluster;
 use hearth_proto::limits::{CALL_DEADLINE_MS_DEFAULT, GRPC_MESSAGE_BYTES_MAX};
 use hearth_proto::router::router_client::RouterClient;
-use hearth_proto::{TraceParent, v1};
+use hearth_proto::router::{ReportEngineRequest, ReportEngineResponse};
+use hearth_proto::router_nodes::ForwardEngineReportRequest;
+use hearth_proto::router_nodes::router_nodes_client::RouterNodesClient;
+use hearth_proto::{NamespaceId, TraceParent, v1};
 use hearth_service_common::grpc::request::deadline_of;
 use hearth_service_common::peers::open_channel;
 use tonic::metadata::{BinaryMetadataValue, MetadataMap};
@@ -83,7 +87,7 @@ impl Routing {
     }
 
     /// Returns the node that answers the call of a client.
-    async fn destination(&self) -> Result<Destination, RouterUnavailable> {
+    pub(crate) async fn destination(&self) -> Result<Destination, RouterUnavailable> {
         let cluster = self.cluster().ok_or(RouterUnavailable::Starting)?;
         if cluster.is_router() {
             self.finish_takeover().await;
@@ -120,12 +124,25 @@ impl RouterConnection {
         Ok(Self { cluster: cluster.clone(), node, channel: channel.ok_or(RouterUnavailable::NoRouter)? })
     }
 
-    /// Forwards a gRPC call, and returns the router's answer by the caller's deadline (INV-DEADLINE). `call` names the
-    /// method.
+    /// Forwards a call of the `Router` service, like [`Self::forward_call`].
     pub(crate) async fn forward_grpc<Q, A, F>(
         &self,
         received: Request<Q>,
         call: impl FnOnce(RouterClient<Channel>, Request<Q>) -> F,
+    ) -> Result<Response<A>, Status>
+    where
+        F: Future<Output = Result<Response<A>, Status>>,
+    {
+        let client = |channel| RouterClient::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        self.forward_call(received, |channel, request| call(client(channel), request)).await
+    }
+
+    /// Forwards a gRPC call, and returns the router's answer by the caller's deadline (INV-DEADLINE). `call` names the
+    /// method.
+    pub(crate) async fn forward_call<Q, A, F>(
+        &self,
+        received: Request<Q>,
+        call: impl FnOnce(Channel, Request<Q>) -> F,
     ) -> Result<Response<A>, Status>
     where
         F: Future<Output = Result<Response<A>, Status>>,
@@ -140,13 +157,34 @@ impl RouterConnection {
         if let Some(trace) = metadata.get(TraceParent::HEADER) {
             request.metadata_mut().insert(TraceParent::HEADER, trace.clone());
         }
-        let client =
-            RouterClient::new(self.channel.clone()).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-        match tokio::time::timeout(timeout, call(client, request)).await {
+        match tokio::time::timeout(timeout, call(self.channel.clone(), request)).await {
             Ok(Ok(response)) => Ok(Response::new(response.into_inner())),
             Ok(Err(status)) if is_from_router(&status) => Err(Status::new(status.code(), status.message())),
             Ok(Err(status)) => Err(self.unanswered(status.message()).into()),
             Err(elapsed) => Err(self.unanswered(elapsed).into()),
+        }
+    }
+
+    /// Forwards the report of an engine. Returns `None` if the router does not answer, because the next report replaces
+    /// this one.
+    pub(crate) async fn forward_report(
+        &self,
+        namespace: NamespaceId,
+        report: ReportEngineRequest,
+        timeout: Duration,
+    ) -> Result<Option<ReportEngineResponse>, Status> {
+        let request = ForwardEngineReportRequest {
+            cluster_id: self.cluster_id(),
+            namespace_id: namespace.0,
+            report: Some(report),
+        };
+        let mut client = RouterNodesClient::new(self.channel.clone());
+        match tokio::time::timeout(timeout, client.forward_engine_report(request)).await {
+            Ok(Ok(response)) => Ok(Some(response.into_inner())),
+            Ok(Err(status)) if status.code() == Code::ResourceExhausted => {
+                Err(Status::resource_exhausted(status.message()))
+            }
+            Ok(Err(_)) | Err(_) => Ok(None),
         }
     }
 

@@ -4,11 +4,13 @@ use axum::body::Body;
 use axum::http::header;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt, TryStreamExt};
-use hearth_proto::ClusterId;
+use hearth_proto::router::ReportEngineResponse;
 use hearth_proto::router_nodes::router_nodes_server::RouterNodes;
 use hearth_proto::router_nodes::{
-    ForwardHttpRequest, ForwardHttpResponse, HttpHead, ListEvictionsRequest, ListEvictionsResponse,
+    ForwardEngineReportRequest, ForwardHttpRequest, ForwardHttpResponse, HttpHead, ListEvictionsRequest,
+    ListEvictionsResponse,
 };
+use hearth_proto::{ClusterId, NamespaceId};
 use hearth_service_common::grpc::request::keys_of;
 use tonic::{Request, Response, Status};
 use tower::ServiceExt;
@@ -52,6 +54,15 @@ impl RouterNodes for RouterNodesService {
             .map_ok(|body| ForwardHttpResponse { head: None, body })
             .map_err(|error| Status::aborted(error.to_string()));
         Ok(Response::new(stream::iter([Ok(first)]).chain(body).boxed()))
+    }
+
+    async fn forward_engine_report(
+        &self,
+        request: Request<ForwardEngineReportRequest>,
+    ) -> Result<Response<ReportEngineResponse>, Status> {
+        let ForwardEngineReportRequest { cluster_id, namespace_id, report } = request.into_inner();
+        self.routing.accept_forwarded(&cluster_id).await?;
+        Ok(Response::new(self.routing.record_report(NamespaceId(namespace_id), &report.unwrap_or_default())?))
     }
 
     async fn list_evictions(

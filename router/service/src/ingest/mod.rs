@@ -1,7 +1,7 @@
-//! Ingestion of KV events: ZMQ connections to the engines, and the application of their
-//! events to the catalog.
+//! Input from engines: their reports, ZMQ connections to them, and the application of their KV events to the catalog.
 
 mod address;
+mod engines;
 mod registry;
 mod status;
 mod zmq_subscriber;
@@ -20,6 +20,7 @@ use hearth_router::workers::{FamilyId, WorkerRef};
 use metrics::counter;
 
 pub(super) use self::address::{AddressError, PublisherAddress};
+pub(super) use self::engines::{EngineTable, REPORT_INTERVAL_MS_MIN, RegistrationId, ReportingEngine};
 pub(super) use self::registry::{REGISTER_TIMEOUT, Registration, Registry, WorkerView};
 
 /// Largest number of partition memberships of one publisher. For each data-parallel rank there is one for the

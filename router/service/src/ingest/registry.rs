@@ -180,6 +180,7 @@ impl Routing {
         let follow = async {
             loop {
                 self.refresh_registrations().await;
+                self.expire_engines();
                 tokio::time::sleep(REGISTRY_POLL_INTERVAL).await;
             }
         };

@@ -12,11 +12,11 @@ use std::ops::Range;
 
 use super::OFFSET_BITS;
 use super::holders::{HeldInterval, MemberSet, is_held, merge_equal_intervals};
-use crate::epoch::OwnedWords;
 use crate::index::Member;
 use crate::index::divergence::{Divergence, PendingPositions};
 use crate::planted_bugs::PlantedBug;
 use crate::sync::atomic::{AtomicU64, Ordering};
+use crate::sync::epoch::OwnedWords;
 
 /// Maximum number of blocks in a run.
 pub(in crate::index) const BLOCKS_MAX: usize = 1 << OFFSET_BITS;

@@ -10,8 +10,8 @@ use std::sync::OnceLock;
 
 use crossbeam_epoch::Guard;
 
-use crate::epoch::{OwnedWords, SharedWords};
 use crate::sync::atomic::{AtomicU32, Ordering};
+use crate::sync::epoch::{OwnedWords, SharedWords};
 use crate::sync::{Mutex, MutexGuard};
 pub(in crate::index) use body::{BLOCKS_MAX, ENTRIES_MIN, RunBody};
 pub(in crate::index) use holders::{HeldInterval, MemberSet};

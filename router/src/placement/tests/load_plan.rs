@@ -1,6 +1,6 @@
 //! Compares the plan for one worker with all possible cuts.
 
-use hearth_proto::{NodeId, Tier};
+use hearth_proto::Tier;
 use proptest::prelude::*;
 
 use super::super::*;
@@ -8,7 +8,7 @@ use super::super::*;
 fn source() -> impl Strategy<Value = LoadSource> {
     let speed = (0.0..0.02_f64, 5.0..11.0_f64)
         .prop_map(|(latency_s, log)| LinkSpeed::new(latency_s, 10_f64.powf(log)).unwrap());
-    let origin = prop_oneof![Just(Origin::Worker), (1..9_u64).prop_map(|node| Origin::Node(NodeId(node)))];
+    let origin = prop_oneof![Just(Origin::Worker), Just(Origin::OwnNode), Just(Origin::Cluster)];
     (prop_oneof![Just(Tier::Host), Just(Tier::Nvme)], origin, 0..400_u32, speed)
         .prop_map(|(tier, origin, prefix_blocks, speed)| LoadSource { tier, origin, prefix_blocks, speed })
 }
@@ -74,7 +74,7 @@ proptest! {
     }
 }
 
-const NODE: Origin = Origin::Node(NodeId(4));
+const NODE: Origin = Origin::Cluster;
 
 fn at(tier: Tier, origin: Origin, prefix_blocks: u32, bytes_per_second: f64) -> LoadSource {
     LoadSource { tier, origin, prefix_blocks, speed: LinkSpeed::new(1e-4, bytes_per_second).unwrap() }

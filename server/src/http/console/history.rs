@@ -12,18 +12,16 @@ const SAMPLES_MAX: usize = 121;
 
 /// Beginning of the names of the counters that only the router increases.
 const ROUTER_PREFIX: &str = "hearth_router_";
-const PROMPT_TOKENS: &str = "hearth_router_prompt_tokens_total";
 /// The recorded counters, each with the label whose values stay apart. The series of all other labels are added.
-const COUNTERS: [(&str, Option<&str>); 5] = [
-    (PROMPT_TOKENS, Some("result")),
-    ("hearth_lookup_blocks_total", Some("result")),
+const COUNTERS: [(&str, Option<&str>); 4] = [
+    ("hearth_router_prompt_tokens_total", Some("source")),
     ("hearth_lookup_misses_total", Some("reason")),
     ("hearth_router_misses_total", Some("reason")),
     ("hearth_transferred_bytes_total", Some("operation")),
 ];
 
 /// Values by `metric` or `metric:label value`.
-pub(super) type CounterSample = BTreeMap<String, u64>;
+type CounterSample = BTreeMap<String, u64>;
 
 /// Samples of the counters, oldest first.
 #[derive(Default)]
@@ -74,17 +72,6 @@ impl HistoryReport {
     }
 }
 
-/// Returns the prompt tokens of each model, by result.
-pub(super) fn tokens_by_model(metrics: &str) -> BTreeMap<String, CounterSample> {
-    let mut models = BTreeMap::<String, CounterSample>::new();
-    for (_, labels, value) in series(metrics).filter(|(name, ..)| *name == PROMPT_TOKENS) {
-        if let (Some(model), Some(result)) = (label(labels, "model"), label(labels, "result")) {
-            *models.entry(model).or_default().entry(result).or_default() += value;
-        }
-    }
-    models
-}
-
 fn sample(metrics: &str) -> CounterSample {
     let mut sample = CounterSample::new();
     for (name, labels, value) in series(metrics) {
@@ -132,21 +119,21 @@ mod tests {
 
     #[test]
     fn name_of_a_model_cannot_forge_a_label() {
-        let metrics = r#"hearth_router_prompt_tokens_total{model="a\",result=\"x\"} 9\n",result="hit"} 7"#;
-        assert_eq!(json!(tokens_by_model(metrics)), json!({ "a\",result=\"x\"} 9\n": { "hit": 7 } }));
+        let metrics = r#"hearth_router_prompt_tokens_total{model="a\",source=\"x\"} 9\n",source="hearth"} 7"#;
+        assert_eq!(json!(sample(metrics)), json!({ "hearth_router_prompt_tokens_total:hearth": 7 }));
     }
 
     #[test]
     fn history_is_bounded_and_adds_the_series_of_other_labels() {
         let (mut history, start) = (CounterHistory::default(), Instant::now());
         for _ in 0..2 * SAMPLES_MAX {
-            history.record(start, "hearth_lookup_blocks_total 1\n");
+            history.record(start, "hearth_lookup_misses_total 1\n");
         }
-        let metrics = "# TYPE hearth_lookup_blocks_total counter\nhearth_lookup_blocks_total 2\nhearth_puts_total 5\n\
+        let metrics = "# TYPE hearth_lookup_misses_total counter\nhearth_lookup_misses_total 2\nhearth_puts_total 5\n\
             hearth_transferred_bytes_total{transport=\"tcp\",operation=\"get\"} 3\n\
             hearth_transferred_bytes_total{transport=\"shm\",operation=\"get\"} 4\n";
         let column = |earlier: u64, current| [vec![earlier; SAMPLES_MAX], vec![current]].concat();
-        let counters = json!({ "hearth_lookup_blocks_total": column(1, 2), "hearth_transferred_bytes_total:get": column(0, 7) });
+        let counters = json!({ "hearth_lookup_misses_total": column(1, 2), "hearth_transferred_bytes_total:get": column(0, 7) });
         let expected = json!({ "ages_ms": column(5_000, 0), "counters": counters });
         assert_eq!(json!(history.report(start + SAMPLE_INTERVAL, metrics)), expected);
     }

@@ -1,16 +1,16 @@
 //! The part of the console's status that comes from the router, which may be on another node.
 
-use std::collections::BTreeMap;
 use std::time::Instant;
 
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use hearth_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use hearth_proto::router::ServedModel;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use super::history::{CounterSample, HistoryReport, tokens_by_model};
+use super::history::HistoryReport;
 use super::{HttpState, metrics_text, router_routes};
 
 /// The answer to `/console/router`.
@@ -18,8 +18,8 @@ use super::{HttpState, metrics_text, router_routes};
 pub(super) struct RouterStatus {
     /// Prefixes, sessions, misses and workers.
     pub(super) usage: Value,
-    /// Prompt tokens of each model.
-    pub(super) models: BTreeMap<String, CounterSample>,
+    /// The served models with their prompt tokens.
+    pub(super) models: Vec<ServedModel>,
     pub(super) history: HistoryReport,
 }
 
@@ -29,7 +29,7 @@ impl RouterStatus {
         let usage = json!(state.routing.usage_report().await);
         let metrics = metrics_text(state).await;
         let history = state.console.0.history.lock().report(Instant::now(), &metrics);
-        Self { usage, models: tokens_by_model(&metrics), history }
+        Self { usage, models: state.routing.served_models(), history }
     }
 
     /// Returns the status of the router, or a message for people if the router does not answer.

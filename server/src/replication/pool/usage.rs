@@ -30,30 +30,20 @@ pub(super) struct PoolUsage {
 }
 
 struct RecentUsage {
-    hits: DecayingSum,
-    misses: DecayingSum,
     evictions: DecayingSum,
     evicted_idle_ms: DecayingSum,
-    /// The counters of the store that the last two sums include.
+    /// The counters of the store that the sums include.
     counted: (u64, u64),
 }
 
 impl Default for RecentUsage {
     fn default() -> Self {
         let sum = DecayingSum::new(HALF_LIFE);
-        Self { hits: sum, misses: sum, evictions: sum, evicted_idle_ms: sum, counted: (0, 0) }
+        Self { evictions: sum, evicted_idle_ms: sum, counted: (0, 0) }
     }
 }
 
 impl Pool {
-    /// Counts the blocks of a lookup.
-    pub(crate) fn record_hits(&self, hits: usize, misses: usize) {
-        let mut recent = self.usage.recent.lock();
-        let now = self.started_at.elapsed();
-        recent.hits.add(hits as u64, now);
-        recent.misses.add(misses as u64, now);
-    }
-
     /// Records the nodes that a client finds slow. Ids of unknown nodes are ignored.
     pub(crate) fn record_slow_nodes(&self, node_ids: &[u64]) {
         for id in node_ids
@@ -91,8 +81,6 @@ impl Pool {
         v1::PoolStatus {
             capacity_bytes: tier.capacity_bytes,
             used_bytes: tier.used_bytes,
-            recent_hits: recent.hits.value(now),
-            recent_misses: recent.misses.value(now),
             recent_evictions: recent.evictions.value(now),
             recent_evicted_idle_ms: recent.evicted_idle_ms.value(now),
             moved_bytes: self.usage.moved_bytes.value(),

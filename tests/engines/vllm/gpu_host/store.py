@@ -14,10 +14,8 @@ from functools import partial
 from math import inf
 from typing import Any, Self
 
-import numpy as np
-
+from hearth import ClosedError, logs
 from hearth import _hearth as native
-from hearth import logs
 
 from .clock import clock, now
 
@@ -123,6 +121,13 @@ class StoreClient:
         if self._node:
             self._node.close()
 
+    def report_bandwidth(self, *_: object) -> None:
+        """Does nothing, because the model has no router."""
+
+    def report_engine(self, *_: object) -> None:
+        """Ends the reporting thread, which does not run on the model's clock."""
+        raise ClosedError
+
     def submit_lookup(self, layout: bytes, keys: Iterable[bytes], deadline_ms: int) -> Job:
         keys = list(keys)
         return self._answer(keys, partial(self._look_up, layout, keys))
@@ -171,9 +176,6 @@ class StoreClient:
         with clock.counting_cpu(False):
             keys, direction = list(keys), execute.__name__
             job = Job(len(keys))
-            if not isinstance(buffers[0], np.ndarray):
-                # The notices by which engines compare their settings need real bytes, so their jobs never end.
-                return job
             sizes, deadline = [buffer.nbytes for buffer in buffers], now() + deadline_ms / 1_000
             ends_at = max(now(), self._idle_at[direction]) + sum(sizes) / speed if speed else inf
             if speed:

@@ -19,7 +19,7 @@ from vllm.v1.executor import abstract
 
 from hearth import ConfigError
 from hearth.engine.classification import Classification
-from hearth.engine.compatibility import differences
+from hearth.engine.reports.compatibility import differences
 from hearth.vllm import Settings
 from hearth.vllm.connector.connector import check_transfer_config
 from hearth.vllm.layout import CLASSIFICATION, engine_traits
@@ -90,6 +90,42 @@ def test_unknown_settings_separate_and_secrets_stay_hidden(monkeypatch: pytest.M
     separating = ["VLLM_OF_A_LATER_RELEASE", "additional_config", "config.json: token", "mamba_config.of_a_later_release"]
     assert sorted(name for name in after if after[name] != before.get(name)) == separating
     assert traits(config, harmless=separating) == traits(served(), harmless=separating)
+
+
+def install_plugin(folder: Path, package: str, version: str, name: str, group: str = "general") -> None:
+    """Writes the metadata of a package with a plugin for vLLM."""
+    metadata = folder / f"{package}.dist-info"
+    metadata.mkdir(exist_ok=True)
+    (metadata / "METADATA").write_text(f"Name: {package}\nVersion: {version}\n")
+    (metadata / "entry_points.txt").write_text(f"[vllm.{group}_plugins]\n{name} = {package}:register\n")
+
+
+def test_installing_dynamo_and_the_settings_of_its_worker_do_not_separate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    config = served()
+    before = traits(config)
+    # vLLM's own plugins are harmless too.
+    assert [name for name in before if name.startswith("plugins")] == []
+    install_plugin(tmp_path, "ai_dynamo", "1.6.1", "dynamo_nixl_telemetry")
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("VLLM_WORKER_MULTIPROC_METHOD", "spawn")
+    monkeypatch.setenv("VLLM_LORA_MODULES_LOADING_TIMEOUT", "600")
+    config.additional_config["consolidator_endpoints"] = None
+    assert differences(before, traits(config)) == []
+
+
+@pytest.mark.parametrize("group", ["general", "platform"])
+def test_an_unknown_plugin_separates_if_vllm_loads_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, group: str):
+    config = served()
+    before = traits(config)
+    install_plugin(tmp_path, "kernels", "1.0", "fast_attention", group)
+    monkeypatch.syspath_prepend(tmp_path)
+    assert traits(config) == before | {"plugins.fast_attention": "kernels 1.0"}
+    assert traits(config, harmless=["plugins.fast_attention"]) == before
+    monkeypatch.setenv("VLLM_PLUGINS", "hearth")
+    assert traits(config) == before
+    monkeypatch.setenv("VLLM_PLUGINS", "hearth,fast_attention")
+    install_plugin(tmp_path, "kernels", "2.0", "fast_attention", group)
+    assert traits(config) == before | {"plugins.fast_attention": "kernels 2.0"}
 
 
 def test_weights_in_a_bucket_are_shared_only_at_the_same_address_and_revision():

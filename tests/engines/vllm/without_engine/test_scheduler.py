@@ -150,6 +150,15 @@ def test_the_priority_of_a_request_applies_to_its_loads(cluster, scheduler, aske
     assert {load.urgency for load in scheduler._loads} == {urgency}
 
 
+def test_hints_under_dynamos_name_apply(cluster, scheduler, asked):
+    store(cluster[0], asked)
+    action = {"action_type": "hearth.load", "action_version": "1.0", "payload": {"urgency": "urgent"}}
+    asked.kv_transfer_params = {"kv_hint": {"actions": [action]}}
+    assert loadable(scheduler, asked) == BLOCKS
+    scheduler.plan_load(asked, PAGES, BLOCKS * BLOCK_TOKENS)
+    assert {load.urgency for load in scheduler._loads} == {"urgent"}
+
+
 def test_after_a_reset_nothing_older_is_loaded(cluster, scheduler, asked):
     """The weights may have changed. Blocks of the old weights remain for engines that still use them."""
     store(cluster[0], asked)

@@ -22,7 +22,7 @@ from vllm.distributed import parallel_state
 from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 from vllm.distributed.kv_transfer.kv_connector.utils import KVOutputAggregator
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
-from vllm.utils.hashing import sha256
+from vllm.utils.hashing import sha256_cbor
 from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
 from vllm.v1.core.sched.scheduler import Scheduler
 from vllm.v1.engine.core import EngineCore
@@ -33,7 +33,6 @@ from vllm.v1.structured_output import StructuredOutputManager
 from vllm.v1.worker.utils import allocate_kv_cache
 
 import hearth
-from hearth.engine import compatibility
 from hearth.engine.device import self_test
 from hearth.vllm.connector.replicas import count_replicas
 from hearth.vllm.connector.transfers.saver import SegmentSaver
@@ -83,6 +82,8 @@ class Engine:
         self._layers, self._shards = MODELS[model]
         use_own_layers(patch)
         config = served(block_size=PAGE_TOKENS, enable_prefix_caching=True, max_num_batched_tokens=600, max_num_seqs=8)
+        config.cache_config.prefix_caching_hash_algo = "sha256_cbor"
+        self.model = config.model_config.served_model_name
         config.parallel_config.tensor_parallel_size, config.scheduler_config.async_scheduling = ranks, False
         if not HAS_GROUP_MANAGERS:
             config.cache_config.mamba_cache_mode = "align" if model == "states" else "none"
@@ -98,7 +99,7 @@ class Engine:
             self._tensors.append(allocate_kv_cache(self._cache, torch.device("cpu"), order))
             self.workers.append(KVConnectorFactory.create_connector(config, KVConnectorRole.WORKER, self._cache))
             self.workers[-1].register_kv_caches(self._tensors[-1])
-        init_none_hash(sha256)
+        init_none_hash(sha256_cbor)
         grammars = StructuredOutputManager(config)
         self.core = StandInCore(config, lambda: Scheduler(config, cache, grammars, PAGE_TOKENS, PAGE_TOKENS))
         self.scheduler = self.core.scheduler
@@ -109,7 +110,8 @@ class Engine:
 
     def add(self, tokens: list[int], new_tokens: int = 1, **options: Any) -> Request:
         sampling = SamplingParams(max_tokens=new_tokens, ignore_eos=True, **options)
-        request = Request(os.urandom(8).hex(), tokens, sampling, None, block_hasher=get_request_block_hasher(PAGE_TOKENS, sha256))
+        hasher = get_request_block_hasher(PAGE_TOKENS, sha256_cbor)
+        request = Request(os.urandom(8).hex(), tokens, sampling, None, block_hasher=hasher)
         self.scheduler.add_request(request)
         return request
 
@@ -328,8 +330,6 @@ def test_concurrent_requests_with_aborts_have_right_pages_after_copies_through_a
 @pytest.mark.parametrize("model", ["two KV heads", "sliding window", "states"])
 def test_concurrent_requests_with_aborts_have_right_pages_with_the_gpu_transport(engine, monkeypatch, own_node, model: str):
     """An engine on the portable path loads what the transport has saved."""
-    # The scheduler copies its notices in this process.
-    monkeypatch.setattr(compatibility, "_check", lambda *_: None)
     portable, fake_gpu, to_host = engine(model, addr=own_node.addr), FakeGpu(monkeypatch), DirectStream.to_host
     monkeypatch.setattr(self_test, "check_in_child", lambda *_: self_test.SelfTestResult())
     monkeypatch.setattr(DirectStream, "to_host", lambda *given: to_host(*given) or fake_gpu.finish_step())

@@ -107,7 +107,7 @@ impl Fleet {
         let mut run = FleetRun {
             fleet: self,
             workers: workers?,
-            router: self.router.start(self.workers, hardware, arrivals.block_tokens)?,
+            router: self.router.start(self.workers, hardware, arrivals.block_tokens),
             admission: (self.router == RouterKind::Hearth).then(|| {
                 AdmissionQueue::new(EngineCapacity {
                     engines: self.workers,
@@ -247,7 +247,7 @@ impl FleetRun<'_> {
     /// Updates the results with a notification.
     fn record(&mut self, notification: &FleetNotification, now_ns: u64) {
         match notification {
-            FleetNotification::Prefilled { job, report, resident_tokens, loaded_tokens } => {
+            FleetNotification::Prefilled { job, report, resident_tokens, loaded_tokens, .. } => {
                 let ttft_ns = now_ns - self.arrived_ns[*job as usize];
                 let served = &mut self.served[*job as usize];
                 served.ttft_ns = ttft_ns;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hearth_proto::{NodeId, Tier, Urgency};
+use hearth_proto::{Tier, Urgency};
 use hearth_router::placement::{
     DecodeSpeed, LinkSpeed, LoadPlan, LoadSource, Origin, PrefillCurve, PrefillReport, Prompt,
     TransferReport, WorkerPrefix,
@@ -92,7 +92,7 @@ impl SimulatedWorker {
             host_link: SimulatedLink::new(hardware.host_link),
             store_link: SimulatedLink::new(hardware.store_link),
             prefill: hardware.prefill()?,
-            decode: Hardware::decode(hardware.decode_s, arrivals.block_tokens)?,
+            decode: hardware.decode(arrivals.block_tokens)?,
             rng,
             sequences: BTreeMap::new(),
             waiting: BTreeSet::new(),
@@ -260,7 +260,7 @@ impl SimulatedWorker {
             (Tier::Host, Origin::Worker, host, wait(&self.host_link, 0.0)),
             (
                 Tier::Nvme,
-                Origin::Node(NodeId(0)),
+                Origin::Cluster,
                 state.store.cache().held_prefix(chain),
                 wait(&self.store_link, shared_wait_s),
             ),
@@ -294,11 +294,6 @@ impl SimulatedWorker {
             there_ns = there_ns.max(over_ns);
             let transfer = TransferReport { bytes, ahead_bytes, seconds: seconds(over_ns - now_ns) };
             sequence.transfers.push((step.tier, transfer));
-            state.notifications.push(FleetNotification::Began {
-                worker: self.number,
-                tier: step.tier,
-                bytes,
-            });
         }
         sequence.cached_blocks = plan.compute_from_block as usize;
         sequence.resident_tokens = plan.resident_blocks * sequence.prompt.block_tokens();
@@ -398,6 +393,7 @@ impl SimulatedWorker {
         let (resident_tokens, loaded_tokens) =
             (sequence.resident_tokens, cached_tokens - sequence.resident_tokens);
         state.notifications.push(FleetNotification::Prefilled {
+            worker: self.number,
             job,
             report,
             resident_tokens,

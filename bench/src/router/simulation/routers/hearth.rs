@@ -1,14 +1,16 @@
-//! Hearth's router: prefix index, learned models, placement and reservations.
-
-use std::collections::BTreeMap;
+//! Hearth's router, with the inputs that it has on a node.
+//!
+//! It receives the engines' events, the complete segments in the store, the calls of the gateway, and the reports of
+//! Hearth's integrations. Of those, only the connector times its prefills, and an engine with a cache in host memory uses
+//! the tier instead. No component reports the speed of decoding, or of loads from host memory.
 
 use hearth_proto::{NodeId, Tier};
-use hearth_router::placement::{
-    Candidate, DecodeSpeed, LinkId, LinkModels, LinkSpeed, LoadSource, Origin, PathId, PlacementRequest,
-    PlacementSettings, PrefillCurve, PrefillModel, Prompt, RequestId, Reservation, ReservationTable, Worker,
-    WorkerId, WorkerPrefix, place,
+use hearth_router::catalog::TierPrefix;
+use hearth_router::placement::{Origin, PlacementSettings, RequestId, WorkerId};
+use hearth_router::stored::StoreSources;
+use hearth_router::workers::{
+    FamilyId, Fleet, RoutingRequest, SourceTier, WorkerCandidate, WorkerRef, WorkerReport,
 };
-use hearth_router::workers::WorkingSets;
 
 use super::prefix_index::FleetIndex;
 use super::{IncomingRequest, RequestRouter};
@@ -16,155 +18,138 @@ use crate::router::simulation::arrivals::Arrivals;
 use crate::router::simulation::hardware::Hardware;
 use crate::router::simulation::notification::{BlockLocation, FleetNotification};
 
-/// Lifetime of a reservation: an hour, minus the tolerance for differences between clocks.
-const RESERVED_MS: u64 = 3_500_000;
-/// Hearth's router, made from the components that a node uses.
+/// Interval of the engines' reports.
+const REPORT_INTERVAL_MS: u64 = 1_000;
+/// Usual length of the segments in which engines store blocks.
+const SEGMENT_TOKENS: u32 = 256;
+
+/// Hearth's router.
 pub(crate) struct HearthRouter {
-    workers: usize,
+    fleet: Fleet,
     blocks: FleetIndex,
-    prefill: PrefillModel,
-    links: LinkModels,
-    decode: DecodeSpeed,
-    reservations: ReservationTable,
-    settings: PlacementSettings,
-    /// The last worker of each session.
-    last_workers: BTreeMap<u32, WorkerId>,
-    working_sets: WorkingSets,
-    block_bytes: u64,
-    blocks_max: u64,
+    /// The next report of each worker.
+    reports: Vec<WorkerReport>,
+    next_reports_ms: u64,
+    are_prefills_reported: bool,
     /// Number of requests that were placed on an overloaded worker.
     crowded_requests: u64,
 }
 
 impl HearthRouter {
-    pub(crate) fn new(workers: usize, hardware: &Hardware, block_tokens: u32) -> anyhow::Result<Self> {
-        let mut links = LinkModels::default();
-        for worker in 0..workers {
-            for (tier, link) in [(Tier::Host, hardware.host_link), (Tier::Nvme, hardware.store_link)] {
-                links.add(link_id(worker, tier), hardware.link_prior(link)?)?;
-            }
-        }
-        Ok(Self {
-            workers,
+    pub(crate) fn new(workers: usize, hardware: &Hardware, block_tokens: u32) -> Self {
+        // The gateway reports the sizes.
+        let sizes = WorkerReport {
+            blocks_max: Some(hardware.gpu_tokens / u64::from(block_tokens)),
+            block_bytes: Some(hardware.token_bytes * u64::from(block_tokens)),
+            ..WorkerReport::default()
+        };
+        Self {
+            fleet: Fleet::new(PlacementSettings::default()),
             blocks: FleetIndex::new(workers),
-            prefill: PrefillModel::new(PrefillCurve::PRIOR),
-            links,
-            decode: Hardware::decode(hardware.decode_prior_s, block_tokens)?,
-            reservations: ReservationTable::default(),
-            settings: PlacementSettings::default(),
-            last_workers: BTreeMap::new(),
-            working_sets: WorkingSets::default(),
-            block_bytes: hardware.token_bytes * u64::from(block_tokens),
-            blocks_max: hardware.gpu_tokens / u64::from(block_tokens),
+            reports: vec![sizes; workers],
+            next_reports_ms: 0,
+            are_prefills_reported: hardware.host_tokens == 0,
             crowded_requests: 0,
-        })
-    }
-
-    fn request(&self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> PlacementRequest {
-        let prompt = Prompt::new(incoming.job.input_tokens, arrivals.block_tokens, self.block_bytes)
-            .expect("`Arrivals` omits prompts that are too long, and the others have at least one token");
-        PlacementRequest {
-            urgency: incoming.urgency,
-            preferred: self.last_workers.get(&incoming.job.session).copied(),
-            tie_break: u64::from(incoming.job.session),
-            ..PlacementRequest::new(prompt)
         }
     }
 
-    fn worker(&self, number: usize) -> Worker {
-        let id = WorkerId(number as u64);
-        Worker {
-            id,
-            prefill: self.prefill.curve(),
-            decode: self.decode,
-            load: self.reservations.load(id),
-            working_set_tokens: self.working_sets.tokens(id),
-            blocks_max: self.blocks_max,
-            is_draining: false,
-            is_offline: false,
+    /// Delivers the reports if they are due.
+    fn receive_reports(&mut self, now_ms: u64) {
+        if now_ms < self.next_reports_ms {
+            return;
+        }
+        self.next_reports_ms = (now_ms / REPORT_INTERVAL_MS + 1) * REPORT_INTERVAL_MS;
+        for (number, report) in self.reports.iter_mut().enumerate() {
+            let report = WorkerReport { node: Some(node_of(number)), ..std::mem::take(report) };
+            self.fleet.apply_report(worker_of(number), &report, now_ms);
         }
     }
 
-    fn held(&self, number: usize) -> WorkerPrefix {
-        let mut held = WorkerPrefix::resident(self.blocks.held_prefix(BlockLocation::Gpu(number)));
-        let sources = [
-            (Tier::Host, Origin::Worker, BlockLocation::Host(number)),
-            (Tier::Nvme, Origin::Node(NodeId(0)), BlockLocation::Store),
-        ];
-        for (tier, origin, location) in sources {
-            let prefix_blocks = self.blocks.held_prefix(location);
-            let speed: LinkSpeed =
-                self.links.speed(link_id(number, tier)).expect("`new` added all connections");
-            held.add(LoadSource { tier, origin, prefix_blocks, speed })
-                .expect("a worker can have two sources");
+    /// Returns what a worker has of the chain that was looked up last. The simulated store is the disks of other hosts.
+    fn candidate(&self, number: usize, block_tokens: u32) -> WorkerCandidate {
+        let gpu_blocks = self.blocks.held_prefix(BlockLocation::Gpu(number));
+        let host_blocks = self.blocks.held_prefix(BlockLocation::Host(number)).max(gpu_blocks);
+        let segment_blocks = (SEGMENT_TOKENS / block_tokens).max(1);
+        let stored_blocks = self.blocks.held_prefix(BlockLocation::Store) / segment_blocks * segment_blocks;
+        WorkerCandidate {
+            worker: worker_of(number),
+            prefix: TierPrefix { gpu_blocks, host_blocks, disk_blocks: host_blocks },
+            stored: StoreSources {
+                node: Some(node_of(number)),
+                other_disk_blocks: stored_blocks.saturating_sub(host_blocks),
+                ..StoreSources::default()
+            },
         }
-        held
     }
 }
 
 impl RequestRouter for HearthRouter {
     fn choose_worker(&mut self, incoming: &IncomingRequest<'_>, arrivals: &Arrivals) -> usize {
         let now_ms = incoming.now_ns / 1_000_000;
+        self.receive_reports(now_ms);
         self.blocks.find(&arrivals.hashes(incoming.chain));
-        self.working_sets.expire(now_ms);
-        let request = self.request(incoming, arrivals);
-        let workers: Vec<Worker> = (0..self.workers).map(|number| self.worker(number)).collect();
-        let held = (0..self.workers).map(|number| self.held(number));
         let candidates: Vec<_> =
-            workers.iter().zip(held).map(|(worker, prefix)| Candidate { worker, prefix }).collect();
-        let placement = place(&request, &candidates, &self.settings)
+            (0..self.reports.len()).map(|number| self.candidate(number, arrivals.block_tokens)).collect();
+        let request = RoutingRequest {
+            urgency: incoming.urgency,
+            session: Some(u64::from(incoming.job.session)),
+            ..RoutingRequest::new(
+                RequestId(incoming.number.into()),
+                incoming.job.input_tokens,
+                arrivals.block_tokens,
+            )
+        };
+        let placed = self
+            .fleet
+            .place(&request, &candidates, now_ms)
             .expect("placement also works when all workers are full, and no worker is draining or too small");
-        self.crowded_requests += u64::from(placement.is_overloaded);
-        let id = RequestId(u128::from(incoming.number));
-        let reservation = Reservation::of(&request, &placement, id, now_ms + RESERVED_MS);
-        self.reservations
-            .reserve(reservation, now_ms)
-            .expect("request ids are unique, and there are fewer requests than the limit");
-        self.last_workers.insert(incoming.job.session, placement.worker);
-        self.working_sets.record(u64::from(incoming.job.session), &reservation, now_ms);
-        placement.worker.0 as usize
+        self.crowded_requests += u64::from(placed.placement.is_overloaded);
+        placed.placement.candidate_index
     }
 
     fn observe(&mut self, notification: &FleetNotification, arrivals: &Arrivals, now_ns: u64) {
         let now_ms = now_ns / 1_000_000;
+        self.receive_reports(now_ms);
         self.blocks.observe(notification, arrivals);
-        match notification {
-            FleetNotification::Began { worker, tier, bytes } => {
-                if let Some(link) = self.links.model_mut(link_id(*worker, *tier)) {
-                    link.begin_transfer(*bytes);
-                }
+        match *notification {
+            FleetNotification::Moved { worker, tier: Tier::Nvme, transfer } => {
+                self.reports[worker]
+                    .transfers
+                    .push((SourceTier { origin: Origin::Cluster, tier: Tier::Nvme }, transfer));
             }
-            FleetNotification::Moved { worker, tier, transfer } => {
-                let id = link_id(*worker, *tier);
-                if let Some(link) = self.links.model_mut(id) {
-                    link.end_transfer(transfer.bytes);
+            FleetNotification::Prefilled { worker, job, report, .. } => {
+                if self.are_prefills_reported {
+                    self.reports[worker].prefills.push(report);
                 }
-                self.links.report(id, *transfer).expect("simulated measurements are valid");
-            }
-            FleetNotification::Prefilled { job, report, .. } => {
-                self.prefill.report(*report).expect("simulated measurements are valid");
-                self.reservations.prefill_done(RequestId(u128::from(*job)), now_ms);
+                self.fleet.prefill_done(RequestId(job.into()), now_ms);
             }
             FleetNotification::Ended { job } => {
-                self.reservations.complete(RequestId(u128::from(*job)), now_ms);
-                self.working_sets.complete(RequestId(u128::from(*job)), now_ms);
+                self.fleet.complete(RequestId(job.into()), now_ms);
             }
-            FleetNotification::Stored { .. } | FleetNotification::Removed { .. } => {}
+            FleetNotification::Moved { .. }
+            | FleetNotification::Stored { .. }
+            | FleetNotification::Removed { .. } => {}
         }
     }
 
     fn to_json(&self) -> serde_json::Value {
+        let settings = PlacementSettings::default();
+        let first_worker = self.fleet.worker(worker_of(0), 0);
         serde_json::json!({
-            "affinity_s": self.settings.affinity_s,
-            "eviction_percent": self.settings.eviction_percent,
-            "memory_percent": self.settings.memory_percent,
-            "blocks_max": self.blocks_max,
+            "affinity_s": settings.affinity_s,
+            "eviction_percent": settings.eviction_percent,
+            "memory_percent": settings.memory_percent,
+            "blocks_max": first_worker.blocks_max,
             "requests_on_overloaded_workers": self.crowded_requests,
-            "learned_prefill_s": self.prefill.curve().coefficients(),
+            "learned_prefill_s": first_worker.prefill.coefficients(),
         })
     }
 }
 
-fn link_id(worker: usize, tier: Tier) -> LinkId {
-    LinkId { tier, path: PathId(worker as u64) }
+fn worker_of(number: usize) -> WorkerRef {
+    WorkerRef { id: WorkerId(number as u64), family: FamilyId(0) }
+}
+
+fn node_of(worker: usize) -> NodeId {
+    NodeId(worker as u64 + 1)
 }

@@ -86,8 +86,8 @@ impl RouterKind {
         workers: usize,
         hardware: &Hardware,
         block_tokens: u32,
-    ) -> anyhow::Result<Box<dyn RequestRouter>> {
-        Ok(match self {
+    ) -> Box<dyn RequestRouter> {
+        match self {
             Self::RoundRobin => Box::new(peers::RoundRobin::default()),
             Self::Sticky => Box::new(peers::StickySession),
             Self::Overlap => Box::new(peers::Overlap::new(workers)),
@@ -95,8 +95,8 @@ impl RouterKind {
             Self::SmgTuned => Box::new(cache_aware::SmgCacheAware::new(workers, 1.0)),
             Self::Dynamo => Box::new(cache_aware::DynamoCost::new(workers)),
             Self::Hearth | Self::HearthWithoutAdmission => {
-                Box::new(HearthRouter::new(workers, hardware, block_tokens)?)
+                Box::new(HearthRouter::new(workers, hardware, block_tokens))
             }
-        })
+        }
     }
 }

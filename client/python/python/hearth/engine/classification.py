@@ -53,7 +53,9 @@ class Classification:
         return {name: value for name, value in environment.items() if name.startswith(prefixes) or name in self._variables}
 
     def fields(self, config: Any, prefix: str = "") -> Iterator[tuple[str, Any]]:
-        """Returns the fields of nested dataclasses that are not harmless, with names such as `section.field`."""
+        """Returns the fields of nested dataclasses that are not harmless, with names such as `section.field`. A dictionary
+        is returned without its harmless entries, whose names are `field.key`.
+        """
         for field in dataclasses.fields(config):
             name = prefix + field.name
             if self.is_harmless(name):
@@ -61,6 +63,8 @@ class Classification:
             value = getattr(config, field.name, None)
             if dataclasses.is_dataclass(value) and not isinstance(value, type) and self.unclassified([name]):
                 yield from self.fields(value, f"{name}.")
+            elif isinstance(value, dict):
+                yield name, {key: each for key, each in value.items() if not self.is_harmless(f"{name}.{key}")}
             else:
                 yield name, value
 

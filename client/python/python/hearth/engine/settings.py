@@ -31,6 +31,9 @@ class EngineSettings:
     harmless: Sequence[str] = ()
     """Names of further settings, variables and worker methods of the engine that do not affect blocks. A wrong entry
     causes wrong answers."""
+    instance: str | None = None
+    """Name of the engine in the answers of the cluster's router. Behind `hearth-gateway`, vLLM gets the gateway's name for
+    it, and SGLang needs that name here."""
     tls_dir: str | None = None
     """Folder with the certificates, for a cluster with TLS."""
 
@@ -50,7 +53,7 @@ class EngineSettings:
         for name, value in options.items():
             if type(known[name].default) is int and (type(value) is not int or value < 1):
                 raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a whole number above 0")
-            if type(known[name].default) is str and type(value) is not str:
+            if (type(known[name].default) is str or (name == "instance" and value is not None)) and type(value) is not str:
                 raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a string")
             if name == "harmless" and not (isinstance(value, list) and all(type(each) is str for each in value)):
                 raise ConfigError(f"{name} in {cls.config_name} is {value!r}; use a list of names")

@@ -13,7 +13,9 @@ from weakref import WeakSet
 
 from .. import Client, CompletionQueue, Error, Job
 from ..client import key_batches
-from ..engine.compatibility import check_compatibility, report_untested
+from ..engine.reports.compatibility import report_untested
+from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
+from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
 from ..errors import ConfigError
 from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, key_of, layout_of, traits_of
@@ -26,6 +28,8 @@ Completion = tuple[int, bool, str, list[bool]]
 
 REMOVED_STATUSES = "removed", "not_stored"
 """Statuses of blocks that are not stored after a removal."""
+REPORTERS_MAX = 16
+"""Limit of the models and kinds of chunks that a server registers. Each has a thread."""
 
 _clients: "WeakSet[ChunkClient]" = WeakSet()
 
@@ -77,7 +81,8 @@ class ChunkClient:
         self._in_flight: dict[Job, tuple[ChunkCall, int]] = {}
         self._thread_local = threading.local()
         self._known_formats = {UNKNOWN_FORMAT}
-        self._checked: set[tuple[str, str]] = set()
+        # The reporter for each model and kind of chunks.
+        self._reporters: dict[tuple[str, str], EngineReporter] = {}
         self._has_logged_refusal = False
 
     @property
@@ -170,6 +175,8 @@ class ChunkClient:
         _clients.discard(self)
         for job in list(self._in_flight):
             job.wait()
+        for reporter in list(self._reporters.values()):
+            reporter.close()
         self._client.close()
 
     def _keys(self, names: Sequence[str]) -> list[bytes]:
@@ -179,15 +186,18 @@ class ChunkClient:
             return []
         self._known_formats.update(formats)
         if names:
-            self._check_compatibility(names[0], formats[0])
+            self._register_layout(names[0], formats[0])
         return [key_of(*chunk) for chunk in zip(names, formats, strict=True)]
 
-    def _check_compatibility(self, name: str, chunk_format: str) -> None:
-        """Compares this server with others that store chunks of the same model and kind, once per kind."""
+    def _register_layout(self, name: str, chunk_format: str) -> None:
+        """Registers the current layout under the model of a chunk. The router cannot compute LMCache's keys, but the layout
+        is compared with those of other servers, and can be erased by the model's name.
+        """
         model, kind, traits = traits_of(name, chunk_format, self._settings.revision)
-        if (model, kind) not in self._checked:
-            self._checked.add((model, kind))
-            check_compatibility(self._client, kind, model, traits)
+        if (model, kind) not in self._reporters and len(self._reporters) < REPORTERS_MAX:
+            self._reporters[model, kind] = EngineReporter(self._client, model)
+        if reporter := self._reporters.get((model, kind)):
+            reporter.set_layout(EngineLayout(kind, self._client.layout.id[:LAYOUT_TAG_BYTES].hex()), traits)
 
     def _submit(
         self,

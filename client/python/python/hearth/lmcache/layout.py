@@ -14,7 +14,7 @@ from typing import Any
 import torch
 from lmcache.v1.distributed import api
 
-from ..engine.compatibility import format_traits
+from ..engine.reports.compatibility import format_traits
 from ..layout import Layout
 
 UNKNOWN_FORMAT = ""
@@ -42,7 +42,7 @@ def traits_of(name: str, chunk_format: str, revision: str) -> tuple[str, str, di
     model, ranks, group, *_ = [*name.split(SEPARATOR), "", ""]
     traits = {"revision": revision, "LMCache": RELEASE, "ranks": ranks[:2], "chunks": chunk_format}
     kind = "serialized" if chunk_format == UNKNOWN_FORMAT else f"group {group}"
-    return model, f"hearth.lmcache, {kind}", traits
+    return model, f"LMCache, {kind}", traits
 
 
 def key_of(name: str, chunk_format: str) -> bytes:

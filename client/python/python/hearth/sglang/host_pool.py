@@ -45,7 +45,9 @@ class PagePool:
         Raises:
             ConfigError: A page is too large.
         """
+        self.layout = client.layout
         self.page_tokens = client.layout.block_tokens
+        self.shard_count = shard[1]
         self._host_pool = host_pool
         self._head_groups = head_groups or range(1)
         self._parts = len(part_bytes) * len(self._head_groups)
@@ -53,7 +55,9 @@ class PagePool:
         is_gathered = len(part_bytes) > BLOCKS_MAX
         self.blocks = 1 if is_gathered else self._parts
         """Number of blocks per page."""
-        self.clients = [client.with_parts(shard[1] * self.blocks, shard[0] * self.blocks + block) for block in range(self.blocks)]
+        self.parts = self.shard_count * self.blocks
+        """Number of blocks per page on all ranks."""
+        self.clients = [client.with_parts(self.parts, shard[0] * self.blocks + block) for block in range(self.blocks)]
         """The client for each block of a page."""
         block_bytes = self.page_bytes if is_gathered else max(part_bytes, default=0)
         if block_bytes > BLOCK_BYTES_MAX:

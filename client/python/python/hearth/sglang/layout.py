@@ -16,7 +16,7 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.runtime_context import get_context, get_lora, get_spec
 
 from ..engine.classification import Classification
-from ..engine.compatibility import format_traits
+from ..engine.reports.compatibility import format_traits
 from ..engine.weight_versions import WeightVersions
 from ..engine.weights import digest_of
 from ..layout import Layout

@@ -2,7 +2,7 @@
 
 import sglang
 
-from ..engine.compatibility import report_untested
+from ..engine.reports.compatibility import report_untested
 
 TESTED = ("1.0.1",)
 """The releases that the tests pin."""

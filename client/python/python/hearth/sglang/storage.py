@@ -6,7 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack
 from functools import wraps
 from importlib import import_module
-from pathlib import PurePath
 from threading import Lock
 from typing import Any, TypeVar, cast
 
@@ -21,19 +20,19 @@ from sglang.srt.mem_cache.hicache_storage import (
 )
 from sglang.srt.mem_cache.pool_host import HostKVCache
 from sglang.srt.observability.metrics_collector import StorageMetrics
-from sglang.srt.runtime_context import get_model
 
 from .. import Client, Job
 from ..client import key_batches
-from ..engine.compatibility import check_compatibility
 from ..engine.hints import FinishedHints
 from ..engine.interface import Guard, require_overrides
+from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
 from ..engine.weights import digest_of
 from .host_pool import PagePool, key_of, part_bytes_of
 from .layout import head_groups_of, layout_of, shard_of, traits_of
 from .prefix_hits import loadable_prefixes, prefix_length
 from .releases import check_release
+from .reports import describe_layout, start_reports
 from .request_metadata import hints_of
 from .settings import Settings
 from .weight_changes import WeightChanges
@@ -109,6 +108,11 @@ class HearthHiCache(HiCacheStorage):
         self._retry_until: float | None = None
         self._is_first_rank = (storage_config.tp_rank, storage_config.attn_cp_rank) == (0, 0)
         self._stats = StorageMetrics()
+        self._reporter: EngineReporter | None = None
+        if self._is_first_rank and storage_config.pp_rank == 0:
+            check_release()
+            self._reporter = start_reports(self._client, self._settings, storage_config.dp_rank)
+            self._resources.callback(self._reporter.close)
 
     @guarded
     def consumes_kv_hints(self) -> bool:
@@ -131,11 +135,6 @@ class HearthHiCache(HiCacheStorage):
             **traits_of(self._config, mem_pool_host, transfer_mode, self._settings),
         }
         self.register_mem_host_pool_v2(mem_pool_host, PoolName.KV)
-        if self._is_first_rank and self._config.pp_rank == 0:
-            check_release()
-            # The other parts of a URL may contain a secret.
-            model = PurePath(get_model().model_path.partition("?")[0]).name.rpartition("@")[2]
-            check_compatibility(self._client, "hearth.sglang", model, self._traits)
 
     @guarded
     def register_mem_host_pool_v2(self, host_pool: HostKVCache, host_pool_name: str) -> None:
@@ -143,6 +142,7 @@ class HearthHiCache(HiCacheStorage):
         with self._pools_lock:
             super().register_mem_host_pool_v2(host_pool, host_pool_name)
             self._pools[host_pool_name] = self._page_pool(host_pool, host_pool_name)
+            self._register_layout()
 
     @guarded
     def batch_exists(self, keys: list[str], extra_info: HiCacheStorageExtraInfo | None = None) -> int:
@@ -317,7 +317,13 @@ class HearthHiCache(HiCacheStorage):
                 self._traits = self._traits | {"weights": weights}
                 # A new dictionary, because running calls keep the former layouts.
                 self._pools = {name: self._page_pool(pool, name) for name, pool in self.registered_pools.items()}
+                self._register_layout()
             return self._pools
+
+    def _register_layout(self) -> None:
+        """Registers the layout of the current weights in the cluster. The caller holds the lock of the pools."""
+        if self._reporter and PoolName.KV in self._pools:
+            self._reporter.set_layout(describe_layout(self._pools, self._traits["weights"]), self._traits)
 
     def _page_pool(self, host_pool: HostKVCache, name: str) -> PagePool:
         part_bytes, head_groups = part_bytes_of(host_pool), None
@@ -326,7 +332,7 @@ class HearthHiCache(HiCacheStorage):
         elif head_groups := head_groups_of(self._config, host_pool):
             part_bytes = tuple(size // len(head_groups) for size in part_bytes)
         layout = layout_of(self._config, self._traits, name, host_pool, part_bytes, bool(head_groups))
-        log.info("`hearth purge --model %r` erases the pages of these weights", layout.model)
+        log.info("`hearth purge --layout-model %r` erases the pages of these weights", layout.model)
         shard = shard_of(self._config, name, host_pool)
         return PagePool(self._client.with_layout(layout), host_pool, part_bytes, shard, head_groups)
 

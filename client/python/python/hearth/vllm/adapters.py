@@ -14,10 +14,13 @@ from typing import Any
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from ..engine.reports.layouts import EngineAdapter
 from ..engine.weights import adapter_id
 
 ID_BYTES = 16
 """Length of an adapter's id."""
+REPORTED_ADAPTERS_MAX = 128
+"""Number of the most recently used adapters whose blocks the router can find."""
 
 
 @dataclass
@@ -39,6 +42,8 @@ _adapters: dict[str, Adapter] = {}
 """The adapters by their paths."""
 _paths: dict[int, str] = {}
 """The path of each adapter by its number in the engine."""
+_paths_by_name: dict[str, str] = {}
+"""The paths of the recently used adapters, the latest last."""
 
 
 def adapter_of(request: Request) -> bytes:
@@ -83,9 +88,18 @@ def forget_unknown_adapters() -> None:
             adapter.make_unknown()
 
 
+def list_adapters() -> list[EngineAdapter]:
+    """Returns the recently used adapters with their current ids. Any thread may call this."""
+    return [EngineAdapter(name, path, _adapters[path].id.hex()) for name, path in _paths_by_name.copy().items()]
+
+
 def _identify(lora: LoRARequest) -> Adapter:
     former_path, _paths[lora.lora_int_id] = _paths.get(lora.lora_int_id, lora.path), lora.path
     adapter = _adapter_at(lora.path)
+    _paths_by_name.pop(lora.name, None)
+    _paths_by_name[lora.name] = lora.path
+    if len(_paths_by_name) > REPORTED_ADAPTERS_MAX:
+        del _paths_by_name[next(iter(_paths_by_name))]
     if former_path != lora.path:
         # The workers know adapters only by number. They keep the former one unless the request replaces it.
         (_adapters[former_path] if lora.load_inplace else adapter).make_unknown()

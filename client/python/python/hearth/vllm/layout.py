@@ -8,6 +8,7 @@ adds them later. The texts here are part of the keys: changing them makes stored
 import logging
 import os
 import platform
+import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
@@ -18,18 +19,23 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 import vllm
+from prometheus_client import Gauge
 from vllm import envs
 from vllm.config import VllmConfig
 from vllm.distributed.parallel_state import get_pcp_group, get_pp_group, get_tp_group
 from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
+from vllm.utils import hashing
+from vllm.v1.core import kv_cache_utils
 
 from .. import Client
 from ..engine.classification import Classification
-from ..engine.compatibility import check_compatibility as check_traits
-from ..engine.compatibility import format_traits
+from ..engine.reports.compatibility import format_traits
+from ..engine.reports.layouts import EngineLayout, PrefixHashing
+from ..engine.reports.reporter import EngineReporter
 from ..engine.weights import without_file_keys
 from ..layout import Layout
-from .releases import has_draft_model, model_runner
+from .adapters import list_adapters
+from .releases import has_draft_model, hash_lookahead_tokens, model_runner
 from .settings import Settings
 
 if TYPE_CHECKING:
@@ -74,7 +80,7 @@ def with_weights(layout: Layout, weights: str) -> Layout:
 
 @lru_cache(maxsize=16)
 def _log_model(model: str) -> None:
-    log.info("`hearth purge --model %r` erases the blocks of these weights", model)
+    log.info("`hearth purge --layout-model %r` erases the blocks of these weights", model)
 
 
 def worker_registration(
@@ -145,10 +151,19 @@ def engine_traits(config: VllmConfig, settings: Settings) -> dict[str, str]:
     traits["model runner"] = str(model_runner(config))
     if model.is_multimodal_model or model.using_transformers_backend():
         traits["transformers"] = version("transformers")
-    # Plugins can replace models and kernels.
-    plugins = (*entry_points(group="vllm.general_plugins"), *entry_points(group="vllm.platform_plugins"))
-    packages = {f"{plugin.dist.name} {plugin.dist.version}" for plugin in plugins if plugin.dist}
-    return traits | {"plugins": ", ".join(sorted(packages))}
+    return traits | classification.traits(_plugins().items())
+
+
+def _plugins() -> dict[str, str]:
+    """Returns the plugins that vLLM loads, which can replace models and kernels. Each is a setting `plugins.NAME` whose
+    value is its package and version.
+    """
+    packages: dict[str, set[str]] = {}
+    for plugin in (*entry_points(group="vllm.general_plugins"), *entry_points(group="vllm.platform_plugins")):
+        if plugin.dist and (envs.VLLM_PLUGINS is None or plugin.name in envs.VLLM_PLUGINS):
+            # Plugins of different packages can have the same name.
+            packages.setdefault(plugin.name, set()).add(f"{plugin.dist.name} {plugin.dist.version}")
+    return {f"plugins.{name}": ", ".join(sorted(each)) for name, each in packages.items()}
 
 
 def _variables(classification: Classification) -> Iterator[tuple[str, Any]]:
@@ -185,12 +200,51 @@ def _attention(config: VllmConfig, device: torch.device) -> str:
     return f"{device.type}: {', '.join(sorted(backends))}"
 
 
-def check_compatibility(client: Client, engine: str, config: VllmConfig, traits: dict[str, str]) -> None:
-    """Compares this engine in the background with others that have stored blocks of the model, and logs differences."""
+def engine_id_of(config: VllmConfig) -> str:
+    """Returns the id of the engine, which its frontend knows too. vLLM appends the data-parallel rank to it."""
+    return re.sub(r"(_dp\d+)+$", "", config.kv_transfer_config.engine_id)
+
+
+def export_engine_id(
+    vllm_config: VllmConfig, metric_types: dict[type, Any], labelnames: list[str], per_engine_labelvalues: dict[int, list[Any]]
+) -> None:
+    """Shows the id of the engine in its `/metrics`, by which a gateway finds the engine's reports. The parameters are those of
+    a connector's `build_prom_metrics`.
+    """
+    gauge = metric_types[Gauge](
+        name="vllm:hearth_engine_info",
+        documentation="The id under which this engine reports to Hearth.",
+        multiprocess_mode="max",
+        labelnames=[*labelnames, "engine_id"],
+    )
+    for values in per_engine_labelvalues.values():
+        gauge.labels(*values, engine_id_of(vllm_config)).set(1)
+
+
+def start_reports(client: Client, config: VllmConfig, settings: Settings) -> EngineReporter:
+    """Starts the reports of this scheduler."""
     if has_random_hashes(config):
         log.warning(
             "vLLM hashes blocks with %s and a random seed, so no other process can find the blocks of this one; "
-            "set PYTHONHASHSEED to the same value for all engines, or --prefix-caching-hash-algo to sha256",
+            "set --prefix-caching-hash-algo to sha256_cbor, or PYTHONHASHSEED to the same value for all engines",
             config.cache_config.prefix_caching_hash_algo,
         )
-    check_traits(client, engine, config.model_config.served_model_name, traits)
+    return EngineReporter(
+        client,
+        config.model_config.served_model_name,
+        engine_id=engine_id_of(config),
+        instance=settings.instance,
+        dp_rank=config.parallel_config.data_parallel_index,
+        list_adapters=list_adapters,
+    )
+
+
+def with_hashing(description: EngineLayout, config: VllmConfig, hash_tokens: int) -> EngineLayout:
+    """Adds to a description how the engine hashes prompts. The router repeats only `sha256_cbor`, because the bytes of
+    pickle are no stable format.
+    """
+    algorithm = config.cache_config.prefix_caching_hash_algo
+    if algorithm != "sha256_cbor":
+        return replace(description, hashing_problem=f"vLLM runs with --prefix-caching-hash-algo {algorithm}")
+    root = hashing.sha256_cbor(kv_cache_utils.resolve_none_hash_seed(hashing.sha256_cbor))
+    return replace(description, hashing=PrefixHashing("vllm_sha256_cbor", hash_tokens, hash_lookahead_tokens(config), root.hex()))

@@ -11,11 +11,12 @@ from typing import TYPE_CHECKING, Any, Protocol
 import vllm
 from vllm.config import VllmConfig
 from vllm.v1 import kv_cache_interface
+from vllm.v1.core import kv_cache_utils
 from vllm.v1.kv_cache_interface import KVCacheConfig, KVCacheSpec, MambaSpec, MLAAttentionSpec
 from vllm.v1.request import Request
 
-from ..engine.compatibility import report_untested
 from ..engine.hints import Envelope, envelope_of
+from ..engine.reports.compatibility import report_untested
 
 if TYPE_CHECKING:
     from vllm.v1.kv_offload.base import ReqContext
@@ -48,6 +49,18 @@ def page_tokens(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
     pages = layers if HAS_GROUP_MANAGERS else layers.kv_cache_spec
     ranks = config.parallel_config.decode_context_parallel_size
     return pages.block_size * ranks if ranks > 1 and pages.dcp_sharded else pages.block_size
+
+
+def hash_tokens(config: VllmConfig, cache: KVCacheConfig) -> int | None:
+    """Returns the number of tokens for each hash of a request. Since 0.32, the description of the cache has it."""
+    if RELEASE >= (0, 32):
+        return cache.hash_block_size
+    return kv_cache_utils.resolve_kv_cache_block_sizes(cache, config)[1]
+
+
+def hash_lookahead_tokens(config: VllmConfig) -> int:
+    """Returns the number of tokens after a block that its hash covers. Since 0.35, they are those that a draft model reads."""
+    return config.num_hash_lookahead_tokens if RELEASE >= (0, 35) else 0
 
 
 def request_pages_max(config: VllmConfig, cache: KVCacheConfig, group: int) -> int:
@@ -128,10 +141,13 @@ class LazyPageNumbers:
 
 
 def hints_of(request: "Request | ReqContext") -> Envelope | None:
-    """Returns the hints of a request. vLLM's HTTP interfaces can only set `kv_transfer_params`."""
+    """Returns the hints of a request. vLLM's HTTP interfaces can only set `kv_transfer_params`, where Dynamo's name for
+    the envelope is `kv_hint`.
+    """
     if request.kv_hints:
         return request.kv_hints
-    hints = (request.kv_transfer_params or {}).get("kv_hints")
+    parameters = request.kv_transfer_params or {}
+    hints = parameters.get("kv_hints") or parameters.get("kv_hint")
     return envelope_of(hints) if hints else None
 
 

@@ -27,9 +27,6 @@ class Settings(EngineSettings):
 
     enable_kv_events: bool = False
     """Whether the engine's KV events include the blocks stored in Hearth."""
-    instance: str | None = None
-    """Name under which this engine is registered with the cluster's router. The engine reports to it how fast it
-    loads blocks."""
     locality: str | None = None
     """Locality of the stored blocks in KV events, as seen from the engine: `LOCAL` or `REMOTE`."""
 

@@ -42,6 +42,8 @@ HARMLESS_METHODS = {
     # These move the same weights between memories or ranks. `sleep` with level 2 discards them, and is a change.
     *("checkpoint_prepare", "checkpoint_restore", "discard", "sleep", "wake_up"),
     *("elastic_ep_execute", "handle_ft_command", "reinitialize_distributed"),
+    # Dynamo's extension of the workers restores Python's garbage collection with this method.
+    "fpm_gc_stop",
 }
 """The methods of workers that leave the weights as they are."""
 PARAMETERS = {
@@ -187,7 +189,7 @@ class EngineWeights:
         from vllm.v1.executor.uniproc_executor import UniProcExecutor
 
         # The wrappers read these names during the engine's own calls, which an error would abort.
-        require_members(LoRARequest, "path", "lora_int_id", "load_inplace")
+        require_members(LoRARequest, "name", "path", "lora_int_id", "load_inplace")
         executor = core.model_executor
         hooks: list[tuple[Any, str, Callable[..., Any]]] = [
             (executor, "collective_rpc", self._call_workers),

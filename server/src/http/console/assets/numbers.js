@@ -64,9 +64,9 @@ export class History {
     return this.increase(counter, from, to) / ((this.agesMs[from] - this.agesMs[to]) / 1000);
   }
 
-  /** The share of hits in the time before a sample. */
-  share([hits, misses], to, spanMs) {
-    const [hit, missed] = [hits, misses].map((counter) => this.rate(counter, to, spanMs));
-    return hit / (hit + missed);
+  /** The share that some counters have in the increase of `all`, in the time before a sample. */
+  share(some, all, to, spanMs) {
+    const rate = (counters) => sum(counters, (counter) => this.rate(counter, to, spanMs));
+    return rate(some) / rate(all);
   }
 }

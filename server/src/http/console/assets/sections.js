@@ -5,15 +5,15 @@ import { card, command, element, gauge, meter, name, prose, small, table } from 
 import { bytes, clock, count, duration, percent, plural, sum } from "./numbers.js";
 
 const ALL_NODES = "All nodes";
+const ALL_ENGINES = "All engines";
 const THIS_NODE = "This node only";
 const ROUTER = "Router";
 const ROUTER_AND_NODE = "Router and this node";
 /** The address that `hearth` uses without `--addr`. */
 const DEFAULT_ADDRESS = "127.0.0.1:7400";
-/** Values of the label `result`: prompt tokens that were cached, and those that were computed. */
-const TOKEN_RESULTS = ["cached", "computed"];
-const TOKENS = TOKEN_RESULTS.map((result) => `hearth_router_prompt_tokens_total:${result}`);
-const LOOKUPS = ["hit", "miss"].map((result) => `hearth_lookup_blocks_total:${result}`);
+/** The sources of prompt tokens, with their titles. */
+const SOURCES = { engine: "From engines' caches", hearth: "From Hearth", computed: "Computed" };
+const tokenCounter = (source) => `hearth_router_prompt_tokens_total:${source}`;
 /** Times over which the charts average. Single requests make a hit rate jump, so its time is longer. */
 const RATE_SPAN_MS = 9_000;
 const SHARE_SPAN_MS = 29_000;
@@ -41,16 +41,18 @@ export const storedBlocks = ({ groups }) => sum(groups, ({ blocks }) => blocks);
 export function sections(status, history, rates, nowMs) {
   const { cluster, router } = status;
   if (!cluster) return [];
-  const hasRouting = Object.keys(router.workers).length + Object.keys(status.models).length > 0;
+  const served = status.models.filter(({ is_alias }) => !is_alias);
+  const hasRouting = Object.keys(router.workers).length + served.length > 0;
   const isUnused = !hasRouting && storedBlocks(cluster) === 0 && cluster.nodes.every(({ status }) => !status?.puts);
   return [
     isUnused && !status.not_ready && firstSteps(cluster),
+    !isUnused && savings(served),
     overview(cluster, rates),
     nodes(cluster, rates),
     transfers(cluster),
     hitRate(history, nowMs),
     throughput(history, nowMs),
-    hasRouting ? models(status) : withoutRouting(),
+    hasRouting ? models(served, router) : withoutRouting(),
     misses(router, history),
     hasRouting && [prefixes(router), sessions(router)],
   ].flat();
@@ -73,16 +75,56 @@ function firstSteps({ nodes, node_id, certificate }) {
   );
 }
 
+function tile(id, title, figure, unit, bar, detail) {
+  return element(
+    "div",
+    { id },
+    element("dt", {}, title),
+    element("dd.figure", {}, figure, " ", small(unit)),
+    element("dd", {}, bar, small(detail)),
+  );
+}
+
+/** Returns the sums of some models' prompt tokens, with their total and their hit rate. */
+function promptTokens(models) {
+  const [engine, hearth, computed, savedMs] = [...Object.keys(SOURCES), "saved_ms"].map((field) =>
+    sum(models, ({ tokens }) => tokens?.[field] ?? 0),
+  );
+  const total = engine + hearth + computed;
+  return { engine, hearth, computed, savedMs, total, hitRate: 1 - computed / total };
+}
+
+function savings(models) {
+  const tokens = promptTokens(models);
+  const source = ([key, title]) =>
+    tile(
+      `tokens-${key}`,
+      title,
+      count(tokens[key]),
+      "tokens",
+      meter(tokens[key] / tokens.total),
+      tokens.total > 0 ? `${percent(tokens[key] / tokens.total)} of the prompt tokens` : "No prompts yet",
+    );
+  return card(
+    { id: "savings", title: "Prompt tokens", scope: ALL_ENGINES, isWide: true },
+    element(
+      "dl.tiles",
+      {},
+      Object.entries(SOURCES).map(source),
+      tile(
+        "time-saved",
+        "Prefill time saved",
+        duration(tokens.savedMs / 1000),
+        "estimated",
+        null,
+        `Hit rate: ${percent(tokens.hitRate)}`,
+      ),
+    ),
+  );
+}
+
 function overview({ nodes, pool }, rates) {
   const answers = nodes.flatMap(({ status }) => status ?? []);
-  const tile = (id, title, figure, unit, bar, detail) =>
-    element(
-      "div",
-      { id },
-      element("dt", {}, title),
-      element("dd.figure", {}, figure, " ", small(unit)),
-      element("dd", {}, bar, small(detail)),
-    );
   const tier = (key, title) => {
     const [used, capacity, blocks] = ["used_bytes", "capacity_bytes", "blocks"].map((field) =>
       sum(answers, (answer) => answer[key][field]),
@@ -122,14 +164,6 @@ function overview({ nodes, pool }, rates) {
         `of ${bytes(pool.capacity_bytes)}`,
         meter(pool.used_bytes / pool.capacity_bytes),
         `${percent(pool.used_bytes / pool.capacity_bytes)} used`,
-      ),
-      tile(
-        "cluster-hit-rate",
-        "Hit rate",
-        percent(pool.hit_rate),
-        "",
-        meter(pool.hit_rate ?? 0),
-        pool.hit_rate === null ? "No recent lookups" : "Of the blocks in recent lookups",
       ),
       tile(
         "eviction-age",
@@ -246,14 +280,18 @@ function transfers(cluster) {
 }
 
 function hitRate(history, nowMs) {
-  const series = (label, counters) => ({ label, at: (index) => history.share(counters, index, SHARE_SPAN_MS) });
-  const isIdle = [...TOKENS, ...LOOKUPS].every((counter) => history.increase(counter) === 0);
+  const all = Object.keys(SOURCES).map(tokenCounter);
+  const series = (label, sources) => ({
+    label,
+    at: (index) => history.share(sources.map(tokenCounter), all, index, SHARE_SPAN_MS),
+  });
+  const isIdle = all.every((counter) => history.increase(counter) === 0);
   return card(
     {
       id: "hit-rate",
       title: "Hit rate",
-      scope: ROUTER_AND_NODE,
-      note: "Share of the requested data that was cached, over 30 seconds.",
+      scope: ALL_ENGINES,
+      note: "Share of the prompt tokens that were not computed, over 30 seconds.",
     },
     chart({
       id: "hit-rate",
@@ -263,8 +301,8 @@ function hitRate(history, nowMs) {
       format: percent,
       formatTick: (share) => `${100 * share}%`,
       top: () => 1,
-      series: [series("Prompt tokens", TOKENS), series("Block lookups", LOOKUPS)],
-      empty: isIdle && "No lookups or placements on this node",
+      series: [series("Hit rate", ["engine", "hearth"]), series("From Hearth", ["hearth"])],
+      empty: isIdle && "No engine has reported prompts",
     }),
   );
 }
@@ -299,7 +337,7 @@ function withoutRouting() {
       "p.empty",
       {},
       prose(
-        "These appear when the router follows your engines. Start the gateway with `--register-at`, or register each engine with `POST /register`.",
+        "These appear when an engine uses Hearth (`hearth engine-config`), or when the router follows its events (the gateway's `--register-at`).",
       ),
     ),
   );
@@ -308,22 +346,23 @@ function withoutRouting() {
 const hitGauge = (cached, computed) => gauge(cached / (cached + computed), percent(cached / (cached + computed)));
 const ago = (router, atMs) => `${duration((router.now_ms - atMs) / 1000)} ago`;
 
-function models({ models, router }) {
-  const [tokens, workers] = [models, router.workers].map((byName) => new Map(Object.entries(byName)));
-  const rows = [...new Set([...tokens.keys(), ...workers.keys()])].map((model) => {
-    const [cached, computed] = TOKEN_RESULTS.map((result) => tokens.get(model)?.[result] ?? 0);
-    return { model, cached, computed, total: cached + computed };
-  });
+function models(served, router) {
+  const rows = served.map((model) => ({ ...model, ...promptTokens([model]) }));
+  // Engines that only publish events report no tokens.
+  for (const [name, engines] of Object.entries(router.workers))
+    if (!served.some((model) => model.name === name)) rows.push({ name, engines, ...promptTokens([]) });
+  const tenant = ({ namespace }) => namespace && namespace !== "default" && small(name(namespace));
   return card(
-    { id: "models", title: "Most-used models", scope: ROUTER, note: "Placed requests since the router's node started." },
+    { id: "models", title: "Most-used models", scope: ALL_ENGINES, note: "As the engines have counted since their start." },
     table(
       "Models",
       rows.sort((a, b) => b.total - a.total),
       [
-        ["Model", "", ({ model }) => name(model)],
-        ["Workers", ".number.optional", ({ model }) => count(workers.get(model) ?? 0)],
+        ["Model", "", (model) => [name(model.name), tenant(model)]],
+        ["Engines", ".number.optional", ({ engines }) => count(engines)],
         ["Prompt tokens", ".number", ({ total }) => count(total)],
-        ["Hit rate", ".number", ({ cached, computed }) => hitGauge(cached, computed)],
+        ["From Hearth", ".number.optional", ({ hearth }) => count(hearth)],
+        ["Hit rate", ".number", ({ total, computed }) => hitGauge(total - computed, computed)],
       ],
     ),
   );
@@ -399,7 +438,7 @@ function sessions(router) {
       id: "sessions",
       title: "Sessions",
       scope: ROUTER,
-      note: "The latest sessions of gateways. Hit rates are those that the router expects.",
+      note: "The latest sessions of gateways, with the share of their tokens that the router expected to be cached.",
     },
     table(
       "Sessions",
@@ -408,7 +447,7 @@ function sessions(router) {
         ["Session", "", (session) => [name(session.name), small(name(`${session.instance} · ${session.model}`))]],
         ["Requests", ".number", ({ requests }) => count(requests)],
         ["Latest", ".number.optional", ({ last_ms }) => ago(router, last_ms)],
-        ["Hit rate", ".number", ({ cached_tokens, new_tokens }) => hitGauge(cached_tokens, new_tokens)],
+        ["Expected", ".number", ({ cached_tokens, new_tokens }) => hitGauge(cached_tokens, new_tokens)],
       ],
       "No sessions. Open the console of the node that your gateway uses.",
     ),

@@ -22,6 +22,7 @@ from vllm.v1.outputs import KVConnectorOutput
 
 from ...engine.interface import Guard, require_members, require_overrides
 from ...errors import ConfigError
+from ..layout import export_engine_id
 from ..releases import check_release, stores_states
 from ..settings import Settings
 from ..weight_changes import running_core
@@ -216,6 +217,7 @@ class HearthConnector(KVConnectorBase_V1, SupportsHMA):
     def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> KVConnectorPromMetrics:
         # This runs in the process of the frontend, which transfers nothing.
         with Guard("vLLM", consequence="has no metrics of Hearth"):
+            export_engine_id(*args, **kwargs)
             return HearthPromMetrics(*args, **kwargs)
         return NoPromMetrics(*args, **kwargs)
 

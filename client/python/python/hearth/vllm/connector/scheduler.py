@@ -17,20 +17,22 @@ from vllm.v1.outputs import KVConnectorOutput
 from ... import Client, Job
 from ...client import KEYS_MAX
 from ...engine.hints import FinishedHints, Hints, SparseBlocks
+from ...engine.reports.layouts import EngineLayout
 from ...engine.tiers import slowest_tier
 from ...engine.traces import traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ..adapters import adapter_of, check_adapter_files, has_adapter
 from ..kv_events import BlockGeometry, StoredBlockEvents
-from ..layout import WorkerRank, WorkerRegistration, check_compatibility
+from ..layout import WorkerRank, WorkerRegistration, start_reports, with_hashing, with_weights
 from ..lookup import ChainLookup
-from ..releases import LazyPageNumbers, dropped_blocks, hints_of, page_tokens, reads_no_store
+from ..releases import LazyPageNumbers, dropped_blocks, hash_tokens, hints_of, page_tokens, reads_no_store
 from ..settings import Settings
 from ..weight_changes import EngineWeights
 from .metrics import HearthStats
 from .plan import PlannedLoad, SegmentTransfer, TransferPlan, WorkerReport, split_groups
 from .scheduling.admission import LoadAdmission
 from .scheduling.load_cost import STEP_TOKENS_MIN, LoadCost
+from .scheduling.prompt_counter import PromptCounter
 from .scheduling.request_state import RequestLoad, RequestLookup, TrackedRequest
 from .scheduling.save_queue import SaveQueue
 from .scheduling.shared_prefill import SharedPrefill
@@ -67,7 +69,7 @@ class Scheduler:
         self._block_tokens = lcm(*tokens.values())
         self._pages_per_block = {group: self._block_tokens // size for group, size in tokens.items()}
         self._dropped_blocks = dropped_blocks(config)
-        self._hash_tokens = cache.hash_block_size or self._block_tokens
+        self._hash_tokens = hash_tokens(config, cache) or self._block_tokens
         self._client = Client(settings.addr, tls_dir=settings.tls_dir)
         parallel = config.parallel_config
         self._worker_count = (
@@ -96,6 +98,8 @@ class Scheduler:
         self._stored_events: StoredBlockEvents | None = None
         self._used_blocks = UsedBlocks()
         self._weights = EngineWeights(config, settings, self._use_new_weights)
+        self._reporter = start_reports(self._client, config, settings)
+        self._counter = PromptCounter(self._reporter, self._cost.compute)
 
     def loadable_tokens(self, request: "Request", computed: int, *, may_load: bool = True) -> int | None:
         """Returns the number of tokens that can be loaded after the `computed` ones in the engine's own cache; `None` if the
@@ -103,6 +107,8 @@ class Scheduler:
         """
         tracked = self._tracked(request)
         tracked.computed, tracked.loaded = computed, 0
+        # A prefill engine has counted the prompts that it sends to this one.
+        tracked.is_counted |= not may_load
         if not has_adapter(request, tracked.adapter):
             self._end_waits(tracked)
             tracked.adapter, tracked.save_queue = adapter_of(request), None
@@ -275,7 +281,7 @@ class Scheduler:
                 saves += transfers
         if self._state_groups:
             saves += self._plan_checkpoints(output)
-        self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs))
+        self._steps.add(Step(time.monotonic(), output.total_num_scheduled_tokens, pairs, len(names)))
         new_format, self._is_format_sent = None if self._is_format_sent else self._format, self._format is not None
         return TransferPlan(loads, saves, new_format, self._format is None, is_empty=not output.total_num_scheduled_tokens)
 
@@ -292,6 +298,9 @@ class Scheduler:
         request = tracked.request
         if self._admission.remove(request.request_id):
             check_adapter_files(request)
+            if not tracked.is_counted:
+                tracked.is_counted = True
+                self._counter.count_prompt(tracked, first_token)
             if self._weights.is_trained:
                 # Further tokens come from another connector. `tracked.computed` omits the hashes within a block.
                 omitted = self._block_tokens - self._hash_tokens
@@ -326,6 +335,7 @@ class Scheduler:
             step, seconds = finished
             if step.tokens >= STEP_TOKENS_MIN:
                 self._cost.compute.record(step.tokens, step.pairs, seconds)
+                self._counter.record_step(step, seconds)
         if isinstance(report, WorkerReport):
             self._take_report(report)
         if invalid := output.invalid_block_ids:
@@ -375,9 +385,22 @@ class Scheduler:
         groups = self._groups, self._state_groups
         self._transfers = TransferBuilder(self._geometry, *groups, self._pages_per_block, self._weights)
         self._create_clients(self._format)
-        self._stats.count(token_bytes=round(sum(worker.block_bytes / worker.replicas for worker in workers) / self._block_tokens))
-        traits = workers[0].traits | self._weights.traits() | {"tokens of a segment": str(self._geometry.segment_tokens)}
-        check_compatibility(self._client, "hearth.vllm", config, traits)
+        self._token_bytes = round(sum(worker.block_bytes / worker.replicas for worker in workers) / self._block_tokens)
+        self._stats.count(token_bytes=self._token_bytes)
+        self._traits = workers[0].traits | {"tokens of a segment": str(self._geometry.segment_tokens)}
+        self._register_layout(self._format)
+
+    def _register_layout(self, segment_format: SegmentFormat) -> None:
+        """Registers the layout of the current weights in the cluster."""
+        weights = self._weights.traits()
+        layout = with_weights(segment_format.layout, self._weights.name)
+        description = replace(
+            EngineLayout.of_weights("vLLM connector", layout, weights["weights"]),
+            block_tokens=self._block_tokens,
+            token_bytes=self._token_bytes,
+            series=segment_format.key_series(self._weights.name),
+        )
+        self._reporter.set_layout(with_hashing(description, self._config, self._hash_tokens), self._traits | weights)
 
     def _create_clients(self, segment_format: SegmentFormat) -> None:
         """Creates the clients for the current weights: for all parts, and for the first one."""
@@ -391,6 +414,7 @@ class Scheduler:
         if self._format:
             self._used_blocks.demote([self._segments, self._checkpoints] if self._state_groups else [self._segments])
             self._create_clients(self._format)
+            self._register_layout(self._format)
         self._repairs.clear()
         self._idle_tokens.clear()
         for tracked in self._requests.values():
@@ -438,6 +462,7 @@ class Scheduler:
         """Closes the connections."""
         self._weights.close()
         self._finished_hints.close()
+        self._reporter.close()
         self._client.close()
 
     def _end_waits(self, tracked: TrackedRequest) -> None:

@@ -14,6 +14,7 @@ from dataclasses import dataclass, replace
 
 from ... import Client
 from ...client import PARTS_MAX
+from ...engine.reports.layouts import KeySeries
 from ...engine.weights import digest_of
 from ...errors import ConfigError
 from ...layout import Layout
@@ -78,9 +79,33 @@ class SegmentFormat:
         """Whether a checkpoint has the blocks since the start of the last segment."""
         return self.segment_blocks > 1
 
+    @property
+    def checkpoint_parts(self) -> int:
+        """Number of the parts that a checkpoint uses."""
+        return self.state_count + self.shard_count * self.has_tails
+
+    @property
+    def part_count(self) -> int:
+        """Number of the parts in every key."""
+        return max(self.checkpoint_parts, self.shard_count)
+
     def client_for(self, client: Client, weights: str, *, is_checkpoint: bool, part: int | None = None) -> Client:
         """Returns a client for one part of the segments or checkpoints of these weights; by default for all parts."""
-        checkpoint_parts = self.state_count + self.shard_count * self.has_tails
-        used = range(checkpoint_parts if is_checkpoint else self.shard_count)
+        used = range(self.checkpoint_parts if is_checkpoint else self.shard_count)
         client = client.with_layout(with_weights(self.layout, weights))
-        return client.with_parts(max(checkpoint_parts, self.shard_count), used if part is None else part)
+        return client.with_parts(self.part_count, used if part is None else part)
+
+    def key_series(self, weights: str) -> list[KeySeries]:
+        """Describes the keys of the segments of these weights, and those of the checkpoints if the model has states."""
+        layout_id = with_weights(self.layout, weights).id.hex()
+        segments = KeySeries(layout_id, self.layout.block_tokens, self.part_count, self.shard_count)
+        if not self.state_count:
+            return [segments]
+        checkpoints = replace(
+            segments,
+            tokens=segments.tokens // self.segment_blocks,
+            stored_parts=self.checkpoint_parts,
+            is_checkpoint=True,
+            key_prefix=CHECKPOINT_PREFIX.hex(),
+        )
+        return [segments, checkpoints]

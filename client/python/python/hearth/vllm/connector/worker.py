@@ -14,7 +14,7 @@ from ...client import BLOCK_BYTES_MAX
 from ...engine.device.pages import CachePages, memory_order
 from ...engine.segments import count_segment_blocks
 from ...errors import ConfigError
-from ..layout import WorkerRegistration, worker_registration
+from ..layout import WorkerRegistration, engine_id_of, worker_registration
 from ..releases import has_all_pages, keeps_pages_of, page_tokens
 from ..settings import Settings
 from .metrics import HearthStats
@@ -116,9 +116,8 @@ class Worker:
         self._transport.register(segments, self._cache.num_blocks)
         # Loads have connections of their own, so that no get waits behind a put.
         self._load_client, self._save_client = self._transport.connect(), self._transport.connect()
-        if instance := self._settings.instance:
-            rank = self._config.parallel_config.data_parallel_index
-            self._load_client.report_bandwidth(self._config.model_config.served_model_name, instance, rank)
+        rank = self._config.parallel_config.data_parallel_index
+        self._load_client.report_bandwidth(self._config.model_config.served_model_name, engine_id_of(self._config), rank)
         load_batch_bytes = max(*sizes, min(loader.BATCH_BYTES, load_bytes // 2))
         # The worker saves only its share of a step.
         batch_bytes = step_bytes // self.registration.replicas + least_bytes

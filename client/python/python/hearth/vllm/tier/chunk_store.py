@@ -2,8 +2,9 @@
 
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import groupby
+from typing import Any
 
 import numpy as np
 from vllm.config import get_current_vllm_config_or_none
@@ -24,12 +25,13 @@ from vllm.v1.request import Request
 from ... import Client, CompletionQueue, Job
 from ...client import BLOCK_BYTES_MAX, key_batches
 from ...engine.hints import FinishedHints, Hints
+from ...engine.reports.layouts import EngineLayout, KeySeries
 from ...engine.traces import FailedLoads, traceparent_of
 from ...engine.weight_versions import UsedBlocks
 from ...errors import ConfigError
 from ..adapters import adapter_of, has_adapter
 from ..kv_events import PublishedChunks
-from ..layout import check_compatibility, tier_registration, with_weights
+from ..layout import engine_id_of, start_reports, tier_registration, with_hashing, with_weights
 from ..lookup import RetryingLookup
 from ..releases import claim_chunks, hints_of
 from ..settings import Settings
@@ -47,6 +49,9 @@ class RequestOrigin:
     """Id of its LoRA adapter."""
     is_stale: bool
     """Whether its chunks may depend on earlier weights."""
+    hits: Any
+    """vLLM's `PrefillStats`, which it fills when the request starts, and then detaches from it."""
+    loaded_tokens: int = 0
 
 
 @dataclass
@@ -84,7 +89,9 @@ class ChunkStore:
                 'next to "kv_connector": "OffloadingConnector"'
             )
         registration = tier_registration(offloading_spec, config, self._settings, self._chunk_bytes)
+        self._config = config
         self._layout = registration.layout
+        self._traits = registration.traits
         self._used_blocks = UsedBlocks()
         self._origins: dict[str, RequestOrigin] = {}
         # The number of the engine's resets when the requests in progress last ran.
@@ -94,6 +101,7 @@ class ChunkStore:
         self._tokens_per_hash = cache.tokens_per_hash
         # Number of tokens per chunk of each group.
         self._chunk_tokens = {group.group_id: group.tokens_per_block * cache.blocks_per_chunk for group in groups}
+        self._block_tokens = max(group.tokens_per_block for group in groups)
         self._queue = CompletionQueue()
         self._lookups: list[tuple[str, list[OffloadKey], RetryingLookup]] = []
         self._transfers: dict[Job, tuple[TierTransfer, list[OffloadKey]]] = {}
@@ -111,9 +119,9 @@ class ChunkStore:
         self._client = Client(self._settings.addr, tls_dir=self._settings.tls_dir).with_layout(
             with_weights(self._layout, self._weights.name), block_bytes=self._chunk_bytes
         )
-        check_compatibility(self._client, "hearth.vllm.HearthTier", config, registration.traits | self._weights.traits())
-        if instance := self._settings.instance:
-            self._client.report_bandwidth(model, instance, rank)
+        self._client.report_bandwidth(model, engine_id_of(config), rank)
+        self._reporter = start_reports(self._client, config, settings)
+        self._register_layout()
 
     def add_request(self, req_context: ReqContext) -> None:
         """Records a new request with its hints and its adapter."""
@@ -122,7 +130,8 @@ class ChunkStore:
             return
         self._restart_after_reset()
         is_stale = self._weights.is_stale(request, is_cached=True)
-        self._origins[req_context.req_id] = RequestOrigin(request, Hints(hints_of(req_context)), adapter_of(request), is_stale)
+        hints = Hints(hints_of(req_context))
+        self._origins[req_context.req_id] = RequestOrigin(request, hints, adapter_of(request), is_stale, request.prefill_stats)
 
     def lookup(self, key: OffloadKey, req_context: ReqContext) -> LookupResult:
         """Returns whether a chunk is stored, or `RETRY` until that is known."""
@@ -202,6 +211,10 @@ class ChunkStore:
     def forget_request(self, req_context: ReqContext) -> None:
         """Removes the state of a finished request, and executes its hints."""
         origin = self._origins.get(req_context.req_id)
+        if origin and origin.hits:
+            loaded = min(origin.loaded_tokens, origin.hits.num_external_cached_tokens)
+            cached = origin.hits.num_cached_tokens
+            self._reporter.count_prompt(engine=cached - loaded, hearth=loaded, computed=origin.hits.num_computed_tokens)
         if self._is_current(req_context) and origin and origin.hints:
             for group, tokens in self._chunk_tokens.items():
                 hashes = origin.request.block_hashes[tokens // self._tokens_per_hash - 1 :: tokens // self._tokens_per_hash]
@@ -227,15 +240,35 @@ class ChunkStore:
             job.wait()
         self._weights.close()
         self._finished_hints.close()
+        self._reporter.close()
         self._client.close()
         # vLLM frees the memory after this call.
         del self._chunks
+
+    def _register_layout(self) -> None:
+        """Registers the layout of the current weights in the cluster."""
+        weights = self._weights.traits()
+        layout = with_weights(self._layout, self._weights.name)
+        # Models with several groups have windows or states. A load then ends where all groups have a chunk.
+        is_checkpoint = len(self._chunk_tokens) > 1
+        series = [
+            KeySeries(layout.id.hex(), tokens, is_checkpoint=is_checkpoint, key_suffix=make_offload_key(b"", group).hex())
+            for group, tokens in self._chunk_tokens.items()
+        ]
+        description = replace(
+            EngineLayout.of_weights("vLLM tier", layout, weights["weights"]),
+            block_tokens=self._block_tokens,
+            token_bytes=self._chunk_bytes // series[0].tokens,
+            series=series,
+        )
+        self._reporter.set_layout(with_hashing(description, self._config, self._tokens_per_hash), self._traits | weights)
 
     def _use_new_weights(self) -> None:
         """Switches to the layout of the current weights. The requests in progress may have chunks of the former ones."""
         self._used_blocks.demote([self._client])
         layout = with_weights(self._layout, self._weights.name)
         self._client = self._client.with_layout(layout, block_bytes=self._chunk_bytes)
+        self._register_layout()
         for origin in self._origins.values() if self._resets == self._weights.resets else ():
             origin.is_stale = True
             self._weights.record_prompt(origin.request, is_stale=True)
@@ -309,6 +342,8 @@ class ChunkStore:
             # The request must not wait for these chunks again, even if a lookup finds them.
             missing = [key for key in transfer.keys if not transfer.results[key]]
             self._lookup_results[job.req_context.req_id].update(dict.fromkeys(missing, False))
+        if job.is_promotion and (origin := self._origins.get(job.req_context.req_id)):
+            origin.loaded_tokens += sum(self._chunk_tokens[get_offload_group_idx(key)] for key in stored_keys)
         if self._published_chunks and not job.is_promotion:
             self._published_chunks.record_stored(stored_keys)
         self._finished_jobs.append(

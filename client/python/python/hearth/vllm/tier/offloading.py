@@ -16,6 +16,7 @@ from vllm.v1.request import Request
 
 from ...engine.interface import Guard, InterfaceError, require_overrides
 from ...engine.segments import count_segment_blocks
+from ..layout import export_engine_id
 from ..releases import begins_with_full_attention
 
 
@@ -40,6 +41,12 @@ class OffloadingConnector(offloading_connector.OffloadingConnector):
     def on_new_request(self, request: Request) -> None:
         with set_current_request(request):
             super().on_new_request(request)
+
+    @classmethod
+    def build_prom_metrics(cls, *args: Any, **kwargs: Any) -> Any:
+        with Guard("vLLM", consequence="has no metrics of Hearth"):
+            export_engine_id(*args, **kwargs)
+        return super().build_prom_metrics(*args, **kwargs)
 
     @staticmethod
     def _check_interface() -> None:

@@ -127,6 +127,8 @@ class TrackedRequest:
     loaded: int = 0
     """End of the tokens that were loaded."""
     load: RequestLoad | None = None
+    is_counted: bool = False
+    """Whether the tokens of its prompt are counted. A request that is preempted starts again, and counts only once."""
     has_failed: bool = False
     """Whether a load failed. The request is then computed, even if the store has its blocks."""
     turn: PrefillTurn | None = None

@@ -24,6 +24,7 @@ class Step:
     planned_at: float
     tokens: int
     pairs: int
+    requests: int = 1
 
 
 class EngineSteps:

@@ -26,6 +26,9 @@ const SGLANG_ADVICE: &str = "for agents behind hearth-gateway, also set:
   --tool-call-parser NAME --reasoning-parser NAME  (the names depend on the model)
   --enable-cache-report  (reports cached tokens in the usage)
   --enable-priority-scheduling  (orders requests by their priority)";
+/// Advice on the router of Dynamo.
+const DYNAMO_ADVICE: &str =
+    "every worker loads what any worker has stored, but Dynamo's router does not see which blocks Hearth has";
 /// Advice on the engines that use an LMCache server.
 const LMCACHE_ADVICE: &str = "to connect engines to this server, use `hearth engine-config vllm --lmcache`";
 
@@ -42,6 +45,7 @@ pub(crate) async fn engine_config(
     }
     let (flags, advice) = match command {
         EngineCommand::Vllm(args) => (vllm(&args, store), VLLM_ADVICE),
+        EngineCommand::Dynamo(args) => (dynamo(&args, store), DYNAMO_ADVICE),
         EngineCommand::Sglang(args) => (sglang(&args, store), SGLANG_ADVICE),
         EngineCommand::Lmcache(args) => (lmcache(args, store), LMCACHE_ADVICE),
     };
@@ -119,7 +123,26 @@ fn vllm(args: &VllmArgs, mut store: Value) -> Vec<(String, Value)> {
     if let Some((_, events)) = &mut events {
         events["enable_kv_cache_events"] = json!(true);
     }
-    std::iter::once(("kv_transfer_config".to_owned(), transfer)).chain(events).collect()
+    let mut flags = vec![("kv_transfer_config".to_owned(), transfer)];
+    if args.lmcache.is_none() {
+        // The router can compute these hashes from tokens. vLLM's default depends on Python's pickle format.
+        flags.push(("prefix_caching_hash_algo".to_owned(), json!("sha256_cbor")));
+    }
+    flags.extend(events);
+    flags
+}
+
+/// Flags for Dynamo's workers, which accept those of vLLM.
+///
+/// *Source*: `dynamo.vllm` 1.6.1.
+fn dynamo(args: &VllmArgs, store: Value) -> Vec<(String, Value)> {
+    let mut flags = vllm(args, store);
+    match args.role {
+        Some(EngineRole::Prefill) => flags.push(("disaggregation_mode".to_owned(), json!("prefill"))),
+        Some(EngineRole::Decode) => flags.push(("disaggregation_mode".to_owned(), json!("decode"))),
+        None => {}
+    }
+    flags
 }
 
 /// Combines the configuration of Hearth's connector with that of NIXL, for a prefill or a decode engine.
@@ -149,6 +172,9 @@ fn sglang(args: &SglangArgs, mut store: Value) -> Vec<(String, Value)> {
     }
     if let Some(run) = &args.run {
         store["run"] = json!(run);
+    }
+    if let Some(instance) = &args.instance {
+        store["instance"] = json!(instance);
     }
     store["interface_v1"] = json!(1);
     // The store needs the keys of the preceding pages to determine the eviction order.

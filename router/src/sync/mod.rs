@@ -4,6 +4,8 @@
 //! next thread at each operation. shuttle simulates sequentially consistent memory only; miri tests the weaker memory
 //! orders.
 
+pub(crate) mod epoch;
+
 #[cfg(not(feature = "shuttle"))]
 pub(crate) use std::sync::atomic;
 

@@ -1,0 +1,157 @@
+//! The HTTP interface of vLLM and SGLang, as far as commands need it.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, bail};
+use reqwest::{Method, StatusCode};
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use crate::args::EngineUrl;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Longest time for an answer. A busy engine queues requests.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
+/// Characters of an engine's error that a message includes.
+const ERROR_CHARS_MAX: usize = 300;
+
+/// A connection to an engine. It uses no proxy from the environment, because a proxy would see the prompts.
+pub(crate) struct HttpEngine {
+    client: reqwest::Client,
+    url: EngineUrl,
+    api_key: Option<String>,
+}
+
+/// A model in the answer to `/v1/models`.
+#[derive(Deserialize)]
+pub(super) struct ListedModel {
+    pub(super) id: String,
+    pub(super) max_model_len: Option<usize>,
+}
+
+/// The answer to a prompt.
+pub(super) struct Completion {
+    pub(super) text: String,
+    /// Prompt tokens that the engine did not compute, if it reports them.
+    pub(super) cached_tokens: Option<u64>,
+    pub(super) duration: Duration,
+}
+
+impl HttpEngine {
+    pub(crate) fn new(url: &EngineUrl, api_key: Option<&str>) -> anyhow::Result<Self> {
+        let client = reqwest::Client::builder()
+            .no_proxy()
+            .connect_timeout(CONNECT_TIMEOUT)
+            .timeout(ANSWER_TIMEOUT)
+            .build()?;
+        Ok(Self { client, url: url.clone(), api_key: api_key.map(str::to_owned) })
+    }
+
+    pub(super) fn url(&self) -> &EngineUrl {
+        &self.url
+    }
+
+    /// Returns the tokens of a request with a `prompt` or with `messages`.
+    pub(crate) async fn tokenize(&self, request: &Value) -> anyhow::Result<Vec<u32>> {
+        #[derive(Deserialize)]
+        struct Tokenized {
+            tokens: Vec<u32>,
+        }
+        Ok(self.call::<Tokenized>(Method::POST, "/tokenize", Some(request)).await?.tokens)
+    }
+
+    /// Returns the served models. Adapters follow their base model.
+    pub(super) async fn models(&self) -> anyhow::Result<Vec<ListedModel>> {
+        #[derive(Deserialize)]
+        struct ModelList {
+            data: Vec<ListedModel>,
+        }
+        Ok(self.call::<ModelList>(Method::GET, "/v1/models", None).await?.data)
+    }
+
+    /// Generates the most probable `output_tokens` tokens after a prompt.
+    pub(super) async fn complete(
+        &self,
+        model: &str,
+        prompt: &[u32],
+        output_tokens: usize,
+    ) -> anyhow::Result<Completion> {
+        let request = json!({
+            "model": model, "prompt": prompt, "max_tokens": output_tokens, "temperature": 0, "ignore_eos": true,
+        });
+        let started = Instant::now();
+        let answer: Value = self.call(Method::POST, "/v1/completions", Some(&request)).await?;
+        Ok(Completion {
+            text: answer["choices"][0]["text"].as_str().context("the answer has no text")?.to_owned(),
+            cached_tokens: answer["usage"]["prompt_tokens_details"]["cached_tokens"].as_u64(),
+            duration: started.elapsed(),
+        })
+    }
+
+    /// Empties the engine's own cache.
+    pub(super) async fn reset_cache(&self) -> anyhow::Result<()> {
+        // The paths of vLLM and of SGLang.
+        for path in ["/reset_prefix_cache", "/flush_cache"] {
+            let (status, body) = self.send(Method::POST, path, None).await?;
+            if status != StatusCode::NOT_FOUND {
+                return self.check_status(path, status, &body);
+            }
+        }
+        bail!("{} has neither /reset_prefix_cache nor /flush_cache", self.url)
+    }
+
+    /// Returns the bytes that Hearth's connector has loaded, by their path. Other integrations report none.
+    pub(super) async fn loaded_bytes(&self) -> BTreeMap<String, u64> {
+        let metrics =
+            self.send(Method::GET, "/metrics", None).await.map(|(_, body)| body).unwrap_or_default();
+        let mut paths = BTreeMap::new();
+        for (path, bytes) in metrics.lines().filter_map(parse_loaded_bytes) {
+            *paths.entry(path.to_owned()).or_default() += bytes;
+        }
+        paths
+    }
+
+    async fn call<T: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> anyhow::Result<T> {
+        let (status, body) = self.send(method, path, body).await?;
+        self.check_status(path, status, &body)?;
+        serde_json::from_str(&body).with_context(|| format!("{}{path} has an unexpected answer", self.url))
+    }
+
+    fn check_status(&self, path: &str, status: StatusCode, body: &str) -> anyhow::Result<()> {
+        if !status.is_success() {
+            let detail: String = body.trim().chars().take(ERROR_CHARS_MAX).collect();
+            bail!("{}{path} answered {status}: {detail}", self.url);
+        }
+        Ok(())
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<&Value>,
+    ) -> anyhow::Result<(StatusCode, String)> {
+        let mut request = self.client.request(method, format!("{}{path}", self.url));
+        if let Some(key) = &self.api_key {
+            request = request.bearer_auth(key);
+        }
+        if let Some(body) = body {
+            request = request.json(body);
+        }
+        let response = request.send().await.with_context(|| format!("{} does not answer", self.url))?;
+        Ok((response.status(), response.text().await?))
+    }
+}
+
+/// Parses a line such as `vllm:hearth_loaded_shm_bytes_total{engine="0"} 4096.0`.
+fn parse_loaded_bytes(line: &str) -> Option<(&str, u64)> {
+    let (path, rest) = line.strip_prefix("vllm:hearth_loaded_")?.split_once("_bytes_total")?;
+    Some((path, rest.rsplit(' ').next()?.parse::<f64>().ok()? as u64))
+}

@@ -1,0 +1,53 @@
+"""Detection of engines with the same model that cannot share blocks.
+
+Each engine registers its traits, the properties that determine the bytes of its blocks, and receives those of the other
+engines of its model. Without the resulting warning, engines with different traits would silently never find each other's
+blocks.
+"""
+
+import json
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+log = logging.getLogger("hearth")
+
+
+def log_differences(model: str, traits: Mapping[str, str], other_traits: Sequence[str]) -> None:
+    """Logs a warning for each engine that cannot share blocks with this one. `other_traits` are JSON objects."""
+    mismatches = []
+    for text in other_traits:
+        # Any client of the namespace may have registered the text.
+        with suppress(ValueError, TypeError, RecursionError):
+            mismatches.append("; ".join(differences(traits, dict(json.loads(text)))))
+    for mismatch in filter(None, dict.fromkeys(mismatches)):
+        log.warning(
+            "this engine does not share blocks with another engine of %s, because their bytes differ; %s", model, mismatch
+        )
+
+
+def format_traits(traits: Mapping[str, str]) -> str:
+    """Formats traits for a layout."""
+    return "\n".join(f"{name}: {value}" for name, value in traits.items())
+
+
+def differences(own: Mapping[str, str], other: Mapping[str, str]) -> list[str]:
+    """Returns the differences between the traits of two engines."""
+    return [
+        f"{name}: {own.get(name)!r} here, {other.get(name)!r} there"
+        for name in sorted(own.keys() | other.keys())
+        if own.get(name) != other.get(name)
+    ]
+
+
+def report_untested(engine: str, version: str, tested: Sequence[str]) -> None:
+    """Logs a warning if a release of an engine is not among the tested ones."""
+    # A suffix such as `+cpu` names a build of the same release.
+    if version.partition("+")[0] not in tested:
+        log.warning(
+            "%s %s has not been tested with Hearth, and shares blocks only with the same release; the tested releases "
+            "are %s",
+            engine,
+            version,
+            ", ".join(tested),
+        )

@@ -1,0 +1,64 @@
+"""The description of a layout with which the router computes the keys of a prompt from its tokens. Pure.
+
+The fields are those of `EngineLayout` in `engines.proto`, which documents them. Bytes are in hexadecimal digits. A wrong
+description only misleads the router, because engines never use the keys that it computes.
+"""
+
+from dataclasses import dataclass, field
+from typing import Literal, Self
+
+from ...layout import Layout
+
+MODEL_TAG_BYTES, LAYOUT_TAG_BYTES = 4, 8
+"""The ids of all layouts with the same `Layout.model` begin with the same four bytes. Eight bytes identify one layout."""
+
+
+@dataclass(frozen=True)
+class PrefixHashing:
+    """How the engine hashes the tokens of a prompt."""
+
+    function: Literal["vllm_sha256_cbor", "sglang_sha256"]
+    tokens: int
+    lookahead_tokens: int = 0
+    root: str = ""
+
+
+@dataclass(frozen=True)
+class KeySeries:
+    """Keys at regular positions of a prompt."""
+
+    layout_id: str
+    tokens: int
+    parts: int = 1
+    stored_parts: int = 1
+    is_checkpoint: bool = False
+    key_prefix: str = ""
+    key_suffix: str = ""
+
+
+@dataclass(frozen=True)
+class EngineLayout:
+    """How an engine stores prompts with its current weights."""
+
+    kind: str
+    purge_tag: str
+    weights: str = ""
+    block_tokens: int = 0
+    token_bytes: int = 0
+    hashing: PrefixHashing | None = None
+    hashing_problem: str = ""
+    series: list[KeySeries] = field(default_factory=list)
+
+    @classmethod
+    def of_weights(cls, kind: str, layout: Layout, weights: str) -> Self:
+        """Returns a description without keys. A purge erases all layouts with the `model` of `layout`."""
+        return cls(kind, layout.id[:MODEL_TAG_BYTES].hex(), weights)
+
+
+@dataclass(frozen=True)
+class EngineAdapter:
+    """A LoRA adapter of a vLLM engine."""
+
+    name: str
+    path: str
+    id: str

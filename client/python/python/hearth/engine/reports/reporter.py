@@ -1,0 +1,175 @@
+"""The periodic report of an engine to its node. The engine never waits for it (INV-HARMLESS)."""
+
+import json
+import logging
+import re
+import time
+import uuid
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
+from threading import Event, Lock, Thread
+from typing import Any
+
+from ...client import Client
+from ...errors import ClosedError, RequestError
+from .compatibility import log_differences
+from .layouts import EngineAdapter, EngineLayout
+
+log = logging.getLogger("hearth")
+
+RETRY_SECONDS = 1
+"""Pause after a report without an answer. Otherwise the answer states the interval."""
+SETTLE_SECONDS = 0.05
+"""Pause before the report of a new layout, because an engine may complete its layout in several steps."""
+DEADLINE_MS = 5_000
+CLOSE_SECONDS = 1
+"""Longest wait for the last report."""
+PREFILLS_MAX = 32
+"""Limit of the measured steps in one report. Earlier ones are dropped."""
+LAYOUTS_MAX = 64
+"""Limit of the layouts that wait for their registration while the store is unavailable."""
+TRAITS_BYTES_MAX = 64 << 10
+"""An engine with longer traits is not compared with others."""
+
+
+class EngineReporter:
+    """Reports one engine from a thread of its own, until it is closed or no longer referenced. Thread-safe."""
+
+    def __init__(
+        self,
+        client: Client,
+        model: str,
+        *,
+        engine_id: str = "",
+        instance: str | None = None,
+        dp_rank: int = 0,
+        list_adapters: Callable[[], Sequence[EngineAdapter]] = tuple,
+    ) -> None:
+        """Starts the reports of an engine that serves `model`.
+
+        Args:
+            client: Any client of the engine.
+            model: The served name.
+            engine_id: The id in the engine's metrics, by which a gateway recognizes it.
+            instance: The name of the engine in placements, if its settings have one.
+            dp_rank: Its data-parallel rank.
+            list_adapters: Returns its LoRA adapters. It is called on the reporting thread.
+        """
+        self._client = client
+        self._models = [without_secrets(model)]
+        self._names = {"process": uuid.uuid4().hex, "engine_id": engine_id, "instance": instance or "", "dp_rank": dp_rank}
+        self._list_adapters = list_adapters
+        self._lock = Lock()
+        self._tokens = {"engine": 0, "hearth": 0, "computed": 0}
+        self._saved_seconds = 0.0
+        self._prefills: deque[dict[str, float]] = deque(maxlen=PREFILLS_MAX)
+        # The current layout is the last one. Those before it are not registered yet, but blocks may be stored in them.
+        self._layouts: deque[EngineLayout] = deque(maxlen=LAYOUTS_MAX)
+        self._traits: Mapping[str, str] | None = None
+        self._is_stopping = False
+        self._has_warned = False
+        self._wake = Event()
+        self._thread = Thread(target=_run, args=(weakref.ref(self), self._wake), name="hearth-report", daemon=True)
+        self._thread.start()
+
+    def set_layout(self, layout: EngineLayout, traits: Mapping[str, str]) -> None:
+        """Registers the layout that the engine uses from now on. `traits` are the properties that determine the bytes of its
+        blocks. Those of the first layout are compared with other engines, and differences are logged.
+        """
+        with self._lock:
+            if self._layouts and self._layouts[-1] == layout:
+                return
+            if not self._layouts and len(json.dumps(traits)) <= TRAITS_BYTES_MAX:
+                self._traits = traits
+            if self._layouts and self._layouts[-1].purge_tag == layout.purge_tag:
+                self._layouts.pop()
+            self._layouts.append(layout)
+        self._wake.set()
+
+    def count_prompt(self, *, engine: int, hearth: int, computed: int) -> None:
+        """Counts the tokens of one prompt: those from the engine's own cache, those from Hearth, and the rest."""
+        with self._lock:
+            self._tokens["engine"] += engine
+            self._tokens["hearth"] += hearth
+            self._tokens["computed"] += computed
+
+    def count_saved(self, seconds: float) -> None:
+        """Counts the estimated time in which the engine would have computed tokens from Hearth."""
+        with self._lock:
+            self._saved_seconds += seconds
+
+    def record_prefill(self, new_tokens: int, cached_tokens: int, seconds: float) -> None:
+        """Records the duration of a step that has computed `new_tokens` of a prompt after `cached_tokens`."""
+        with self._lock:
+            self._prefills.append({"new_tokens": new_tokens, "cached_tokens": cached_tokens, "seconds": seconds})
+
+    def close(self) -> None:
+        """Sends the last report, and waits briefly for it."""
+        self._is_stopping = True
+        self._wake.set()
+        self._thread.join(CLOSE_SECONDS)
+
+    def _send(self) -> float | None:
+        """Sends a report. Returns the seconds until the next one; `None` after the last."""
+        with self._lock:
+            layout = self._layouts[0] if self._layouts else None
+            has_later_layout = len(self._layouts) > 1
+            traits = self._traits
+            report = self._take_report(layout, traits)
+        is_last = self._is_stopping and not has_later_layout
+        try:
+            answer = self._client.report_engine(report | {"is_stopping": is_last}, deadline_ms=DEADLINE_MS)
+        except ClosedError:
+            return None
+        except RequestError as error:
+            self._warn_once(error)
+            answer = None
+        if answer is None:
+            return None if self._is_stopping else RETRY_SECONDS
+
+        interval_ms, other_traits = answer
+        if traits is not None:
+            self._traits = None
+            log_differences(self._models[0], traits, other_traits)
+        with self._lock:
+            if len(self._layouts) > 1 and self._layouts[0] is layout:
+                self._layouts.popleft()
+                return 0
+        return None if is_last else interval_ms / 1_000
+
+    def _take_report(self, layout: EngineLayout | None, traits: Mapping[str, str] | None) -> dict[str, Any]:
+        """Returns a `ReportEngineRequest`. The caller holds the lock."""
+        prefills = list(self._prefills)
+        self._prefills.clear()
+        return {
+            **self._names,
+            "models": self._models,
+            "layout": None if layout is None else asdict(layout) | {"models": self._models},
+            "traits": "" if traits is None else json.dumps(traits),
+            "adapters": [asdict(adapter) for adapter in self._list_adapters()],
+            "tokens": self._tokens | {"saved_ms": round(1_000 * self._saved_seconds)},
+            "prefills": prefills,
+        }
+
+    def _warn_once(self, error: RequestError) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning("the cluster refuses the reports of this engine, so its router and `hearth status` omit it: %s", error)
+
+
+def _run(reference: "weakref.ref[EngineReporter]", wake: Event) -> None:
+    while reporter := reference():
+        pause_seconds = reporter._send()
+        del reporter
+        if pause_seconds is None:
+            return
+        if wake.wait(pause_seconds):
+            time.sleep(SETTLE_SECONDS)
+            wake.clear()
+
+
+def without_secrets(model: str) -> str:
+    """Returns a served name without the password and the query of a URL. The default name is the model's address."""
+    return re.sub("://[^/]*@", "://", model).partition("?")[0] if "://" in model else model

@@ -1,0 +1,98 @@
+"""The reports of an SGLang engine to the cluster: its layout, and the sources of its prompt tokens.
+
+SGLang passes neither the length of a prompt nor its hits in other tiers to a storage backend. This module therefore observes
+the requests that the scheduler finishes.
+"""
+
+from collections.abc import Mapping
+from dataclasses import replace
+from functools import cache, wraps
+from typing import Any
+from weakref import WeakSet
+
+from sglang.srt.mem_cache.hicache_storage import PoolName
+from sglang.srt.runtime_context import get_context
+
+from .. import Client
+from ..engine.interface import Guard
+from ..engine.reports.layouts import EngineLayout, KeySeries, PrefixHashing
+from ..engine.reports.reporter import EngineReporter
+from .host_pool import PagePool
+from .settings import Settings
+
+BIGRAM_ALGORITHMS = "EAGLE", "EAGLE3", "FROZEN_KV_MTP"
+"""The methods of speculative decoding with which SGLang hashes each token together with the next one."""
+CHECKPOINT_POOLS = "mamba", "swa"
+"""The pools of which a load needs only the last pages."""
+
+_reporters: "WeakSet[EngineReporter]" = WeakSet()
+
+
+def start_reports(client: Client, settings: Settings, dp_rank: int) -> EngineReporter:
+    """Starts the reports of this scheduler."""
+    arguments = get_context().resolved_server_args_dict()
+    model = arguments["served_model_name"] or arguments["model_path"]
+    reporter = EngineReporter(client, model, instance=settings.instance, dp_rank=dp_rank)
+    # The prefill engine has counted the prompts of a decode engine.
+    if arguments["disaggregation_mode"] != "decode":
+        _reporters.add(reporter)
+        _observe_requests()
+    return reporter
+
+
+def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout:
+    """Returns the registration of the pools of the first rank."""
+    pages = pools[PoolName.KV]
+    layout = EngineLayout.of_weights("SGLang", pages.layout, weights)
+    stored = [(name, pools[name]) for name in (PoolName.KV, *CHECKPOINT_POOLS) if name in pools and pools[name].blocks]
+    if not stored:
+        return layout
+    series = [
+        KeySeries(pool.layout.id.hex(), pool.page_tokens, pool.parts, pool.parts, is_checkpoint=name in CHECKPOINT_POOLS)
+        for name, pool in stored
+    ]
+    is_bigram = get_context().resolved_server_args_dict()["speculative_algorithm"] in BIGRAM_ALGORITHMS
+    return replace(
+        layout,
+        block_tokens=pages.page_tokens,
+        token_bytes=pages.page_bytes * pages.shard_count // pages.page_tokens,
+        hashing=PrefixHashing("sglang_sha256", pages.page_tokens, int(is_bigram)),
+        series=series,
+    )
+
+
+@cache
+def _observe_requests() -> None:
+    """Makes the scheduler count each request when it sends its last output. An error ends only the counting."""
+    guard = Guard("SGLang", consequence="does not count its prompt tokens")
+    with guard:
+        # Imported late, because the scheduler's modules import the cache.
+        from sglang.srt.managers.scheduler_components.output_streamer import SchedulerOutputStreamer
+
+        stream_output = SchedulerOutputStreamer.stream_output
+
+        @wraps(stream_output)
+        def stream_and_count(*args: Any, **kwargs: Any) -> Any:
+            ending = []
+            with guard:
+                requests = kwargs["reqs"] if "reqs" in kwargs else args[1]
+                ending = [each for each in requests if each.finished() and not each.finished_output]
+            result = stream_output(*args, **kwargs)
+            with guard:
+                for request in ending:
+                    # SGLang may have held the output back.
+                    if request.finished_output:
+                        _count(request)
+            return result
+
+        SchedulerOutputStreamer.stream_output = stream_and_count
+
+
+def _count(request: Any) -> None:
+    if not request.output_ids:
+        # The request has ended before its prompt was computed.
+        return
+    loaded = request.cached_tokens_storage
+    cached = max(loaded, request.cached_tokens)
+    for reporter in list(_reporters):
+        reporter.count_prompt(engine=cached - loaded, hearth=loaded, computed=max(0, len(request.origin_input_ids) - cached))

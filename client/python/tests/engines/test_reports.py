@@ -1,0 +1,76 @@
+"""The reports of engines, and the comparison of their traits."""
+
+import gc
+from contextlib import ExitStack
+
+import pytest
+from nodes import until
+
+import hearth
+from hearth.engine.reports.layouts import EngineLayout, PrefixHashing
+from hearth.engine.reports.reporter import EngineReporter, without_secrets
+
+
+@pytest.fixture
+def start(node):
+    """Returns a function that starts the reports of an engine. Its layout has a number, weights and traits."""
+    with ExitStack() as resources:
+
+        def start_engine(model: str, number: int, weights: str, **traits: str) -> EngineReporter:
+            reporter = EngineReporter(resources.enter_context(hearth.Client(node.addr)), model)
+            resources.callback(reporter.close)
+            reporter.set_layout(layout(number, weights), traits | {"weights": weights})
+            return reporter
+
+        yield start_engine
+
+
+def layout(number: int, weights: str = "") -> EngineLayout:
+    return EngineLayout("engine", f"{number:08x}", weights)
+
+
+def test_engines_that_start_together_log_their_mismatches_once_the_store_is_available(node, start, caplog):
+    node.kill()
+    start("x", 1, "1", dtype="bf16")
+    start("x", 2, "2", dtype="bf16")
+    start("renamed", 3, "2", dtype="f16")
+    node.start()
+    until(lambda: "weights: " in caplog.text and "dtype: " in caplog.text)
+
+
+def test_equal_and_unrelated_engines_log_nothing(node, start, caplog):
+    for reporter in (start("x", 1, "1"), start("x", 1, "1"), start("y", 2, "2", dtype="f16")):
+        reporter.close()
+    until(lambda: node.models().keys() == {"x", "y"})
+    assert "does not share" not in caplog.text
+
+
+def test_tokens_and_layouts_of_an_outage_arrive_afterwards(node, start):
+    node.kill()
+    reporter = start("x", 1, "1")
+    for number in (2, 3):
+        reporter.count_prompt(engine=1, hearth=10, computed=100)
+        reporter.count_saved(0.5)
+        reporter.set_layout(layout(number), {})
+    node.start()
+    until(lambda: len(node.models().get("x", {}).get("purge_tags", ())) == 3)
+    reporter.count_prompt(engine=0, hearth=0, computed=7)
+    reporter.close()
+    until(lambda: node.models()["x"]["engines"] == 0)
+    assert node.models()["x"]["tokens"] == {"engine": 2, "hearth": 20, "computed": 207, "saved_ms": 1_000}
+
+
+def test_a_refused_report_is_logged(start, caplog):
+    start("x", 1, "1").set_layout(EngineLayout("engine", "00000001", hashing=PrefixHashing("sglang_sha256", 0)), {})
+    until(lambda: "refuses the reports" in caplog.text and "number of tokens" in caplog.text)
+
+
+def test_the_thread_ends_with_its_reporter(node):
+    with hearth.Client(node.addr) as client:
+        thread = EngineReporter(client, "x")._thread
+        until(lambda: gc.collect() >= 0 and not thread.is_alive())
+
+
+def test_a_served_name_has_no_secret_of_a_url():
+    assert without_secrets("s3://user:secret@bucket/model?token=secret") == "s3://bucket/model"
+    assert without_secrets("org/model@v1?") == "org/model@v1?"

@@ -1,0 +1,332 @@
+//! The `Engines` service: the reports of engines, and the list of served models.
+//!
+//! The node that receives a report registers its layout, which it has to do only for a new layout and for a renewal.
+//! It then passes the report to the router, together with the caller's namespace.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use hearth_cluster::{Cluster, CommandError};
+use hearth_proto::limits::{PARTITION_NAME_BYTES_MAX, ROUTER_MEASURES_MAX};
+use hearth_proto::router::engines_client::EnginesClient;
+use hearth_proto::router::engines_server::Engines;
+use hearth_proto::router::{
+    EngineLayout, ListLayoutsRequest, ListLayoutsResponse, ListModelsRequest, ListModelsResponse,
+    ReportEngineRequest, ReportEngineResponse, ServedModel,
+};
+use hearth_proto::{NamespaceId, v1};
+use hearth_router::stored::{LayoutError, StoredLayout};
+use hearth_router::workers::{WorkerRef, WorkerReport};
+use hearth_service_common::grpc::request::{deadline_of, namespace_of};
+use hearth_service_common::grpc::status::status_of;
+use prost::Message;
+use tonic::{Request, Response, Status};
+
+use super::report::{default_family, prefill_report};
+use crate::error::ApiError;
+use crate::forwarding::{Destination, RouterUnavailable};
+use crate::ingest::{REPORT_INTERVAL_MS_MIN, RegistrationId, ReportingEngine};
+use crate::partition_names::DEFAULT_TENANT;
+use crate::{Routing, unix_ms};
+
+/// Age at which the registration of a layout in use is renewed.
+const LAYOUT_RENEWAL_MS: u64 = 300_000;
+/// Age up to which a layout counts as in use. It allows for different clocks, and for renewals that fail.
+const LAYOUT_IN_USE_MS: u64 = 3 * LAYOUT_RENEWAL_MS;
+/// Limit of the served names of an engine.
+const SERVED_NAMES_MAX: usize = 16;
+/// Limit of the encoded layout, which every lookup of its model decodes.
+const LAYOUT_BYTES_MAX: usize = 8 << 10;
+/// Limit of the encoded adapters of an engine.
+const ADAPTERS_BYTES_MAX: usize = 128 << 10;
+/// Limit of the other layouts with which an engine is compared.
+const COMPARED_LAYOUTS_MAX: usize = 4;
+/// Longest wait for the router. A new layout takes a commit before that.
+const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The gRPC service.
+pub(crate) struct EnginesApi(pub(crate) Routing);
+
+#[tonic::async_trait]
+impl Engines for EnginesApi {
+    async fn report_engine(
+        &self,
+        request: Request<ReportEngineRequest>,
+    ) -> Result<Response<ReportEngineResponse>, Status> {
+        let namespace = namespace_of(&request);
+        let deadline = deadline_of(request.metadata());
+        let mut report = request.into_inner();
+        check_report(&report)?;
+        let cluster = self.0.cluster().ok_or(RouterUnavailable::Starting)?;
+
+        let traits = std::mem::take(&mut report.traits);
+        let mut other_traits = Vec::new();
+        let mut registered = Ok(());
+        if let Some(layout) = &report.layout {
+            let has_traits = !traits.is_empty();
+            registered = register_layout(cluster, namespace, layout, traits, deadline).await;
+            if has_traits {
+                other_traits = traits_of_related_layouts(cluster, namespace, layout);
+            }
+        }
+
+        // The router still works while the metadata cannot change, and the reverse.
+        let timeout = deadline.saturating_duration_since(Instant::now()).min(REPORT_FORWARD_TIMEOUT);
+        let interval_ms = match self.0.destination().await {
+            Ok(Destination::ThisNode) => self.0.record_report(namespace, &report)?.interval_ms,
+            Ok(Destination::Router(router)) => {
+                let answer = router.forward_report(namespace, report, timeout).await?;
+                answer.map_or(REPORT_INTERVAL_MS_MIN, |answer| answer.interval_ms)
+            }
+            Err(_) => REPORT_INTERVAL_MS_MIN,
+        };
+        registered.map_err(|error| status_of(&error))?;
+        Ok(Response::new(ReportEngineResponse { interval_ms, other_traits }))
+    }
+
+    async fn list_layouts(
+        &self,
+        request: Request<ListLayoutsRequest>,
+    ) -> Result<Response<ListLayoutsResponse>, Status> {
+        let cluster = self.0.cluster().ok_or(RouterUnavailable::Starting)?;
+        let records = layouts_of_model(cluster, namespace_of(&request), &request.get_ref().model);
+        Ok(Response::new(ListLayoutsResponse {
+            layouts: records.iter().filter_map(|record| describe(record)).collect(),
+        }))
+    }
+
+    async fn list_models(
+        &self,
+        request: Request<ListModelsRequest>,
+    ) -> Result<Response<ListModelsResponse>, Status> {
+        if let Destination::Router(router) = self.0.grpc_destination(request.metadata()).await? {
+            let call =
+                |channel, request| async move { EnginesClient::new(channel).list_models(request).await };
+            return router.forward_call(request, call).await;
+        }
+        Ok(Response::new(ListModelsResponse { models: self.0.served_models() }))
+    }
+}
+
+impl Routing {
+    /// Records the report of an engine on the router.
+    pub(crate) fn record_report(
+        &self,
+        namespace: NamespaceId,
+        report: &ReportEngineRequest,
+    ) -> Result<ReportEngineResponse, ApiError> {
+        check_report(report)?;
+        let layout = report.layout.as_ref().map(registration_id);
+        let recorded = self.engines().record(namespace, report, layout, self.now_ms())?;
+        self.metrics().count_prompt_tokens(&report.models[0], &recorded.recent_tokens);
+        if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
+            let prefills = report.prefills.iter().map(prefill_report).collect();
+            let measurements = WorkerReport { prefills, ..WorkerReport::default() };
+            for (_, worker) in workers_of(&recorded.engine) {
+                self.fleet().apply_report(worker, &measurements, unix_ms());
+            }
+        }
+        Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })
+    }
+
+    /// Removes the engines that have long been silent, and their speeds unless their events are still followed.
+    pub(crate) fn expire_engines(&self) {
+        let expired = self.engines().expire(self.now_ms());
+        for engine in &expired {
+            for (model, worker) in workers_of(engine) {
+                let is_followed =
+                    engine.worker.as_ref().and_then(|key| self.find_family(model, DEFAULT_TENANT, key));
+                if is_followed.is_none() {
+                    self.fleet().remove_worker(worker.id);
+                }
+            }
+        }
+    }
+
+    /// Returns the served models of all namespaces. Only the router knows their engines and tokens.
+    pub fn served_models(&self) -> Vec<ServedModel> {
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let mut namespaces = BTreeMap::from([(NamespaceId::DEFAULT, DEFAULT_TENANT.to_owned())]);
+        for spec in cluster.namespaces().into_iter().filter_map(|usage| usage.spec) {
+            namespaces.insert(NamespaceId(spec.namespace_id), spec.name);
+        }
+        let mut models = Vec::new();
+        for (id, namespace) in namespaces {
+            for (name, model) in self.models_of(cluster, id) {
+                models.push(ServedModel { name, namespace: namespace.clone(), ..model });
+            }
+        }
+        models
+    }
+
+    /// Returns the models of a namespace by their names, which the values lack.
+    fn models_of(&self, cluster: &Cluster, namespace: NamespaceId) -> BTreeMap<String, ServedModel> {
+        let mut models = BTreeMap::<String, ServedModel>::new();
+        let mut first_names = BTreeSet::new();
+        for layout in cluster.layouts(namespace).iter().filter_map(|record| describe(record)) {
+            first_names.extend(layout.models.first().cloned());
+            for name in layout.models {
+                let tags = &mut models.entry(name).or_default().purge_tags;
+                if !tags.contains(&layout.purge_tag) {
+                    tags.push(layout.purge_tag.clone());
+                }
+            }
+        }
+
+        let table = self.engines();
+        for (name, tokens) in table.totals(namespace) {
+            first_names.insert(name.clone());
+            models.entry(name).or_default().tokens = Some(tokens);
+        }
+        for engine in table.engines(namespace).filter(|engine| engine.is_running(self.now_ms())) {
+            models.entry(engine.models[0].clone()).or_default().engines += 1;
+        }
+        for (name, model) in &mut models {
+            model.is_alias = !first_names.contains(name);
+        }
+        models
+    }
+
+    /// Describes each model whose running engines have a setting with which the router cannot find their stored blocks.
+    pub fn models_with_unknown_hashes(&self) -> Vec<String> {
+        let Some(cluster) = self.cluster() else { return Vec::new() };
+        let now_ms = self.now_ms();
+        let mut in_use = BTreeSet::new();
+        for engine in self.engines().engines(NamespaceId::DEFAULT).filter(|engine| engine.is_running(now_ms))
+        {
+            in_use.extend(engine.layout);
+        }
+        let mut problems = BTreeSet::new();
+        for layout in in_use.iter().filter_map(|id| describe(&*cluster.layout(NamespaceId::DEFAULT, id)?)) {
+            if !layout.hashing_problem.is_empty() {
+                problems.insert(format!("model {}: {}", layout.models.join(", "), layout.hashing_problem));
+            }
+        }
+        problems.into_iter().collect()
+    }
+}
+
+/// Returns the registered layouts of a served model, the most recently used one first.
+pub(super) fn layouts_of_model(
+    cluster: &Cluster,
+    namespace: NamespaceId,
+    model: &str,
+) -> Vec<Arc<v1::LayoutRecord>> {
+    let mut records = cluster.layouts(namespace);
+    records.retain(|record| record.models.iter().any(|name| name == model));
+    records.sort_by_key(|record| u64::MAX - record.used_at_ms);
+    records
+}
+
+/// Returns the layout of a record; `None` if this build cannot read it.
+pub(super) fn describe(record: &v1::LayoutRecord) -> Option<EngineLayout> {
+    EngineLayout::decode(record.description.clone()).ok()
+}
+
+/// Returns the worker that an engine is for each of its served names; none if the engine has no name.
+fn workers_of(engine: &ReportingEngine) -> impl Iterator<Item = (&str, WorkerRef)> {
+    engine
+        .models
+        .iter()
+        .filter_map(|model| Some((model.as_str(), default_family(model)?.worker(engine.worker.as_ref()?))))
+}
+
+fn check_report(report: &ReportEngineRequest) -> Result<(), ApiError> {
+    if report.process.is_empty() {
+        return Err(ApiError::Missing("`process`"));
+    }
+    check_served_names(&report.models)?;
+    let names = [&report.process, &report.engine_id, &report.instance];
+    if names.iter().any(|name| name.len() > PARTITION_NAME_BYTES_MAX) {
+        return Err(ApiError::TooLarge {
+            what: "the name or the id of an engine",
+            bytes_max: PARTITION_NAME_BYTES_MAX,
+        });
+    }
+    if report.adapters.iter().map(Message::encoded_len).sum::<usize>() > ADAPTERS_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "the list of adapters", bytes_max: ADAPTERS_BYTES_MAX });
+    }
+    if report.prefills.len() > ROUTER_MEASURES_MAX {
+        return Err(ApiError::TooManyMeasurements);
+    }
+
+    let Some(layout) = &report.layout else { return Ok(()) };
+    check_served_names(&layout.models)?;
+    if layout.encoded_len() > LAYOUT_BYTES_MAX {
+        return Err(ApiError::TooLarge { what: "a layout", bytes_max: LAYOUT_BYTES_MAX });
+    }
+    if ![4, 8].contains(&layout.purge_tag.len()) {
+        return Err(LayoutError::Invalid("purge tag").into());
+    }
+    match StoredLayout::parse(layout) {
+        Ok(_) | Err(LayoutError::UnknownHashes) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+fn check_served_names(models: &[String]) -> Result<(), ApiError> {
+    let is_valid = |name: &String| (1..=PARTITION_NAME_BYTES_MAX).contains(&name.len());
+    if !(1..=SERVED_NAMES_MAX).contains(&models.len()) || !models.iter().all(is_valid) {
+        return Err(ApiError::ServedNames { names_max: SERVED_NAMES_MAX });
+    }
+    Ok(())
+}
+
+fn registration_id(layout: &EngineLayout) -> RegistrationId {
+    *blake3::hash(&layout.encode_to_vec()).as_bytes().first_chunk().expect("a digest has 32 bytes")
+}
+
+/// Registers a layout, unless this node's copy of the metadata has a recent registration.
+async fn register_layout(
+    cluster: &Cluster,
+    namespace: NamespaceId,
+    layout: &EngineLayout,
+    traits: String,
+    deadline: Instant,
+) -> Result<(), CommandError> {
+    let id = registration_id(layout);
+    if let Some(known) = cluster.layout(namespace, &id)
+        && unix_ms() < known.used_at_ms.saturating_add(LAYOUT_RENEWAL_MS)
+        && (traits.is_empty() || !known.traits.is_empty())
+    {
+        return Ok(());
+    }
+    let record = v1::LayoutRecord {
+        namespace_id: namespace.0,
+        id: id.to_vec().into(),
+        models: layout.models.clone(),
+        description: layout.encode_to_vec().into(),
+        traits,
+        used_at_ms: 0,
+    };
+    // Half of the time remains for the router.
+    let now = Instant::now();
+    cluster.put_layout(record, now + deadline.saturating_duration_since(now) / 2).await
+}
+
+/// Returns the traits of the other layouts in use that have a served name or the weights of `layout`.
+///
+/// Of two engines that start together, the one whose registration is committed later finds the other.
+fn traits_of_related_layouts(
+    cluster: &Cluster,
+    namespace: NamespaceId,
+    layout: &EngineLayout,
+) -> Vec<String> {
+    let own_id = registration_id(layout);
+    let is_related = |other: EngineLayout| {
+        let has_same_weights = !layout.weights.is_empty() && other.weights == layout.weights;
+        other.kind == layout.kind
+            && (has_same_weights || other.models.iter().any(|name| layout.models.contains(name)))
+    };
+    let mut records = cluster.layouts(namespace);
+    records.retain(|record| {
+        let is_in_use = unix_ms() < record.used_at_ms.saturating_add(LAYOUT_IN_USE_MS);
+        is_in_use
+            && record.id[..] != own_id
+            && !record.traits.is_empty()
+            && describe(record).is_some_and(is_related)
+    });
+    records.sort_by_key(|record| u64::MAX - record.used_at_ms);
+    records.iter().take(COMPARED_LAYOUTS_MAX).map(|record| record.traits.clone()).collect()
+}

@@ -1,0 +1,279 @@
+//! Lookups of a prompt in the directory, for each layout in which the engines of its model store blocks.
+//!
+//! The router reads its own copy of the directory, so a lookup never waits. It reads only the default namespace,
+//! because the engines of that namespace may call it (INV-TENANT).
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hearth_cluster::{ChainReplicas, Cluster, ReplicaLocation};
+use hearth_proto::router::{EngineAdapter, EngineLayout};
+use hearth_proto::{BlockKey, NamespaceId, NodeId, v1};
+use hearth_router::catalog::WorkerKey;
+use hearth_router::stored::{HashedPrompt, StoredLayout, StoredPrefix};
+
+use super::engines::{describe, layouts_of_model};
+use crate::Routing;
+use crate::ingest::ReportingEngine;
+use crate::partition_names::DEFAULT_TENANT;
+
+/// Limit of the layouts that one request is looked up in, because each one hashes the prompt.
+const SEARCHED_LAYOUTS_MAX: usize = 4;
+
+/// A prompt to look up in the store.
+pub(crate) struct StoreQuery<'a> {
+    /// The served name, without an additional salt.
+    pub(crate) model: &'a str,
+    pub(crate) tenant: &'a str,
+    pub(crate) lora: Option<&'a str>,
+    /// Empty if the request has only hashes.
+    pub(crate) tokens: &'a [u32],
+    pub(crate) salt: Option<&'a str>,
+    /// Whether to search layouts that no running engine uses, although others are in use.
+    pub(crate) includes_unused: bool,
+}
+
+/// What the store has of a prompt.
+#[derive(Default)]
+pub(crate) struct StoreMatches {
+    pub(super) layouts: Vec<LayoutLookup>,
+    /// The running engines that have names, ordered by them, with the positions of their layouts.
+    named: Vec<(WorkerKey, Option<NodeId>, Option<usize>)>,
+    /// The layout of an engine without a name. Any worker that is not in `named` may be that engine.
+    unnamed_layout: Option<usize>,
+}
+
+/// The result for one layout and adapter.
+pub(super) struct LayoutLookup {
+    pub(super) layout_id: Bytes,
+    pub(super) block_tokens: u32,
+    /// Stored bytes of a token; 0 if unknown.
+    pub(super) token_bytes: u64,
+    pub(super) is_in_use: bool,
+    /// Whether its keys follow from tokens.
+    has_known_hashes: bool,
+    /// The error states why the keys are unknown.
+    pub(super) found: Result<StoredSegments, String>,
+}
+
+/// The segments of a prompt in one layout.
+pub(super) struct StoredSegments {
+    pub(super) prefix: StoredPrefix,
+    pub(super) keys: Vec<BlockKey>,
+    pub(super) replicas: ChainReplicas,
+    /// Upper bound for the age of the directory copy. `None` if it is unknown.
+    pub(super) staleness: Option<Duration>,
+}
+
+/// What one worker can load.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct WorkerStore<'a> {
+    /// The node on its host.
+    pub(crate) node: Option<NodeId>,
+    pub(crate) prefix: Option<&'a StoredPrefix>,
+}
+
+/// A layout with the adapter of the request. Engines with equal values have the same keys for a prompt.
+#[derive(Clone, Copy, PartialEq)]
+struct KeySpace<'a> {
+    /// Position among the registered layouts of the model.
+    record: usize,
+    adapter: Option<&'a EngineAdapter>,
+}
+
+impl Routing {
+    /// Looks up a prompt in the layouts that the engines of its model have registered.
+    pub(crate) fn find_stored(&self, query: &StoreQuery<'_>) -> StoreMatches {
+        let Some(cluster) = self.cluster() else { return StoreMatches::default() };
+        if query.tenant != DEFAULT_TENANT {
+            return StoreMatches::default();
+        }
+        let records = layouts_of_model(cluster, NamespaceId::DEFAULT, query.model);
+        if records.is_empty() {
+            return StoreMatches::default();
+        }
+        let table = self.engines();
+        let engines: Vec<_> = table
+            .engines(NamespaceId::DEFAULT)
+            .filter(|engine| engine.serves(query.model))
+            .cloned()
+            .collect();
+        drop(table);
+
+        // An engine learns its layout with its first request, and an adapter when it loads it. Until then, it probably
+        // has those of the others.
+        let common_adapter = engines.iter().find_map(|engine| adapter_of(engine, query));
+        let now_ms = self.now_ms();
+        let mut matches = StoreMatches::default();
+        let mut spaces = Vec::new();
+        for engine in engines.iter().filter(|engine| engine.is_running(now_ms)) {
+            let adapter = adapter_of(engine, query).or(common_adapter);
+            let space = record_of(engine, &records).map(|record| KeySpace { record, adapter });
+            let position = space.and_then(|space| find_or_add(&mut spaces, space));
+            match &engine.worker {
+                Some(worker) => matches.named.push((worker.clone(), engine.node, position)),
+                None => matches.unnamed_layout = matches.unnamed_layout.or(position),
+            }
+        }
+        matches.named.sort_unstable();
+
+        let in_use = spaces.len();
+        if in_use == 0 || query.includes_unused {
+            for record in 0..records.len().min(SEARCHED_LAYOUTS_MAX) {
+                find_or_add(&mut spaces, KeySpace { record, adapter: common_adapter });
+            }
+        }
+        for (position, space) in spaces.iter().enumerate() {
+            let layout = describe(&records[space.record]).unwrap_or_default();
+            matches.layouts.push(LayoutLookup::of(cluster, &layout, space.adapter, query, position < in_use));
+        }
+        matches
+    }
+
+    /// Returns the served names of the default namespace.
+    pub(crate) fn served_names(&self) -> Vec<String> {
+        let records = self.cluster().map(|cluster| cluster.layouts(NamespaceId::DEFAULT)).unwrap_or_default();
+        let mut names: Vec<String> = records.iter().flat_map(|record| record.models.clone()).collect();
+        names.sort_unstable();
+        names.dedup();
+        names
+    }
+}
+
+impl StoreMatches {
+    /// Looks up the keys that a request states itself, one for each block. All workers can load these blocks.
+    pub(super) fn of_keys(
+        cluster: &Cluster,
+        layout_id: Bytes,
+        keys: Vec<BlockKey>,
+        block_tokens: u32,
+    ) -> Self {
+        let found = cluster.lookup(NamespaceId::DEFAULT, &keys);
+        let blocks = found.replicas.iter().take_while(|replicas| !replicas.is_empty()).count() as u32;
+        let prefix = stored_prefix(blocks * block_tokens, block_tokens, &found.replicas);
+        let lookup = LayoutLookup {
+            layout_id,
+            block_tokens,
+            token_bytes: 0,
+            is_in_use: true,
+            has_known_hashes: true,
+            found: Ok(StoredSegments { prefix, keys, replicas: found.replicas, staleness: found.staleness }),
+        };
+        Self { layouts: vec![lookup], named: Vec::new(), unnamed_layout: Some(0) }
+    }
+
+    /// Returns the tokens in a block of the model's engines; `None` if none has registered a layout.
+    pub(crate) fn block_tokens(&self) -> Option<u32> {
+        self.layouts.iter().map(|layout| layout.block_tokens).find(|tokens| *tokens > 0)
+    }
+
+    /// Returns the result of the layout with the longest prefix. While engines run, only their layouts count.
+    pub(super) fn best(&self) -> Option<&StoredSegments> {
+        let has_engines = self.layouts.iter().any(|layout| layout.is_in_use);
+        let usable = self.layouts.iter().filter(|layout| layout.is_in_use || !has_engines);
+        usable
+            .filter_map(|layout| layout.found.as_ref().ok())
+            .min_by_key(|found| u32::MAX - found.prefix.tokens())
+    }
+
+    /// Returns what a worker can load.
+    pub(crate) fn of_worker(&self, instance: &str, dp_rank: u32) -> WorkerStore<'_> {
+        let found = self
+            .named
+            .binary_search_by_key(&(instance, dp_rank), |(key, ..)| (key.instance(), key.dp_rank()));
+        let (node, layout) = match found {
+            Ok(position) => (self.named[position].1, self.named[position].2),
+            Err(_) => (None, self.unnamed_layout),
+        };
+        let found = layout.and_then(|position| self.layouts[position].found.as_ref().ok());
+        WorkerStore { node, prefix: found.map(|found| &found.prefix) }
+    }
+
+    /// Returns the named engines whose stored blocks the router can find. They can be placed without KV events.
+    pub(crate) fn workers(&self) -> BTreeMap<(&str, u32), &WorkerKey> {
+        let mut workers = BTreeMap::new();
+        for (worker, _, layout) in &self.named {
+            if layout.is_some_and(|position| self.layouts[position].has_known_hashes) {
+                workers.insert((worker.instance(), worker.dp_rank()), worker);
+            }
+        }
+        workers
+    }
+}
+
+impl LayoutLookup {
+    fn of(
+        cluster: &Cluster,
+        layout: &EngineLayout,
+        adapter: Option<&EngineAdapter>,
+        query: &StoreQuery<'_>,
+        is_in_use: bool,
+    ) -> Self {
+        let parsed = StoredLayout::parse(layout);
+        let found = match &parsed {
+            Err(_) if !layout.hashing_problem.is_empty() => Err(layout.hashing_problem.clone()),
+            Err(error) => Err(error.to_string()),
+            Ok(_) if query.tokens.is_empty() => Err("the keys of stored blocks need `token_ids`".to_owned()),
+            Ok(_) if query.lora.is_some() && adapter.is_none() => {
+                Err("no engine has reported this adapter".to_owned())
+            }
+            Ok(parsed) => {
+                let prompt = HashedPrompt { tokens: query.tokens, salt: query.salt, adapter };
+                Ok(StoredSegments::find(cluster, parsed, &prompt))
+            }
+        };
+        Self {
+            layout_id: layout.series.first().map(|series| series.layout_id.clone()).unwrap_or_default(),
+            block_tokens: layout.block_tokens,
+            token_bytes: layout.token_bytes,
+            is_in_use,
+            has_known_hashes: parsed.is_ok(),
+            found,
+        }
+    }
+}
+
+impl StoredSegments {
+    fn find(cluster: &Cluster, layout: &StoredLayout, prompt: &HashedPrompt<'_>) -> Self {
+        let mut keys = layout.keys(prompt);
+        let mut found: Vec<_> = keys.iter().map(|keys| cluster.lookup(NamespaceId::DEFAULT, keys)).collect();
+        let is_stored: Vec<Vec<bool>> = found
+            .iter()
+            .map(|found| found.replicas.iter().map(|replicas| !replicas.is_empty()).collect())
+            .collect();
+        let tokens =
+            layout.loadable_tokens(&is_stored, u32::try_from(prompt.tokens.len()).unwrap_or(u32::MAX));
+
+        let segments = found.swap_remove(0);
+        let prefix = stored_prefix(tokens, layout.segment_tokens(), &segments.replicas);
+        Self { prefix, keys: keys.swap_remove(0), replicas: segments.replicas, staleness: segments.staleness }
+    }
+}
+
+fn stored_prefix(tokens: u32, segment_tokens: u32, segments: &ChainReplicas) -> StoredPrefix {
+    let location = |replica: &ReplicaLocation| (replica.node, replica.tier);
+    StoredPrefix::new(tokens, segment_tokens, segments.iter().map(|replicas| replicas.iter().map(location)))
+}
+
+/// Returns the position of an engine's layout among `records`, whose first one is the most recently used.
+fn record_of(engine: &ReportingEngine, records: &[Arc<v1::LayoutRecord>]) -> Option<usize> {
+    match &engine.layout {
+        Some(id) => records.iter().position(|record| record.id[..] == id[..]),
+        None => Some(0),
+    }
+}
+
+fn adapter_of<'a>(engine: &'a ReportingEngine, query: &StoreQuery<'_>) -> Option<&'a EngineAdapter> {
+    let name = query.lora?;
+    engine.adapters.iter().find(|adapter| adapter.name == name)
+}
+
+/// Returns the position of a key space in `spaces`, and adds it unless the limit is reached.
+fn find_or_add<'a>(spaces: &mut Vec<KeySpace<'a>>, space: KeySpace<'a>) -> Option<usize> {
+    if !spaces.contains(&space) && spaces.len() < SEARCHED_LAYOUTS_MAX {
+        spaces.push(space);
+    }
+    spaces.iter().position(|known| *known == space)
+}

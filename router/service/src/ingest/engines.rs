@@ -1,0 +1,294 @@
+//! The engines that report to the router, and the prompt tokens that they have counted. Pure.
+//!
+//! Each report has the whole state of its engine, so a new router knows all running engines after one interval.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use hearth_proto::router::{EngineAdapter, PromptTokens, ReportEngineRequest};
+use hearth_proto::{NamespaceId, NodeId};
+use hearth_router::catalog::WorkerKey;
+
+use crate::error::{ApiError, ROUTER_PUBLISHERS_MAX};
+
+/// Interval of the reports of few engines.
+pub(crate) const REPORT_INTERVAL_MS_MIN: u32 = 1_000;
+/// Part of the interval for each engine, so that the router receives at most 500 reports per second from a namespace.
+const REPORT_INTERVAL_MS_PER_ENGINE: u32 = 2;
+/// Time after its last report for which an engine counts as running.
+const RUNNING_MS: u64 = 20_000;
+/// Time after its last report for which an engine is remembered. If it returns later, its tokens are counted again.
+const REMEMBERED_MS: u64 = 3_600_000;
+/// Limit of the remembered engines of a namespace.
+const ENGINES_MAX: usize = ROUTER_PUBLISHERS_MAX;
+/// Limit of the models of a namespace whose tokens are counted.
+const MODELS_MAX: usize = 1_024;
+
+const _: () = assert!(2 * (ENGINES_MAX as u64 * REPORT_INTERVAL_MS_PER_ENGINE as u64) < RUNNING_MS);
+
+/// The id of a registered layout within its namespace.
+pub(crate) type RegistrationId = [u8; 16];
+
+/// One process of an engine, according to its latest report.
+#[derive(Clone, Debug)]
+pub(crate) struct ReportingEngine {
+    /// The served names; at least one.
+    pub(crate) models: Vec<String>,
+    /// Its name in placements, from its settings or from a gateway.
+    pub(crate) worker: Option<WorkerKey>,
+    pub(crate) node: Option<NodeId>,
+    /// `None` until the engine knows its layout.
+    pub(crate) layout: Option<RegistrationId>,
+    pub(crate) adapters: Vec<EngineAdapter>,
+    engine_id: String,
+    dp_rank: u32,
+    tokens: PromptTokens,
+    first_report_ms: u64,
+    last_report_ms: u64,
+    has_stopped: bool,
+}
+
+/// The engines of all namespaces.
+#[derive(Default)]
+pub(crate) struct EngineTable(BTreeMap<NamespaceId, NamespaceEngines>);
+
+#[derive(Default)]
+struct NamespaceEngines {
+    /// The engines by the names of their processes. Lookups use them without the lock of the table.
+    engines: BTreeMap<String, Arc<ReportingEngine>>,
+    /// The tokens of all engines so far, by their first served name.
+    totals: BTreeMap<String, PromptTokens>,
+}
+
+/// The result of a report.
+#[derive(Debug)]
+pub(crate) struct RecordedReport {
+    pub(crate) engine: Arc<ReportingEngine>,
+    /// The tokens since the engine's previous report. Those in its first report may be of any age, and are omitted.
+    pub(crate) recent_tokens: PromptTokens,
+    pub(crate) interval_ms: u32,
+}
+
+impl ReportingEngine {
+    pub(crate) fn is_running(&self, now_ms: u64) -> bool {
+        !self.has_stopped && now_ms < self.last_report_ms + RUNNING_MS
+    }
+
+    pub(crate) fn serves(&self, model: &str) -> bool {
+        self.models.iter().any(|name| name == model)
+    }
+}
+
+impl EngineTable {
+    /// Records a valid report, whose layout is registered as `layout`.
+    pub(crate) fn record(
+        &mut self,
+        namespace: NamespaceId,
+        report: &ReportEngineRequest,
+        layout: Option<RegistrationId>,
+        now_ms: u64,
+    ) -> Result<RecordedReport, ApiError> {
+        let table = self.0.entry(namespace).or_default();
+        let previous = table.engines.get(&report.process).cloned();
+        if previous.is_none() {
+            table.make_space(now_ms)?;
+        }
+
+        // A report that was retried through another node may arrive after a newer one.
+        let before = previous.as_ref().map(|engine| engine.tokens).unwrap_or_default();
+        let added = tokens_since(&before, &report.tokens.unwrap_or_default());
+        let mut tokens = before;
+        tokens.add(&added);
+        if table.totals.len() < MODELS_MAX || table.totals.contains_key(&report.models[0]) {
+            table.totals.entry(report.models[0].clone()).or_default().add(&added);
+        }
+
+        let engine = ReportingEngine {
+            models: report.models.clone(),
+            worker: previous.as_ref().and_then(|engine| engine.worker.clone()),
+            node: (report.node_id != 0).then_some(NodeId(report.node_id)),
+            layout,
+            // The router looks up only blocks of the default namespace.
+            adapters: if namespace == NamespaceId::DEFAULT { report.adapters.clone() } else { Vec::new() },
+            engine_id: report.engine_id.clone(),
+            dp_rank: report.dp_rank,
+            tokens,
+            first_report_ms: previous.as_ref().map_or(now_ms, |engine| engine.first_report_ms),
+            last_report_ms: now_ms,
+            has_stopped: report.is_stopping,
+        };
+        table.engines.insert(report.process.clone(), Arc::new(engine));
+        if previous.is_none()
+            && let Ok(worker) = WorkerKey::new(&report.instance, report.dp_rank)
+        {
+            table.give_name(&report.process, worker);
+        }
+        Ok(RecordedReport {
+            engine: Arc::clone(&table.engines[&report.process]),
+            recent_tokens: if previous.is_some() { added } else { PromptTokens::default() },
+            interval_ms: REPORT_INTERVAL_MS_MIN
+                .max(REPORT_INTERVAL_MS_PER_ENGINE * table.engines.len() as u32),
+        })
+    }
+
+    /// Names the running engine of the default namespace that has this id and the rank of `worker`, if there is one.
+    pub(crate) fn name_engine(&mut self, engine_id: &str, worker: &WorkerKey, now_ms: u64) {
+        let Some(table) = self.0.get_mut(&NamespaceId::DEFAULT) else { return };
+        if let Some((process, engine)) = table.find_by_id(engine_id, worker.dp_rank(), now_ms)
+            && engine.worker.as_ref() != Some(worker)
+        {
+            table.give_name(&process.clone(), worker.clone());
+        }
+    }
+
+    /// Returns the running engine of the default namespace with this id and rank.
+    pub(crate) fn find_by_id(
+        &self,
+        engine_id: &str,
+        dp_rank: u32,
+        now_ms: u64,
+    ) -> Option<Arc<ReportingEngine>> {
+        let (_, engine) = self.0.get(&NamespaceId::DEFAULT)?.find_by_id(engine_id, dp_rank, now_ms)?;
+        Some(Arc::clone(engine))
+    }
+
+    /// Returns the remembered engines of a namespace.
+    pub(crate) fn engines(&self, namespace: NamespaceId) -> impl Iterator<Item = &Arc<ReportingEngine>> {
+        self.0.get(&namespace).into_iter().flat_map(|table| table.engines.values())
+    }
+
+    /// Returns the tokens of each model of a namespace.
+    pub(crate) fn totals(&self, namespace: NamespaceId) -> BTreeMap<String, PromptTokens> {
+        self.0.get(&namespace).map(|table| table.totals.clone()).unwrap_or_default()
+    }
+
+    /// Removes the engines that have been silent for long, and returns those of the default namespace.
+    pub(crate) fn expire(&mut self, now_ms: u64) -> Vec<Arc<ReportingEngine>> {
+        let is_expired = |engine: &ReportingEngine| engine.last_report_ms + REMEMBERED_MS <= now_ms;
+        let expired =
+            self.engines(NamespaceId::DEFAULT).filter(|engine| is_expired(engine)).cloned().collect();
+        for table in self.0.values_mut() {
+            table.engines.retain(|_, engine| !is_expired(engine));
+        }
+        expired
+    }
+}
+
+impl NamespaceEngines {
+    fn make_space(&mut self, now_ms: u64) -> Result<(), ApiError> {
+        if self.engines.len() < ENGINES_MAX {
+            return Ok(());
+        }
+        let stopped = self.engines.iter().filter(|(_, engine)| !engine.is_running(now_ms));
+        let (process, _) =
+            stopped.min_by_key(|(_, engine)| engine.last_report_ms).ok_or(ApiError::TooManyEngines)?;
+        self.engines.remove(&process.clone());
+        Ok(())
+    }
+
+    /// An id that the operator has set is the same after a restart, so the newest process has it.
+    fn find_by_id(
+        &self,
+        engine_id: &str,
+        dp_rank: u32,
+        now_ms: u64,
+    ) -> Option<(&String, &Arc<ReportingEngine>)> {
+        let is_match = |engine: &ReportingEngine| {
+            !engine_id.is_empty()
+                && engine.engine_id == engine_id
+                && engine.dp_rank == dp_rank
+                && engine.is_running(now_ms)
+        };
+        self.engines
+            .iter()
+            .filter(|(_, engine)| is_match(engine))
+            .max_by_key(|(_, engine)| engine.first_report_ms)
+    }
+
+    /// Gives a name to a process, and takes it from its predecessors.
+    fn give_name(&mut self, process: &str, worker: WorkerKey) {
+        let model = self.engines[process].models[0].clone();
+        for (name, engine) in &mut self.engines {
+            if name == process {
+                Arc::make_mut(engine).worker = Some(worker.clone());
+            } else if engine.worker.as_ref() == Some(&worker) && engine.serves(&model) {
+                Arc::make_mut(engine).worker = None;
+            }
+        }
+    }
+}
+
+fn tokens_since(earlier: &PromptTokens, later: &PromptTokens) -> PromptTokens {
+    PromptTokens {
+        engine: later.engine.saturating_sub(earlier.engine),
+        hearth: later.hearth.saturating_sub(earlier.hearth),
+        computed: later.computed.saturating_sub(earlier.computed),
+        saved_ms: later.saved_ms.saturating_sub(earlier.saved_ms),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
+
+    fn report(process: &str, hearth: u64) -> ReportEngineRequest {
+        ReportEngineRequest {
+            process: process.into(),
+            models: vec!["m".into()],
+            engine_id: "id".into(),
+            tokens: Some(PromptTokens { hearth, ..PromptTokens::default() }),
+            ..ReportEngineRequest::default()
+        }
+    }
+
+    fn names(table: &EngineTable) -> Vec<Option<&str>> {
+        table.engines(DEFAULT).map(|engine| engine.worker.as_ref().map(WorkerKey::instance)).collect()
+    }
+
+    #[test]
+    fn tokens_count_once_despite_repeated_and_late_reports_and_restarts() {
+        let mut table = EngineTable::default();
+        let mut recent = Vec::new();
+        for (process, hearth) in [("a", 10), ("a", 30), ("a", 30), ("a", 20), ("a", 35), ("b", 7)] {
+            recent
+                .push(table.record(DEFAULT, &report(process, hearth), None, 0).unwrap().recent_tokens.hearth);
+        }
+        assert_eq!(recent, [0, 20, 0, 0, 5, 0]);
+        assert_eq!(table.expire(REMEMBERED_MS).len(), 2);
+        assert_eq!(table.totals(DEFAULT)["m"].hearth, 42);
+        assert!(table.totals(NamespaceId(1)).is_empty());
+    }
+
+    #[test]
+    fn a_name_passes_to_the_restarted_engine_and_never_to_a_tenant() {
+        let mut table = EngineTable::default();
+        let worker = WorkerKey::new("e", 0).unwrap();
+        table.record(DEFAULT, &report("a", 0), None, 0).unwrap();
+        table.name_engine("id", &worker, 0);
+        table.record(DEFAULT, &report("b", 0), None, 1).unwrap();
+        table
+            .record(NamespaceId(1), &ReportEngineRequest { instance: "e".into(), ..report("t", 0) }, None, 2)
+            .unwrap();
+        assert_eq!(names(&table), [Some("e"), None]);
+        table.name_engine("id", &worker, 2);
+        assert_eq!(names(&table), [None, Some("e")]);
+        table
+            .record(DEFAULT, &ReportEngineRequest { instance: "e".into(), ..report("c", 0) }, None, 3)
+            .unwrap();
+        assert_eq!(names(&table), [None, None, Some("e")]);
+    }
+
+    #[test]
+    fn a_full_table_replaces_only_stopped_engines() {
+        let mut table = EngineTable::default();
+        for process in 0..ENGINES_MAX {
+            table.record(DEFAULT, &report(&process.to_string(), 0), None, 0).unwrap();
+        }
+        assert!(matches!(table.record(DEFAULT, &report("new", 0), None, 1), Err(ApiError::TooManyEngines)));
+        let recorded = table.record(DEFAULT, &report("new", 0), None, RUNNING_MS).unwrap();
+        assert!(recorded.interval_ms > REPORT_INTERVAL_MS_MIN);
+        assert_eq!(table.engines(DEFAULT).count(), ENGINES_MAX);
+    }
+}

@@ -1,0 +1,112 @@
+//! The prefix hashes of vLLM and SGLang. The test suites of the engines compare them with the engines' own.
+//!
+//! *Source*: `hash_block_tokens` of vLLM 0.32 and 0.36; `get_storage_hash_str` of SGLang 1.0.
+
+use std::convert::Infallible;
+
+use hearth_proto::router::EngineAdapter;
+use minicbor::Encoder;
+use minicbor::encode::Error as EncodeError;
+use ring::digest::{SHA256, digest};
+
+/// The hash of all tokens up to the end of a block.
+pub(super) type EngineHash = [u8; 32];
+
+/// Everything of a request on which its hashes depend. The hashes of a prompt with a picture are right up to the
+/// picture, and name no stored block from there on.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct HashedPrompt<'a> {
+    /// The token ids from the start of the prompt.
+    pub tokens: &'a [u32],
+    /// The request's `cache_salt`.
+    pub salt: Option<&'a str>,
+    /// The request's LoRA adapter.
+    pub adapter: Option<&'a EngineAdapter>,
+}
+
+/// Returns vLLM's `sha256_cbor` for each complete block: the digest of `(parent, tokens, extra keys)` in canonical CBOR.
+pub(super) fn vllm_hashes(
+    prompt: &HashedPrompt<'_>,
+    root: EngineHash,
+    block_tokens: usize,
+    lookahead_tokens: usize,
+) -> Vec<EngineHash> {
+    let mut hashes: Vec<EngineHash> = Vec::new();
+    let mut bytes = Vec::new();
+    for tokens in prompt.tokens.windows(block_tokens + lookahead_tokens).step_by(block_tokens) {
+        let (block, lookahead) = tokens.split_at(block_tokens);
+        let salt = if hashes.is_empty() { prompt.salt } else { None };
+        bytes.clear();
+        let parent = hashes.last().unwrap_or(&root);
+        encode_block(&mut Encoder::new(&mut bytes), parent, block, lookahead, prompt.adapter, salt)
+            .expect("writing to a vector cannot fail");
+        hashes.push(sha256(&bytes));
+    }
+    hashes
+}
+
+fn encode_block(
+    encoder: &mut Encoder<&mut Vec<u8>>,
+    parent: &EngineHash,
+    block: &[u32],
+    lookahead: &[u32],
+    adapter: Option<&EngineAdapter>,
+    salt: Option<&str>,
+) -> Result<(), EncodeError<Infallible>> {
+    encoder.array(3)?.bytes(parent)?.array(block.len() as u64)?;
+    for token in block {
+        encoder.u32(*token)?;
+    }
+
+    // With a lookahead, the extra keys are `(usual extra keys, tokens...)`.
+    if !lookahead.is_empty() {
+        encoder.array(1 + lookahead.len() as u64)?;
+    }
+    match u64::from(adapter.is_some()) + u64::from(salt.is_some()) {
+        0 => encoder.null()?,
+        extra_keys => encoder.array(extra_keys)?,
+    };
+    if let Some(adapter) = adapter {
+        encoder.array(3)?.str("lora")?.str(&adapter.name)?.str(&adapter.path)?;
+    }
+    if let Some(salt) = salt {
+        encoder.array(2)?.str("cache_salt")?.str(salt)?;
+    }
+    for token in lookahead {
+        encoder.u32(*token)?;
+    }
+    Ok(())
+}
+
+/// Returns SGLang's hash for each complete page: the digest of the hash before it and of its tokens in little-endian
+/// order. With a lookahead, which SGLang calls bigrams, each token is followed by the next one.
+pub(super) fn sglang_hashes(
+    prompt: &HashedPrompt<'_>,
+    page_tokens: usize,
+    lookahead_tokens: usize,
+) -> Vec<EngineHash> {
+    let root = prompt.salt.map(sglang_root);
+    let mut hashes: Vec<EngineHash> = Vec::new();
+    let mut bytes = Vec::new();
+    for tokens in prompt.tokens.windows(page_tokens + lookahead_tokens).step_by(page_tokens) {
+        bytes.clear();
+        if let Some(parent) = hashes.last().or(root.as_ref()) {
+            bytes.extend_from_slice(parent);
+        }
+        for token in tokens.windows(1 + lookahead_tokens).flatten() {
+            bytes.extend_from_slice(&token.to_le_bytes());
+        }
+        hashes.push(sha256(&bytes));
+    }
+    hashes
+}
+
+/// Returns the parent of the first page of a salted prompt. The two bytes state that there is no extra key, and a salt.
+fn sglang_root(salt: &str) -> EngineHash {
+    let length = (salt.len() as u64).to_le_bytes();
+    sha256(&[b"sglang-cache-namespace-v1", &[0, 1][..], &length, salt.as_bytes()].concat())
+}
+
+fn sha256(bytes: &[u8]) -> EngineHash {
+    digest(&SHA256, bytes).as_ref().try_into().expect("a digest has 32 bytes")
+}

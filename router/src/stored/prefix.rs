@@ -1,0 +1,238 @@
+//! The stored prefix of a prompt, and the nodes and tiers that have its segments.
+
+use std::collections::BTreeMap;
+
+use hearth_proto::{NodeId, Tier};
+
+use crate::placement::Origin;
+
+/// The tokens from the start of a prompt that can be loaded from the nodes.
+///
+/// Each segment is on the node of the engine that has computed it. The system prompt of a session is therefore often on
+/// one node and the rest on another, and the cost of a load depends on every segment.
+#[derive(Clone, Debug)]
+pub struct StoredPrefix {
+    tokens: u32,
+    segment_tokens: u32,
+    /// For each segment, whether it is on the disks of some node and in no memory.
+    is_only_on_disk: Vec<bool>,
+    /// For each position, the number of such segments before it.
+    only_on_disk_before: Vec<u32>,
+    /// The segments of each node, in ascending order.
+    nodes: BTreeMap<NodeId, Vec<HeldSegment>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct HeldSegment {
+    position: u32,
+    is_in_memory: bool,
+}
+
+/// The tokens of a stored prefix that a node or the cluster has.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HeldTokens {
+    /// In memory, from the start of the prompt without a gap.
+    pub memory_prefix: u32,
+    /// In any tier, from the start of the prompt without a gap.
+    pub prefix: u32,
+    /// In any tier, at any position.
+    pub total: u32,
+}
+
+/// The blocks that one worker would load from nodes, by their source.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreSources {
+    /// The node on the worker's host, if it is known.
+    pub node: Option<NodeId>,
+    /// Blocks in the memory of that node.
+    pub own_memory_blocks: u32,
+    /// Blocks on its disks.
+    pub own_disk_blocks: u32,
+    /// Blocks that it lacks, and that another node has in memory.
+    pub other_memory_blocks: u32,
+    /// The remaining blocks, which are on the disks of other nodes.
+    pub other_disk_blocks: u32,
+}
+
+impl StoredPrefix {
+    /// Creates the prefix of `tokens` tokens. `segments` has the replicas of each segment of the prompt.
+    pub fn new<R: IntoIterator<Item = (NodeId, Tier)>>(
+        tokens: u32,
+        segment_tokens: u32,
+        segments: impl IntoIterator<Item = R>,
+    ) -> Self {
+        let mut prefix = Self {
+            tokens,
+            segment_tokens,
+            is_only_on_disk: Vec::new(),
+            only_on_disk_before: vec![0],
+            nodes: BTreeMap::new(),
+        };
+        for (position, replicas) in (0..tokens / segment_tokens).zip(segments) {
+            let mut has_disk_replica = false;
+            let mut has_memory_replica = false;
+            for (node, tier) in replicas {
+                let is_in_memory = matches!(tier, Tier::Gpu | Tier::Host);
+                has_memory_replica |= is_in_memory;
+                has_disk_replica |= !is_in_memory;
+                prefix.add_replica(node, HeldSegment { position, is_in_memory });
+            }
+            let is_only_on_disk = has_disk_replica && !has_memory_replica;
+            prefix.is_only_on_disk.push(is_only_on_disk);
+            prefix
+                .only_on_disk_before
+                .push(prefix.only_on_disk_before[position as usize] + u32::from(is_only_on_disk));
+        }
+        prefix
+    }
+
+    fn add_replica(&mut self, node: NodeId, segment: HeldSegment) {
+        let held = self.nodes.entry(node).or_default();
+        match held.last_mut() {
+            Some(last) if last.position == segment.position => last.is_in_memory |= segment.is_in_memory,
+            _ => held.push(segment),
+        }
+    }
+
+    /// Returns the length of the prefix in tokens.
+    pub fn tokens(&self) -> u32 {
+        self.tokens
+    }
+
+    /// Returns the number of tokens in a segment.
+    pub fn segment_tokens(&self) -> u32 {
+        self.segment_tokens
+    }
+
+    /// Returns what all nodes have together.
+    pub fn in_cluster(&self) -> HeldTokens {
+        let first_on_disk = self.is_only_on_disk.iter().position(|is_only_on_disk| *is_only_on_disk);
+        let memory_prefix =
+            first_on_disk.map_or(self.tokens, |position| position as u32 * self.segment_tokens);
+        HeldTokens { memory_prefix, prefix: self.tokens, total: self.tokens }
+    }
+
+    /// Returns the nodes that have a segment, ordered by id.
+    pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied()
+    }
+
+    /// Returns what one node has.
+    pub fn on_node(&self, node: NodeId) -> HeldTokens {
+        let held = self.segments_of(node);
+        let gapless =
+            held.iter().zip(0..).take_while(|(segment, position)| segment.position == *position).count();
+        let in_memory = held[..gapless].iter().take_while(|segment| segment.is_in_memory).count();
+        let tokens = |segments: usize| segments as u32 * self.segment_tokens;
+        HeldTokens { memory_prefix: tokens(in_memory), prefix: tokens(gapless), total: tokens(held.len()) }
+    }
+
+    /// Returns the sources of the blocks from `first_block` on, for a worker whose host has `node`.
+    pub fn sources(&self, node: Option<NodeId>, first_block: u32, block_tokens: u32) -> StoreSources {
+        let mut sources = StoreSources { node, ..StoreSources::default() };
+        let blocks = (self.tokens / block_tokens).saturating_sub(first_block);
+        if blocks == 0 {
+            return sources;
+        }
+
+        // Count the segments of each source.
+        let end = self.is_only_on_disk.len();
+        let first = end.min((first_block * block_tokens / self.segment_tokens) as usize);
+        let mut other_disk = self.only_on_disk_before[end] - self.only_on_disk_before[first];
+        let mut own_memory = 0;
+        let mut own_disk = 0;
+        let held = node.map_or(&[][..], |node| self.segments_of(node));
+        for segment in held.iter().filter(|segment| segment.position as usize >= first) {
+            own_memory += u32::from(segment.is_in_memory);
+            own_disk += u32::from(!segment.is_in_memory);
+            other_disk -= u32::from(self.is_only_on_disk[segment.position as usize]);
+        }
+
+        // The first segment may be needed only in part, and a checkpoint may add blocks after the last one. So each
+        // source gets its share of the blocks.
+        let segments = (end - first).max(1) as u64;
+        let share = |count: u32| (u64::from(blocks) * u64::from(count) / segments) as u32;
+        sources.own_memory_blocks = share(own_memory);
+        sources.own_disk_blocks = share(own_memory + own_disk) - sources.own_memory_blocks;
+        sources.other_disk_blocks = share(own_memory + own_disk + other_disk) - share(own_memory + own_disk);
+        sources.other_memory_blocks = blocks - sources.blocks();
+        sources
+    }
+
+    fn segments_of(&self, node: NodeId) -> &[HeldSegment] {
+        self.nodes.get(&node).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl StoreSources {
+    /// Returns the number of blocks from all sources.
+    pub fn blocks(&self) -> u32 {
+        self.own_memory_blocks + self.own_disk_blocks + self.other_memory_blocks + self.other_disk_blocks
+    }
+
+    /// Returns the sources that have blocks, with their number, in the order of their usual speeds.
+    pub(crate) fn slowest_first(&self) -> impl Iterator<Item = (Origin, Tier, u32)> {
+        let all = [
+            (Origin::Cluster, Tier::Nvme, self.other_disk_blocks),
+            (Origin::Cluster, Tier::Host, self.other_memory_blocks),
+            (Origin::OwnNode, Tier::Nvme, self.own_disk_blocks),
+            (Origin::OwnNode, Tier::Host, self.own_memory_blocks),
+        ];
+        all.into_iter().filter(|(.., blocks)| *blocks > 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: NodeId = NodeId(1);
+    const B: NodeId = NodeId(2);
+
+    /// Five segments of four blocks of 16 tokens: a system prompt on node A, and the session on node B.
+    fn session() -> StoredPrefix {
+        let segments = [
+            vec![(A, Tier::Host), (A, Tier::Nvme)],
+            vec![(B, Tier::Nvme)],
+            vec![(A, Tier::Host), (B, Tier::Nvme)],
+            vec![(B, Tier::Nvme), (B, Tier::Host)],
+            vec![(B, Tier::Host)],
+            vec![],
+        ];
+        StoredPrefix::new(5 * 64, 64, segments)
+    }
+
+    fn counts(sources: StoreSources) -> [u32; 4] {
+        [
+            sources.own_memory_blocks,
+            sources.own_disk_blocks,
+            sources.other_memory_blocks,
+            sources.other_disk_blocks,
+        ]
+    }
+
+    #[test]
+    fn a_node_without_the_first_segment_is_still_the_source_of_its_own() {
+        assert_eq!(counts(session().sources(Some(B), 0, 16)), [8, 8, 4, 0]);
+        assert_eq!(counts(session().sources(Some(A), 0, 16)), [8, 0, 8, 4]);
+        assert_eq!(counts(session().sources(None, 0, 16)), [0, 0, 16, 4]);
+        assert_eq!(session().on_node(B), HeldTokens { memory_prefix: 0, prefix: 0, total: 256 });
+        assert_eq!(session().on_node(A), HeldTokens { memory_prefix: 64, prefix: 64, total: 128 });
+        assert_eq!(session().in_cluster(), HeldTokens { memory_prefix: 64, prefix: 320, total: 320 });
+    }
+
+    #[test]
+    fn the_sources_have_exactly_the_blocks_that_the_worker_lacks() {
+        assert_eq!(counts(session().sources(Some(B), 13, 16)), [7, 0, 0, 0]);
+        for first_block in 0..30 {
+            for node in [Some(A), Some(B), None] {
+                assert_eq!(
+                    session().sources(node, first_block, 16).blocks(),
+                    20_u32.saturating_sub(first_block)
+                );
+            }
+        }
+        let only_a_checkpoint = StoredPrefix::new(48, 64, [[(A, Tier::Host)]]);
+        assert_eq!(only_a_checkpoint.sources(Some(A), 0, 16).blocks(), 3);
+    }
+}

@@ -1,0 +1,143 @@
+"""What routers learn from an engine: its events about stored blocks, its keys, and the sources of its prompt tokens."""
+
+import os
+import random
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+from configuration import served
+from nodes import Node, until
+from test_segments import MODELS, Engine, engine, own_node, prompt
+from test_tier import Memory, asked, chunks
+from vllm import SamplingParams
+from vllm.lora.request import LoRARequest
+from vllm.utils.hashing import sha256_cbor
+from vllm.v1.core.kv_cache_utils import get_request_block_hasher, init_none_hash
+from vllm.v1.request import Request
+
+from hearth.vllm.kv_events import BlockGeometry, StoredBlockEvents
+from hearth.vllm.releases import RELEASE
+
+__all__ = ["engine", "own_node"]
+
+BLOCKS, BLOCK_TOKENS, SEGMENT_BLOCKS = 12, 16, 2
+TOKENS = list(range(BLOCKS * BLOCK_TOKENS))
+HASHES = [bytes([number]) * 32 for number in range(BLOCKS)]
+KEYS = HASHES[SEGMENT_BLOCKS - 1 :: SEGMENT_BLOCKS]
+PARTS = [("weights", part, key) for part in range(2) for key in KEYS]
+
+
+@pytest.fixture
+def events() -> StoredBlockEvents:
+    """Expects all segments of a prompt, with two parts each."""
+    events = StoredBlockEvents(BlockGeometry(BLOCK_TOKENS, BLOCK_TOKENS, SEGMENT_BLOCKS), 2, None)
+    events.expect_segments(Request("request", TOKENS, SamplingParams(), None, block_hasher=lambda _: HASHES), 0, KEYS, None)
+    return events
+
+
+def take_tokens(events: StoredBlockEvents) -> list[int]:
+    taken = events.take()
+    assert all(event.block_size * len(event.block_hashes) == len(event.token_ids) for event in taken)
+    assert {event.block_size for event in taken} <= {BLOCK_TOKENS}, "events keep the engine's block size"
+    return [token for event in taken for token in event.token_ids]
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_blocks_are_published_in_prompt_order_whenever_their_puts_finish(events, seed):
+    parts = PARTS * 2
+    random.Random(seed).shuffle(parts)
+    events.record_stored(parts, "weights")
+    assert take_tokens(events) == TOKENS
+
+
+def test_blocks_wait_for_a_parent_that_one_worker_has_not_stored(events):
+    late = ("weights", 1, KEYS[2])
+    events.record_stored([part for part in PARTS if part != late] + [("earlier", 1, KEYS[2])], "weights")
+    assert take_tokens(events) == TOKENS[: 2 * SEGMENT_BLOCKS * BLOCK_TOKENS]
+    events.record_stored([late], "weights")
+    assert take_tokens(events) == TOKENS[2 * SEGMENT_BLOCKS * BLOCK_TOKENS :]
+
+
+def wait_for_tokens(node: Node, model: str, **expected: int) -> None:
+    """Waits until the router has these totals of a model."""
+    until(lambda: expected.items() <= (node.models().get(model, {}).get("tokens") or {}).items())
+
+
+@pytest.mark.parametrize("model", MODELS)
+def test_the_router_predicts_the_tokens_that_an_engine_loads(engine: Callable[..., Engine], own_node: Node, model: str):
+    """The longer prompt has its own end, which is no checkpoint."""
+    first, second = (engine(model, addr=own_node.addr) for _ in range(2))
+    tokens = prompt(1_500)
+    first.serve(tokens)
+    longer = tokens + prompt(300)
+    until(lambda: (own_node.stored_tokens(first.model, longer) or 0) >= 1_280)
+    predicted = own_node.stored_tokens(first.model, longer)
+    assert second.serve(longer) == predicted
+    assert own_node.stored_tokens(first.model, [4, *longer]) == 0
+    wait_for_tokens(own_node, first.model, engine=0, hearth=predicted, computed=1_500 + 1_800 - predicted)
+
+
+def test_the_tokens_of_a_failed_load_count_as_computed(engine: Callable[..., Engine], own_node: Node):
+    first, ours = (engine(addr=own_node.addr) for _ in range(2))
+    tokens = prompt(1_100)
+    first.serve(tokens)
+    client, keys = first.stored_segments(tokens, part=1)
+    ours.serve(tokens[:100])
+    plan_load = ours.scheduler.connector._scheduler.plan_load
+
+    def remove_and_plan(*arguments: Any) -> None:
+        client.remove(keys[2:3])
+        plan_load(*arguments)
+
+    ours.scheduler.connector._scheduler.plan_load = remove_and_plan
+    assert ours.serve(tokens) == 512
+    wait_for_tokens(own_node, ours.model, engine=96, hearth=512 - 96, computed=1_100 + 100 + 1_100 - 512)
+
+
+def test_the_router_follows_a_change_of_the_weights(engine: Callable[..., Engine], own_node: Node):
+    ours, tokens = engine(addr=own_node.addr, run="run"), prompt(600)
+    ours.serve(tokens)
+    until(lambda: own_node.stored_tokens(ours.model, tokens) == 512)
+    ours.core.set_weight_version("2")
+    until(lambda: own_node.stored_tokens(ours.model, tokens) == 0)
+    assert len(own_node.models()[ours.model]["purge_tags"]) == 2
+
+
+@pytest.mark.parametrize("seed", [None, "0"])
+@pytest.mark.parametrize("lookahead", [0, 1, 2] if RELEASE >= (0, 35) else [0])
+def test_the_router_repeats_the_hashes_of_vllm(
+    own_node: Node, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, seed: str | None, lookahead: int
+):
+    """The tokens have each length of a number in CBOR, and the salt has a length of two bytes."""
+    monkeypatch.delenv("PYTHONHASHSEED", raising=False)
+    if seed:
+        monkeypatch.setenv("PYTHONHASHSEED", seed)
+    config = served(prefix_caching_hash_algo="sha256_cbor")
+    if lookahead:
+        config.num_hash_lookahead_tokens = lookahead
+    init_none_hash(sha256_cbor)
+    hasher = get_request_block_hasher(BLOCK_TOKENS, sha256_cbor, *[lookahead] * bool(lookahead))
+    memory, model = Memory([own_node.addr], config), config.model_config.served_model_name
+    (tmp_path / "adapter_config.json").write_text("{}")
+    for salt in ("", "ü" * 200):
+        for adapter in (None, LoRARequest(os.urandom(4).hex(), random.randrange(1, 1 << 30), str(tmp_path))):
+            tokens = random.choices([0, 23, 24, 255, 256, 65_535, 65_536, 200_000], k=2 * BLOCK_TOKENS + lookahead)
+            options = {"lora_request": adapter, "cache_salt": salt or None, "block_hasher": hasher}
+            hashes = Request("request", tokens, SamplingParams(), None, **options).block_hashes
+            memory.store(asked(tokens, hashes, adapter), chunks(2, hashes))
+            chain = {"cache_salt": salt, "lora": adapter.name if adapter else ""}
+            until(lambda tokens=tokens, chain=chain: own_node.stored_tokens(model, tokens, **chain) == 2 * BLOCK_TOKENS)
+            assert own_node.stored_tokens(model, tokens, **chain | {"cache_salt": "other"}) == 0
+    assert own_node.stored_tokens(model, tokens, lora="unknown") is None
+    memory.close()
+
+
+def test_the_router_does_not_imitate_pickle(own_node: Node):
+    config = served(prefix_caching_hash_algo="sha256")
+    memory, model = Memory([own_node.addr], config), config.model_config.served_model_name
+    until(lambda: own_node.lookup(model, TOKENS))
+    found = own_node.lookup(model, TOKENS)
+    assert found["cluster"] is None and "--prefix-caching-hash-algo sha256" in found["layouts"][0]["problem"]
+    memory.close()
