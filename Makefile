@@ -167,7 +167,7 @@ check-all:
 check-vllm-kinds: test-vllm-kinds test-gpu-host
 check-vllm-sharing: test-vllm-sharing
 check-vllm: test-vllm
-check-neighbours: test-indexers test-lmcache
+check-neighbours: test-indexers test-lmcache test-dynamo
 check-agents: test-agents
 check-lab: test-lab test-lab-nvme
 check-deploy: test-deploy test-kubernetes

@@ -25,6 +25,7 @@ VLLM_DIR := $(CACHE_DIR)/vllm
 VLLM_NEWEST_DIR := $(CACHE_DIR)/vllm-newest
 SGLANG_DIR := $(CACHE_DIR)/sglang
 LMCACHE_DIR := $(CACHE_DIR)/lmcache
+DYNAMO_DIR := $(CACHE_DIR)/dynamo
 
 # All engines use the packages of vLLM's environment, and one cache of their bytecode.
 KEEP_BYTECODE := env -u PYTHONDONTWRITEBYTECODE PYTHONPYCACHEPREFIX="$(VLLM_DIR)/pycache"
@@ -74,6 +75,7 @@ INDEXERS_DIR := $(CACHE_DIR)/engines
 AGENTS_DIR := $(CACHE_DIR)/agents
 
 .PHONY: test-vllm-kinds test-vllm-sharing test-vllm test-soak test-gpu-host gpu-host-figures test-lmcache test-indexers test-agents
+.PHONY: test-dynamo
 # Restarts an engine with each kind of model.
 test-vllm-kinds: vllm-environment
 	$(VLLM_TESTS) test_kinds.py $(PYTEST_FLAGS)
@@ -101,6 +103,12 @@ gpu-host-figures: vllm-environment
 # Tests LMCache's servers with the adapter.
 test-lmcache: lmcache-environment
 	$(LMCACHE_TESTS) $(PYTEST_FLAGS)
+
+# Runs Dynamo's frontend and two of its workers. Dynamo's plugins for pytest concern only its own tests.
+test-dynamo: vllm-environment
+	tests/engines/dynamo/install.sh "$(DYNAMO_DIR)" "$(VLLM_DIR)"
+	cd tests/engines/dynamo && $(PYTHON_TEST_ENV) PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 VLLM_CACHE_ROOT="$(DYNAMO_DIR)/cache" \
+		$(KEEP_BYTECODE) "$(DYNAMO_DIR)/venv/bin/python" -m pytest $(PYTEST_FLAGS)
 
 # Compares the router's answers with Dynamo's. INDEXER_FLAGS="--seed N --workloads N --chains N" changes the workloads.
 test-indexers: python-package
