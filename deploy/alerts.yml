@@ -72,7 +72,7 @@ groups:
         for: 30m
         labels: { severity: warning }
         annotations:
-          summary: "The hit rate is {{ $value | humanizePercentage }}, less than half of that of the last day."
+          summary: "Lookups find {{ $value | humanizePercentage }} of their blocks, less than half the share of the last day."
           runbook_url: docs/operations/runbook.md#hearthhitratedropped
       - alert: HearthGetsSlow
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(hearth_get_seconds_bucket[5m]))) > 0.25

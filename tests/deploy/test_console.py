@@ -21,6 +21,8 @@ from axe_playwright_python.sync_playwright import Axe
 from nodes import Node, free_port, until
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
+import hearth
+
 BLOCK_TOKENS = 16
 HOSTILE = '<img src=x onerror="document.title=1">'
 PAGE_BYTES_MAX = 300_000
@@ -84,6 +86,11 @@ class Engine:
     def place(self, tokens: list[int], session: str = "") -> dict:
         return self._node.post("v1/place", {"chain": self._chain(tokens), "session": session})
 
+    def report(self, **tokens: int) -> None:
+        """Reports the totals of its prompt tokens, as Hearth's connector does."""
+        with hearth.Client(self._node.addr, deadline_ms=TIMEOUT_MS) as client:
+            assert client.report_engine({"process": self._model, "models": [self._model], "tokens": tokens})
+
     def _chain(self, tokens: list[int]) -> dict:
         return {"model": self._model, "token_ids": tokens}
 
@@ -139,6 +146,7 @@ def used(hearthd: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[li
             engine.place(prompt(5_000, 2))
             for turn in range(3):
                 engine.place(prompt(0, 6) + prompt(1_000 * (turn + 1), 2), session)
+            engine.report(engine=1_000, hearth=2_500, computed=500, saved_ms=1_500)
         yield nodes
 
 
@@ -193,7 +201,7 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
     page = visit(node.url)
     expect_only_missing_voter(page)
     expect(page.locator("#serving")).to_contain_text("2 of 2 responding")
-    # The page begins with the capacity of the cache, which is that of the disks.
+    # The capacity of the cache is that of the disks.
     expect(page.locator("#overview dl > :first-child .figure")).to_have_text(page.locator("#nvme .figure").inner_text())
     expect(page.locator("#eviction-age")).to_contain_text("No recent evictions")
     for tier in ["host", "nvme"]:
@@ -205,9 +213,14 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
         expect(page.locator(f"#{tier}")).to_contain_text(f"{blocks} blocks")
         expect(page.locator(f"#{tier} .figure")).to_contain_text(f"{math.floor(10 * used_bytes / 2**20 + 0.5) / 10:g} MiB of")
 
-    tokens = node.metric("hearth_router_prompt_tokens_total", 'model="llama"')
-    cached = node.metric("hearth_router_prompt_tokens_total", 'model="llama",result="cached"')
-    expect(cells(page, "models", "llama")).to_have_text(["1", f"{tokens:,}", f"{cached / tokens:.1%}"])
+    # The page begins with the prompt tokens of both models.
+    expect(page.locator("#savings + #overview")).to_be_visible()
+    for source, tokens in [("engine", 2_000), ("hearth", 5_000), ("computed", 1_000)]:
+        assert node.metric("hearth_router_prompt_tokens_total", f'source="{source}"') == tokens
+        expect(page.locator(f"#tokens-{source} .figure")).to_have_text(f"{tokens:,} tokens")
+    expect(page.locator("#time-saved")).to_contain_text(re.compile(r"3 s estimated.*87\.5%"))
+    # An engine counts as running only shortly after a report.
+    expect(cells(page, "models", "llama")).to_have_text([re.compile("[01]"), "4,000", "2,500", "87.5%"])
     for reason, title in [("evicted", "Evicted"), ("never_stored", "Never stored")]:
         counts = [node.metric(f"hearth_{source}_misses_total", f'reason="{reason}"') for source in ["router", "lookup"]]
         expect(cells(page, "misses", title)).to_have_text([*map(str, counts), "Explain"])
@@ -217,7 +230,7 @@ def test_numbers_equal_the_metrics(used: list[ConsoleNode], visit: Callable[...,
     expect(cells(page, "prefixes", "llama")).to_have_text(["96", "3"])
 
     counters = page.request.get(node.url + "console/status").json()["history"]["counters"]
-    for name, label, value in [("transferred_bytes", "operation", "put"), ("lookup_blocks", "result", "hit")]:
+    for name, label, value in [("transferred_bytes", "operation", "put"), ("router_prompt_tokens", "source", "hearth")]:
         expected = node.metric(f"hearth_{name}_total", f'{label}="{value}"')
         assert counters[f"hearth_{name}_total:{value}"][-1] == expected > 0
 
@@ -229,19 +242,20 @@ def test_charts_show_the_rates_of_the_history(used: list[ConsoleNode], visit: Ca
         "ages_ms": [60_000, 50_000, 30_000, 10_000, 0],
         "counters": {
             "hearth_transferred_bytes_total:get": [0, 10 << 20, 10 << 20, 10 << 20, 40 << 20],
-            "hearth_router_prompt_tokens_total:cached": [0, 10, 10, 50, 100],
+            "hearth_router_prompt_tokens_total:engine": [0, 10, 10, 20, 40],
+            "hearth_router_prompt_tokens_total:hearth": [0, 0, 0, 30, 60],
             "hearth_router_prompt_tokens_total:computed": [0, 30, 30, 40, 40],
         },
     }
     page.route("**/status", lambda route: route.fulfill(json=status))
     expect(page.locator("#throughput dd")).to_have_text(["3 MiB/s now", "0 B/s now"])
-    expect(page.locator("#hit-rate dd")).to_have_text(["90.0% now", "– now"])
+    expect(page.locator("#hit-rate dd")).to_have_text(["90.0% now", "60.0% now"])
     page.get_by_role("button", name="Pause").click()
     page.get_by_role("slider", name="Throughput").press("ArrowLeft")
     expect(page.locator("#throughput dd").first).to_contain_text("0 B/s at")
     page.get_by_role("slider", name="Hit rate").press("Home")
     page.get_by_role("slider", name="Hit rate").press("ArrowRight")
-    expect(page.get_by_role("slider", name="Hit rate")).to_have_attribute("aria-valuetext", re.compile("tokens 25.0%"))
+    expect(page.get_by_role("slider", name="Hit rate")).to_have_attribute("aria-valuetext", re.compile("rate 25.0%"))
     # The axis has two minutes, so this is 50 seconds ago.
     plot = page.locator("#throughput .plot")
     plot.hover(position={"x": plot.bounding_box()["width"] * 70 / 120, "y": 10})

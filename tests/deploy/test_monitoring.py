@@ -330,7 +330,19 @@ def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -
     assert "hearth_get_seconds_bucket{" in text and '"default"' not in text
 
 
-def test_placements_count_the_saved_tokens(deployment: Deployment) -> None:
+def test_reports_of_engines_count_the_saved_tokens(deployment: Deployment) -> None:
+    report = {"process": "counted", "models": ["counted"]}
+    with hearth.Client(deployment.nodes[1].addr, deadline_ms=10_000) as client:
+        # A rate needs a counter that Prometheus has seen grow.
+        for prompts in [1, 2]:
+            tokens = {"engine": 10 * prompts, "hearth": 70 * prompts, "computed": 20 * prompts, "saved_ms": 5 * prompts}
+            until(lambda tokens=tokens: client.report_engine(report | {"tokens": tokens}))
+            for source in ["engine", "hearth", "computed"]:
+                deployment.wait(f'hearth_router_prompt_tokens_total{{model="counted", source="{source}"}} == {tokens[source]}')
+    deployment.wait('hearth_router_saved_prefill_milliseconds_total{model="counted"} == 10')
+
+
+def test_placements_count_the_reasons_of_misses(deployment: Deployment) -> None:
     deployment.register("two", deployment.events_port, "counted")
     place, chain = f"http://{deployment.nodes[0].http}/v1/place", {"model": "counted"}
 
@@ -342,8 +354,6 @@ def test_placements_count_the_saved_tokens(deployment: Deployment) -> None:
 
     until(publish_and_find, WAIT_SECONDS_MAX)
     call(place, {"chain": chain})
-    deployment.wait(f'hearth_router_prompt_tokens_total{{model="counted", result="cached"}} == {4 * BLOCK_TOKENS}')
-    deployment.wait('hearth_router_prompt_tokens_total{model="counted", result="computed"} == 20')
     deployment.wait('hearth_router_misses_total{model="counted", reason="never_stored"} == 1')
 
 
