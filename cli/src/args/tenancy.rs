@@ -29,6 +29,9 @@ pub(crate) struct PurgeArgs {
     /// Erases the blocks of all layouts that engines have registered under this served name.
     #[arg(long, value_name = "NAME", group = "blocks")]
     pub(crate) model: Option<String>,
+    /// The namespace of the engines that have this served name. Other namespaces also lose their blocks of the same weights.
+    #[arg(long, default_value = "default", requires = "model", value_name = "NAME")]
+    pub(crate) namespace: String,
     /// Erases all layouts with this `Layout.model` of the Python package, or this --model of `put`. It needs no
     /// registration. Engines log the value when they start.
     #[arg(long, value_name = "NAME", group = "blocks")]

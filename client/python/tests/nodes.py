@@ -122,9 +122,10 @@ class Node:
 
     def lookup(self, model: str, tokens: list[int], **fields: str) -> dict[str, Any]:
         """Returns the router's answer to `/v1/lookup`; empty if it knows no such model. `fields` are those of the chain."""
-        request = json.dumps({"chain": {"model": model, "token_ids": tokens, **fields}}).encode()
+        body = json.dumps({"chain": {"model": model, "token_ids": tokens, **fields}}).encode()
+        request = urllib.request.Request(f"http://{self.http}/v1/lookup", body, {"content-type": "application/json"})
         try:
-            with urllib.request.urlopen(f"http://{self.http}/v1/lookup", request, timeout=30) as response:
+            with urllib.request.urlopen(request, timeout=30) as response:
                 return json.load(response)
         except urllib.error.HTTPError as error:
             assert error.code == 404, error.read()

@@ -28,6 +28,8 @@ pub use queue::Turn;
 
 /// Timeout of the router's answer. After it, the request is placed without the router.
 const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
+/// Addition to that timeout for each token, which the router has to receive and hash: 64 ms for 128,000 tokens.
+const PLACE_TIMEOUT_PER_TOKEN: Duration = Duration::from_nanos(500);
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
@@ -321,12 +323,14 @@ impl Placement {
             .hearth
             .clone()
             .filter(|_| !request.is_estimate || !self.last_ranks.contains_key(request.session))?;
-        let deadline = Instant::now() + self.router_timeout();
+        let chain = self.chain(request);
+        let deadline =
+            Instant::now() + self.router_timeout() + PLACE_TIMEOUT_PER_TOKEN * chain.token_ids.len() as u32;
         // The reservation is created before the call, because the router may reserve an engine even if its answer
         // arrives too late.
         let reservation = Reservation { hearth, request_id: uuid::Uuid::new_v4().simple().to_string() };
         let mut place = router::PlacePromptRequest {
-            chain: Some(self.chain(request)),
+            chain: Some(chain),
             request_id: reservation.request_id.clone(),
             instances: candidates.iter().map(|engine| engine.name.clone()).collect(),
             ..request.to_router_request()

@@ -265,3 +265,59 @@ async fn placement_uses_the_last_state_of_a_directory_without_a_majority() {
     assert_eq!(place(&client, 9).await.plan.expect("a plan").cached_tokens, 8 * BLOCK);
     assert!(started.elapsed() < TIMEOUT);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_engine_with_unknown_hashes_stays_a_candidate_and_a_salt_excludes_engines_without_events() {
+    let cluster = start_nodes(1).await;
+    let client = cluster.client(0).await.expect("it answers");
+    store(&cluster, 0, 1, 0..2).await;
+    let not_upgraded = EngineLayout { hashing: None, ..engine_layout(2) };
+    let engines =
+        [(&client, report_of("a", Some(engine_layout(1)))), (&client, report_of("b", Some(not_upgraded)))];
+    wait_for_lookup(&engines, 8, |found| stored_blocks(found) == [8, 0]).await;
+
+    let salted = router::Chain { additional_salt: "w8".into(), ..chain(8) };
+    assert!(matches!(client.routing().lookup(salted, Some(TIMEOUT)).await, Err(RouteError::Unknown { .. })));
+}
+
+/// Prints what the store adds to a lookup of 128,000 tokens. The control is the same lookup for an engine whose hashes the
+/// router cannot compute. `bench/results/agents.md` has the command and the figures.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "measures times"]
+async fn time_that_the_store_adds_to_a_lookup() {
+    const BLOCKS: u32 = 128_000 / BLOCK;
+    const ROUNDS: usize = 201;
+    let cluster = start_nodes(1).await;
+    let client = cluster.client(0).await.expect("it answers");
+    let mut layout = engine_layout(1);
+    layout.series[0].tokens = 256;
+    let prompt = tokens(0..BLOCKS);
+    let segments = segments_of(&layout, &prompt);
+    cluster.put_on(0, &segments, SEGMENT_BYTES, AckLevel::Host).await.expect("stored");
+
+    let models = vec!["control".to_owned()];
+    let control = EngineLayout { models: models.clone(), hashing: None, ..layout.clone() };
+    let reports = [
+        (&client, report_of("a", Some(layout.clone()))),
+        (&client, ReportEngineRequest { models, ..report_of("b", Some(control)) }),
+    ];
+    let mut times_ms = [Vec::new(), Vec::new(), Vec::new()];
+    for _ in 0..ROUNDS {
+        wait_for_lookup(&reports, BLOCKS, |found| stored_blocks(found) == [BLOCKS]).await;
+        for (model, times_ms) in ["m", "control"].into_iter().zip(&mut times_ms) {
+            let chain = router::Chain { model: model.into(), ..chain(BLOCKS) };
+            let started = Instant::now();
+            client.routing().lookup(chain, Some(TIMEOUT)).await.expect("the model is known");
+            times_ms.push(started.elapsed().as_secs_f64() * 1e3);
+        }
+        let started = Instant::now();
+        std::hint::black_box(segments_of(&layout, &prompt));
+        times_ms[2].push(started.elapsed().as_secs_f64() * 1e3);
+    }
+    let [with_store, control, hashing] = times_ms.map(|mut times_ms| {
+        times_ms.sort_by(f64::total_cmp);
+        times_ms[ROUNDS / 2]
+    });
+    println!("medians: lookup {with_store:.2} ms, control {control:.2} ms, hashing {hashing:.2} ms");
+    println!("added beyond hashing: {:.2} ms", with_store - control - hashing);
+}

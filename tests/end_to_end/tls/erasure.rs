@@ -107,7 +107,18 @@ async fn the_layouts_and_prompts_of_a_tenant_are_its_own_but_an_operator_can_era
     ));
 
     hearth(&node.control_address(), &[&tls, "status"]).assert_printed(0, "m (alice)");
-    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=m"]);
+
+    // A tenant cannot add other blocks to the purge of a model by registering their tag under its name.
+    let models = vec!["other".to_owned()];
+    let other = router::EngineLayout { models: models.clone(), ..engine_layout(2) };
+    let report = router::ReportEngineRequest { models, ..report_of("other", Some(other)) };
+    default.report_engine(report, Some(TIMEOUT)).await.expect("the report is valid");
+    let forged = router::EngineLayout { models: vec!["other".into()], ..engine_layout(1) };
+    alice.report_engine(report_of("forged", Some(forged)), Some(TIMEOUT)).await.expect("the report is valid");
+    hearth(&node.control_address(), &[&tls, "purge", "--model=other"]).assert_refused("no node had blocks");
+    assert!(has_traces(&node, &blocks));
+
+    hearth_ok(&node.control_address(), &[&tls, "purge", "--model=m", "--namespace=alice"]);
     assert!(!has_traces(&node, &blocks));
 }
 

@@ -25,7 +25,9 @@ pub(crate) async fn purge(
     args: PurgeArgs,
 ) -> anyhow::Result<ExitStatus> {
     let (tags, subject) = match (args.model, args.layout_model, args.layout) {
-        (Some(model), ..) => (tags_of_served_model(client, &model).await?, format!("model {model}")),
+        (Some(model), ..) => {
+            (tags_of_served_model(client, &args.namespace, &model).await?, format!("model {model}"))
+        }
         (_, Some(model), _) => (vec![LayoutId::model_tag(&model).to_vec().into()], format!("model {model}")),
         (.., Some(layout)) => (vec![layout.tag().to_vec().into()], format!("layout {layout}")),
         _ => {
@@ -40,17 +42,19 @@ pub(crate) async fn purge(
     follow(client, format, &tags, &args.wait).await
 }
 
-/// Returns the tags of all layouts that engines have registered under a served name, in any namespace.
-async fn tags_of_served_model(client: &Client, name: &str) -> anyhow::Result<Vec<Bytes>> {
-    let models = client.served_models().await?;
+/// Returns the tags of all layouts that the engines of a namespace have registered under a served name. Those of other
+/// namespaces do not count, because a tenant could register any tag under this name.
+async fn tags_of_served_model(client: &Client, namespace: &str, name: &str) -> anyhow::Result<Vec<Bytes>> {
+    let mut models = client.served_models().await?;
+    models.retain(|model| model.namespace == namespace);
     let named = models.iter().filter(|model| model.name == name);
     let tags: BTreeSet<&Bytes> = named.flat_map(|model| &model.purge_tags).collect();
     if tags.is_empty() {
         let with_layouts = models.iter().filter(|model| !model.purge_tags.is_empty());
         let known: BTreeSet<&str> = with_layouts.map(|model| model.name.as_str()).collect();
         return Err(BadRequest(format!(
-            "no engine has registered the model {name:?}, so nothing was erased; the served names are {:?}. For blocks \
-             that no engine has stored, use --layout-model",
+            "no engine of the namespace {namespace:?} has registered the model {name:?}, so nothing was erased; the served \
+             names are {:?}. For a tenant's model, use --namespace, and for blocks that no engine has stored, --layout-model",
             Vec::from_iter(known)
         ))
         .into());

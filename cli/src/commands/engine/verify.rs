@@ -230,14 +230,17 @@ async fn load(
     let answer =
         engine.complete(&result.model, prompt, OUTPUT_TOKENS).await.map_err(failure("load", ENGINE_FIX))?;
 
-    // The total includes the loads of other requests. The engine's own figure includes hits in its cache.
+    // The total includes the loads of other engines. The engine's own figures limit it, if it has any.
     let deadline = Instant::now() + WAIT_MAX;
     let tokens_max = answer.cached_tokens.unwrap_or(u64::MAX).min(result.stored_tokens);
     let mut tokens = 0;
     while tokens < tokens_max / 2 && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;
-        tokens =
-            tokens_from_hearth(client, &result.model).await?.saturating_sub(tokens_before).min(tokens_max);
+        result.paths = used_paths(&bytes_before, engine.loaded_bytes().await);
+        if bytes_before.is_empty() || !result.paths.is_empty() {
+            let total = tokens_from_hearth(client, &result.model).await?;
+            tokens = total.saturating_sub(tokens_before).min(tokens_max);
+        }
     }
     if tokens < result.stored_tokens / 2 {
         return Err(StepFailure {
@@ -254,7 +257,6 @@ async fn load(
     }
     result.loaded_ms = Some(answer.duration.as_millis() as u64);
     result.loaded_tokens = Some(tokens);
-    result.paths = used_paths(&bytes_before, engine.loaded_bytes().await);
     Ok(answer)
 }
 
@@ -265,13 +267,10 @@ async fn tokens_from_hearth(client: &Client, model: &str) -> Result<u64, StepFai
         problem: error.to_string(),
         fix: CLUSTER_FIX,
     };
-    // Engines count under their first served name.
-    let layouts = client.layouts(model).await.map_err(failed)?;
-    let name = layouts.iter().find_map(|layout| layout.models.first()).map_or(model, String::as_str);
     let models = client.served_models().await.map_err(failed)?;
     Ok(models
         .iter()
-        .filter(|model| model.name == name)
+        .filter(|served| served.name == model && served.namespace == "default")
         .filter_map(|model| model.tokens)
         .map(|tokens| tokens.hearth)
         .sum())

@@ -71,9 +71,10 @@ impl<'a> ChainQuery<'a> {
 
     /// Returns the query for the layouts that engines have registered.
     pub(super) fn store_query(&self) -> StoreQuery<'a> {
-        let Chain { model, tenant, lora, token_ids, cache_salt, .. } = self.chain;
+        let Chain { model, additional_salt, tenant, lora, token_ids, cache_salt, .. } = self.chain;
         StoreQuery {
             model,
+            has_additional_salt: !additional_salt.is_empty(),
             tenant: tenant_or_default(tenant),
             lora: Some(lora.as_str()).filter(|lora| !lora.is_empty()),
             tokens: token_ids,

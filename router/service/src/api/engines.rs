@@ -44,6 +44,8 @@ const ADAPTERS_BYTES_MAX: usize = 128 << 10;
 const COMPARED_LAYOUTS_MAX: usize = 4;
 /// Longest wait for the router. A new layout takes a commit before that.
 const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
+/// The label of all models of tenants in metrics. With their own names, one tenant could use up the values of the label.
+const TENANTS_LABEL: &str = "(tenants)";
 
 /// The gRPC service.
 pub(crate) struct EnginesApi(pub(crate) Routing);
@@ -119,7 +121,8 @@ impl Routing {
         check_report(report)?;
         let layout = report.layout.as_ref().map(registration_id);
         let recorded = self.engines().record(namespace, report, layout, self.now_ms())?;
-        self.metrics().count_prompt_tokens(&report.models[0], &recorded.recent_tokens);
+        let label = if namespace == NamespaceId::DEFAULT { &report.models[0] } else { TENANTS_LABEL };
+        self.metrics().count_prompt_tokens(label, &recorded.recent_tokens);
         if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
             let prefills = report.prefills.iter().map(prefill_report).collect();
             let measurements = WorkerReport { prefills, ..WorkerReport::default() };

@@ -26,6 +26,8 @@ const SEARCHED_LAYOUTS_MAX: usize = 4;
 pub(crate) struct StoreQuery<'a> {
     /// The served name, without an additional salt.
     pub(crate) model: &'a str,
+    /// Whether the request selects the workers that were registered with an additional salt.
+    pub(crate) has_additional_salt: bool,
     pub(crate) tenant: &'a str,
     pub(crate) lora: Option<&'a str>,
     /// Empty if the request has only hashes.
@@ -43,6 +45,8 @@ pub(crate) struct StoreMatches {
     named: Vec<(WorkerKey, Option<NodeId>, Option<usize>)>,
     /// The layout of an engine without a name. Any worker that is not in `named` may be that engine.
     unnamed_layout: Option<usize>,
+    /// Whether only workers with KV events may serve the request. The reports of engines have no additional salt.
+    needs_events: bool,
 }
 
 /// The result for one layout and adapter.
@@ -106,7 +110,7 @@ impl Routing {
         // has those of the others.
         let common_adapter = engines.iter().find_map(|engine| adapter_of(engine, query));
         let now_ms = self.now_ms();
-        let mut matches = StoreMatches::default();
+        let mut matches = StoreMatches { needs_events: query.has_additional_salt, ..StoreMatches::default() };
         let mut spaces = Vec::new();
         for engine in engines.iter().filter(|engine| engine.is_running(now_ms)) {
             let adapter = adapter_of(engine, query).or(common_adapter);
@@ -161,11 +165,14 @@ impl StoreMatches {
             has_known_hashes: true,
             found: Ok(StoredSegments { prefix, keys, replicas: found.replicas, staleness: found.staleness }),
         };
-        Self { layouts: vec![lookup], named: Vec::new(), unnamed_layout: Some(0) }
+        Self { layouts: vec![lookup], unnamed_layout: Some(0), ..Self::default() }
     }
 
-    /// Returns the tokens in a block of the model's engines; `None` if none has registered a layout.
+    /// Returns the tokens in a block of the model's engines; `None` if the request cannot be answered without KV events.
     pub(crate) fn block_tokens(&self) -> Option<u32> {
+        if self.needs_events {
+            return None;
+        }
         self.layouts.iter().map(|layout| layout.block_tokens).find(|tokens| *tokens > 0)
     }
 
@@ -191,15 +198,14 @@ impl StoreMatches {
         WorkerStore { node, prefix: found.map(|found| &found.prefix) }
     }
 
-    /// Returns the named engines whose stored blocks the router can find. They can be placed without KV events.
+    /// Returns the engines that can be placed without KV events: all named ones, if the router can find the blocks of
+    /// any. A selection would send all requests to the first engine that an upgrade has given known hashes.
     pub(crate) fn workers(&self) -> BTreeMap<(&str, u32), &WorkerKey> {
-        let mut workers = BTreeMap::new();
-        for (worker, _, layout) in &self.named {
-            if layout.is_some_and(|position| self.layouts[position].has_known_hashes) {
-                workers.insert((worker.instance(), worker.dp_rank()), worker);
-            }
+        let mut layouts = self.named.iter().filter_map(|(.., layout)| *layout);
+        if self.needs_events || !layouts.any(|position| self.layouts[position].has_known_hashes) {
+            return BTreeMap::new();
         }
-        workers
+        self.named.iter().map(|(worker, ..)| ((worker.instance(), worker.dp_rank()), worker)).collect()
     }
 }
 

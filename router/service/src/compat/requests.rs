@@ -266,8 +266,10 @@ impl PrefixQuery {
             QueriedChain::Tokens(tokens) => tokens.as_slice(),
             QueriedChain::Sequence(_) | QueriedChain::Local(_) => &[],
         };
+        let (model, additional_salt) = split_salt(&self.model);
         StoreQuery {
-            model: split_salt(&self.model).0,
+            model,
+            has_additional_salt: additional_salt.is_some(),
             tenant: &self.tenant,
             lora: self.lora.as_deref(),
             tokens,

@@ -11,7 +11,7 @@ from typing import Any
 from weakref import WeakSet
 
 from sglang.srt.mem_cache.hicache_storage import PoolName
-from sglang.srt.runtime_context import get_context
+from sglang.srt.runtime_context import get_context, get_parallel
 
 from .. import Client
 from ..engine.interface import Guard
@@ -28,10 +28,13 @@ CHECKPOINT_POOLS = "mamba", "swa"
 _reporters: "WeakSet[EngineReporter]" = WeakSet()
 
 
-def start_reports(client: Client, settings: Settings, dp_rank: int) -> EngineReporter:
-    """Starts the reports of this scheduler."""
+def start_reports(client: Client, settings: Settings, attention_rank: int) -> EngineReporter:
+    """Starts the reports of this scheduler, which has `attention_rank` in data-parallel attention."""
     arguments = get_context().resolved_server_args_dict()
     model = arguments["served_model_name"] or arguments["model_path"]
+    # SGLang numbers the publishers of its KV events in the same way.
+    replica = get_parallel().dp_rank if arguments["dp_size"] > 1 else 0
+    dp_rank = attention_rank or replica or 0
     reporter = EngineReporter(client, model, instance=settings.instance, dp_rank=dp_rank)
     # The prefill engine has counted the prompts of a decode engine.
     if arguments["disaggregation_mode"] != "decode":
@@ -47,8 +50,9 @@ def describe_layout(pools: Mapping[str, PagePool], weights: str) -> EngineLayout
     stored = [(name, pools[name]) for name in (PoolName.KV, *CHECKPOINT_POOLS) if name in pools and pools[name].blocks]
     if not stored:
         return layout
+    # A state has the key of the page that ends at it, although the pool of states has pages of one entry.
     series = [
-        KeySeries(pool.layout.id.hex(), pool.page_tokens, pool.parts, pool.parts, is_checkpoint=name in CHECKPOINT_POOLS)
+        KeySeries(pool.layout.id.hex(), pages.page_tokens, pool.parts, pool.parts, is_checkpoint=name in CHECKPOINT_POOLS)
         for name, pool in stored
     ]
     is_bigram = get_context().resolved_server_args_dict()["speculative_algorithm"] in BIGRAM_ALGORITHMS

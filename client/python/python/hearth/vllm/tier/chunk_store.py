@@ -1,6 +1,7 @@
 """Transfers between vLLM's cache in host memory and Hearth, on behalf of `HearthTier`."""
 
 import time
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import groupby
@@ -51,7 +52,8 @@ class RequestOrigin:
     """Whether its chunks may depend on earlier weights."""
     hits: Any
     """vLLM's `PrefillStats`, which it fills when the request starts, and then detaches from it."""
-    loaded_tokens: int = 0
+    loaded_tokens: Counter[int] = field(default_factory=Counter)
+    """Tokens that each group has loaded from Hearth. The groups cover the same tokens."""
 
 
 @dataclass
@@ -212,7 +214,7 @@ class ChunkStore:
         """Removes the state of a finished request, and executes its hints."""
         origin = self._origins.get(req_context.req_id)
         if origin and origin.hits:
-            loaded = min(origin.loaded_tokens, origin.hits.num_external_cached_tokens)
+            loaded = min(max(origin.loaded_tokens.values(), default=0), origin.hits.num_external_cached_tokens)
             cached = origin.hits.num_cached_tokens
             self._reporter.count_prompt(engine=cached - loaded, hearth=loaded, computed=origin.hits.num_computed_tokens)
         if self._is_current(req_context) and origin and origin.hints:
@@ -343,7 +345,8 @@ class ChunkStore:
             missing = [key for key in transfer.keys if not transfer.results[key]]
             self._lookup_results[job.req_context.req_id].update(dict.fromkeys(missing, False))
         if job.is_promotion and (origin := self._origins.get(job.req_context.req_id)):
-            origin.loaded_tokens += sum(self._chunk_tokens[get_offload_group_idx(key)] for key in stored_keys)
+            for group in map(get_offload_group_idx, stored_keys):
+                origin.loaded_tokens[group] += self._chunk_tokens[group]
         if self._published_chunks and not job.is_promotion:
             self._published_chunks.record_stored(stored_keys)
         self._finished_jobs.append(
