@@ -66,7 +66,9 @@ impl Routing {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
         let call = async |channel, request| service(channel).place_prompt(request).await;
-        with_trace(trace::current_or_new(), self.call_any(request, deadline, call)).await
+        // Callers wait only milliseconds, and a second node would ask the same router.
+        let outcome = self.state.call_peers(request, deadline, RetryPolicy::LongPoll, call, stop_at_refusal);
+        with_trace(trace::current_or_new(), outcome).await.map_err(RouteError::Unanswered)?
     }
 
     /// Reports that a request has finished, or its prefill; false if this was known or the request had

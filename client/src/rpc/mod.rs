@@ -74,7 +74,7 @@ pub(crate) enum RetryPolicy {
     FewNodes,
     /// Every seed and fallback node, each with the share of the remaining time that it has with `FewNodes`.
     AllNodes,
-    /// All the time that is left, because the call waits for an event; at most `CALL_ATTEMPTS_MAX` nodes.
+    /// All the time that is left, because the call waits for an event or has no time to share; at most `CALL_ATTEMPTS_MAX` nodes.
     LongPoll,
 }
 
@@ -248,8 +248,14 @@ impl ClientState {
         }
         match tokio::time::timeout_at(until.into(), call(control_peer.channel.clone(), request)).await {
             Ok(Ok(answer)) => on_result(control_peer, Ok(answer.into_inner())),
-            Ok(Err(status)) => on_result(control_peer, Err(CallFailure::Status(&status))),
-            Err(_) => {
+            // The timeout of gRPC can end a short call first. That is no fault of the node either.
+            Ok(Err(status))
+                if had_time_to_answer(started, until)
+                    || FailureCause::from_status(&status) != FailureCause::Timeout =>
+            {
+                on_result(control_peer, Err(CallFailure::Status(&status)))
+            }
+            Ok(Err(_)) | Err(_) => {
                 if had_time_to_answer(started, until) {
                     control_peer.health.record_failure(FailureCause::Timeout);
                 }

@@ -31,6 +31,10 @@ const PLACE_TIMEOUT: Duration = Duration::from_millis(20);
 /// Addition to that timeout for each token, which the router has to receive and hash: 64 ms for 128,000 tokens.
 const PLACE_TIMEOUT_PER_TOKEN: Duration = Duration::from_nanos(500);
 const COMPLETE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Attempts to report the end of a request. Without the report, it counts as load of its engine for ten minutes.
+const COMPLETE_ATTEMPTS: u32 = 3;
+/// Pause between these attempts. The client skips a node for a moment after a failure.
+const COMPLETE_RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// Largest `max_tokens` that counts as the expected length of an answer. Agents set limits of a hundred times their
 /// usual answers. With such a length, the expected time to decode would outweigh every cached prefix.
 const SHORT_ANSWER_TOKENS: u32 = 256;
@@ -443,9 +447,15 @@ fn rank_by_name(session: &str, candidates: &[&Arc<Engine>]) -> EngineRank {
 impl Reservation {
     fn report(&self, stage: Stage) {
         let (hearth, id) = (self.hearth.clone(), self.request_id.clone());
-        // The end of the request is reported in the background. If the report is lost, the reservation expires.
+        // The end of the request is reported in the background. If all attempts fail, the reservation expires.
         tokio::spawn(async move {
-            let _reported = hearth.routing().complete(&id, stage, Some(COMPLETE_TIMEOUT)).await;
+            for _ in 0..COMPLETE_ATTEMPTS {
+                let outcome = hearth.routing().complete(&id, stage, Some(COMPLETE_TIMEOUT)).await;
+                if !matches!(outcome, Err(RouteError::Unanswered(_))) {
+                    return;
+                }
+                tokio::time::sleep(COMPLETE_RETRY_PAUSE).await;
+            }
         });
     }
 }

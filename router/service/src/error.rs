@@ -52,7 +52,12 @@ pub(crate) enum ApiError {
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
     #[error(
-        "{}; engines have stored blocks under these served names: {served_names:?}",
+        "no running engine of this model has a name; start it with `--instance`, or behind hearth-gateway"
+    )]
+    NoNamedEngine,
+    #[error(
+        "{}; engines have stored blocks under these served names: {served_names:?}. A new model is listed after its \
+         first request",
         SelectError::UnknownPartition
     )]
     UnknownModel { served_names: Vec<String> },
@@ -96,7 +101,7 @@ pub(crate) enum FollowError {
 impl ApiError {
     fn code(&self) -> Code {
         match self {
-            Self::UnknownWorker | Self::UnknownModel { .. } => Code::NotFound,
+            Self::UnknownWorker | Self::NoNamedEngine | Self::UnknownModel { .. } => Code::NotFound,
             Self::TooManyExplanations | Self::TooManyEngines => Code::ResourceExhausted,
             // This includes workers that do not respond. `UNAVAILABLE` would mean that the router itself does not.
             Self::Ask(error) if error.kind() != ErrorKind::FixRequest => Code::ResourceExhausted,

@@ -170,6 +170,11 @@ impl StoreSources {
         self.own_memory_blocks + self.own_disk_blocks + self.other_memory_blocks + self.other_disk_blocks
     }
 
+    /// Returns the number of blocks on the node of the worker's host.
+    pub fn own_blocks(&self) -> u32 {
+        self.own_memory_blocks + self.own_disk_blocks
+    }
+
     /// Returns the sources that have blocks, with their number, in the order of their usual speeds.
     pub(crate) fn slowest_first(&self) -> impl Iterator<Item = (Origin, Tier, u32)> {
         let all = [

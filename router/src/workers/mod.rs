@@ -16,6 +16,7 @@ mod tests;
 mod worker_state;
 mod working_sets;
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
@@ -259,14 +260,6 @@ impl Fleet {
             routing_request.block_tokens,
             block_bytes.unwrap_or(BLOCK_BYTES_DEFAULT),
         )?;
-        let request = PlacementRequest {
-            prompt,
-            urgency: routing_request.urgency,
-            output_tokens: routing_request.output_tokens,
-            preferred: preferred
-                .or_else(|| routing_request.session.and_then(|session| self.sessions.worker(session))),
-            tie_break: routing_request.session.unwrap_or(routing_request.first_block),
-        };
         let workers: Vec<_> = worker_candidates
             .iter()
             .map(|worker_candidate| self.worker(worker_candidate.worker, now_ms))
@@ -277,6 +270,23 @@ impl Fleet {
         if available.any(|worker| worker.blocks_max == BLOCKS_MAX_UNKNOWN) {
             settings.eviction_percent = 0;
         }
+
+        let mut preferred =
+            preferred.or_else(|| routing_request.session.and_then(|session| self.sessions.worker(session)));
+        if preferred.is_none()
+            && let Some(worker) = worker_on_storing_host(prompt, &workers, worker_candidates)
+        {
+            preferred = Some(worker);
+            // The session adds nothing to the working set that this host had before. Only a queue sends it elsewhere.
+            settings.eviction_percent = 0;
+        }
+        let request = PlacementRequest {
+            prompt,
+            urgency: routing_request.urgency,
+            output_tokens: routing_request.output_tokens,
+            preferred,
+            tie_break: routing_request.session.unwrap_or(routing_request.first_block),
+        };
         Ok((request, settings, workers))
     }
 
@@ -378,6 +388,26 @@ impl Fleet {
         }
         loads
     }
+}
+
+/// Returns the least loaded worker of the host whose node has most of a prompt, unless an engine has as much itself.
+///
+/// That host has served the session before the router started. On any other host, its blocks would cross the network each
+/// time that the engine has evicted them, which the cost of one request does not show.
+fn worker_on_storing_host(
+    prompt: Prompt,
+    workers: &[Worker],
+    candidates: &[WorkerCandidate],
+) -> Option<WorkerId> {
+    let available =
+        workers.iter().zip(candidates).filter(|(worker, _)| !worker.is_offline && !worker.is_draining);
+    let (worker, candidate) = available.min_by_key(|(worker, WorkerCandidate { prefix, stored, .. })| {
+        let on_host = prefix.host_blocks + stored.own_blocks();
+        let load = (worker.load.queue.total().tokens(), worker.working_set_tokens);
+        (Reverse(on_host), Reverse(prefix.host_blocks), load, worker.id)
+    })?;
+    let lacking = prompt.useful_blocks().saturating_sub(candidate.prefix.host_blocks);
+    (candidate.stored.own_blocks() > lacking / 2).then_some(worker.id)
 }
 
 /// Returns the state of a worker. A new worker starts with the curve of its family. Returns `None` if the limit of

@@ -132,6 +132,34 @@ fn sources_are_ranked_from_the_gpu_to_computing() {
 }
 
 #[test]
+fn an_unknown_session_returns_to_the_host_that_stores_it_unless_that_has_a_queue() {
+    let mut fleet = fleet();
+    // Worker 0 has less memory, and a session in it. The speed of the network is still unknown.
+    for (number, blocks_max) in [(0, 150), (1, 1_000)] {
+        let report = WorkerReport { blocks_max: Some(blocks_max), ..WorkerReport::default() };
+        fleet.apply_report(worker(number), &report, NOW_MS);
+    }
+    serve(&mut fleet, 1, &idle(1), NOW_MS);
+    let none = StoreSources::default();
+    let on_host = |number, stored| WorkerCandidate { stored, ..candidate(number, 0, 0, 0) };
+    let stored_on_first = |blocks| {
+        let own = StoreSources { own_memory_blocks: blocks, ..none };
+        [on_host(0, own), on_host(1, StoreSources { other_memory_blocks: blocks, ..none })]
+    };
+    let chosen = |fleet: &mut Fleet, candidates: &[WorkerCandidate]| {
+        let request = RoutingRequest { session: Some(2), is_dry_run: true, ..ask(2) };
+        fleet.place(&request, candidates, NOW_MS).unwrap().placement.worker
+    };
+    assert_eq!(chosen(&mut fleet, &stored_on_first(90)), worker(0).id);
+    assert_eq!(chosen(&mut fleet, &stored_on_first(30)), worker(1).id, "only the system prompt is stored");
+    let on_other_gpu = [stored_on_first(90)[0], candidate(1, 90, 90, 90)];
+    assert_eq!(chosen(&mut fleet, &on_other_gpu), worker(1).id);
+
+    fleet.place(&ask(3), &idle(1), NOW_MS).unwrap();
+    assert_eq!(chosen(&mut fleet, &stored_on_first(90)), worker(1).id, "the host computes a long prompt");
+}
+
+#[test]
 fn the_speed_of_a_hosts_network_outlives_its_engines() {
     let mut fleet = fleet();
     let node = Some(NodeId(3));

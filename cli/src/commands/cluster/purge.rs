@@ -90,9 +90,10 @@ pub(crate) async fn follow(
             continue;
         }
         print_state(client, format, &state, true).await?;
-        return match &state.purges[..] {
+        let has_found_nothing = is_finished(&state) && state.purges.iter().all(|purge| purge.blocks == 0);
+        return match state.purges.first() {
             _ if running.is_some() => Ok(ExitStatus::Failed),
-            [v1::Purge { blocks: 0, subject, tag, .. }] if !tag.is_empty() && is_finished(&state) => {
+            Some(v1::Purge { subject, tag, .. }) if !tag.is_empty() && has_found_nothing => {
                 Err(BadRequest(format!("no node had blocks of the {subject}; check the name")).into())
             }
             _ => Ok(ExitStatus::Done),

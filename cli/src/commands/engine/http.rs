@@ -95,9 +95,17 @@ impl HttpEngine {
         // The paths of vLLM and of SGLang.
         for path in ["/reset_prefix_cache", "/flush_cache"] {
             let (status, body) = self.send(Method::POST, path, None).await?;
-            if status != StatusCode::NOT_FOUND {
-                return self.check_status(path, status, &body);
+            if status == StatusCode::NOT_FOUND {
+                continue;
             }
+            self.check_status(path, status, &body)?;
+            if serde_json::from_str::<Value>(&body).is_ok_and(|answer| answer["success"] == false) {
+                bail!(
+                    "{} has kept its cache, because requests are running; repeat the command when it is idle",
+                    self.url
+                );
+            }
+            return Ok(());
         }
         bail!("{} has neither /reset_prefix_cache nor /flush_cache", self.url)
     }

@@ -85,6 +85,11 @@ async fn run_steps(
 ) -> Result<(), StepFailure> {
     let context_tokens = choose_model(first, args.model.as_deref(), result).await?;
     let segments = context_tokens.saturating_sub(OUTPUT_TOKENS + 2) / SEGMENT_TOKENS;
+    if segments == 0 {
+        let problem =
+            format!("a context of {context_tokens} tokens has no space for a segment of {SEGMENT_TOKENS}");
+        return Err(StepFailure { step: "engine", problem, fix: "start the engine with a longer context" });
+    }
     result.prompt_tokens = PROMPT_TOKENS.min(segments.saturating_mul(SEGMENT_TOKENS).saturating_add(1));
     let seed = args.resume.map_or_else(|| RandomState::new().hash_one(0), |saved| saved.seed);
     let prompt = prompt_of(seed, result.prompt_tokens);
@@ -94,7 +99,13 @@ async fn run_steps(
         None => compute(first, &result.model, &prompt, seed).await?,
     };
     result.computed_ms = saved.computed_ms;
-    wait_until_stored(client, &prompt, result).await?;
+    if let Err(mut failure) = wait_until_stored(client, &prompt, result).await {
+        if args.resume.is_some() {
+            failure.fix =
+                "Hearth does not have the prompt of the earlier run; run the command without --resume";
+        }
+        return Err(failure);
+    }
 
     if args.reset_cache {
         let fix =
@@ -192,10 +203,13 @@ fn explain_missing_save(
     found: Result<LookupPrefixResponse, RouteError>,
     prompt_tokens: usize,
 ) -> StepFailure {
-    let unregistered = || StepFailure {
+    let unregistered = || {
+        StepFailure {
         step: "register",
-        problem: "the engine has registered no layout for this model in the default namespace".into(),
+        problem: "the engine has registered no layout for this model in the default namespace; vLLM registers only its first \
+                  served name".into(),
         fix: CONFIG_FIX,
+    }
     };
     let found = match found {
         Ok(found) => found,

@@ -91,6 +91,13 @@ pub(crate) async fn explain(
         output::print_json(&answer)?;
         return Ok(exit_status(&lookup));
     }
+    if lookup.blocks == 0 {
+        output::print_line(format_args!(
+            "the prompt is shorter than a block of {} tokens, and is always computed",
+            lookup.block_size
+        ));
+        return Ok(exit_status(&lookup));
+    }
     output::print_line(describe_request(&lookup));
     for line in describe_ends(&answer, now_ms()) {
         output::print_line(line);
@@ -163,7 +170,13 @@ fn held_blocks(lookup: &router::LookupPrefixResponse) -> u32 {
 
 /// Prints the first block that is not cached, with the reason if it is known.
 fn print_miss(lookup: &router::LookupPrefixResponse) {
-    if let Some(miss) = &lookup.miss {
+    let is_store_unknown = !lookup.layouts.is_empty() && lookup.cluster.is_none();
+    if let Some(miss) = &lookup.miss
+        && is_store_unknown
+        && miss.reason() == router::MissReason::NeverStored
+    {
+        output::print_line(format_args!("no engine has reported block {} in its own cache", miss.block));
+    } else if let Some(miss) = &lookup.miss {
         output::print_line(describe_miss(miss, now_ms()));
     } else if held_blocks(lookup) < lookup.blocks && is_stored(lookup) {
         output::print_line("the remaining blocks are less than a segment, and are always computed");
@@ -180,7 +193,10 @@ fn print_lookup(lookup: &router::LookupPrefixResponse) {
     if lookup.workers.is_empty() {
         output::print_line("no worker is registered");
     } else {
-        output::print_table(&["WORKER", "RANK", "GPU", "HOST", "DISK", "TOKENS"], worker_rows(lookup));
+        output::print_table(
+            &["WORKER", "RANK", "GPU", "HOST", "DISK", "TOKENS", "TOKENS IN HEARTH"],
+            worker_rows(lookup),
+        );
     }
     if !lookup.nodes.is_empty() {
         output::print_table(&["NODE", "NAME", "HOST", "DISK", "TOKENS"], node_rows(lookup));
@@ -220,6 +236,7 @@ fn worker_rows(lookup: &router::LookupPrefixResponse) -> impl Iterator<Item = Ve
             worker.host_blocks.to_string(),
             worker.disk_blocks.to_string(),
             prefix_tokens(lookup, worker.disk_blocks),
+            prefix_tokens(lookup, worker.stored_blocks),
         ]
     })
 }

@@ -16,6 +16,7 @@ use hearth_proto::router::{
     ReportEngineRequest, ReportEngineResponse, ServedModel,
 };
 use hearth_proto::{NamespaceId, v1};
+use hearth_router::catalog::WorkerKey;
 use hearth_router::stored::{LayoutError, StoredLayout};
 use hearth_router::workers::{WorkerRef, WorkerReport};
 use hearth_service_common::grpc::request::{deadline_of, namespace_of};
@@ -44,6 +45,9 @@ const ADAPTERS_BYTES_MAX: usize = 128 << 10;
 const COMPARED_LAYOUTS_MAX: usize = 4;
 /// Longest wait for the router. A new layout takes a commit before that.
 const REPORT_FORWARD_TIMEOUT: Duration = Duration::from_millis(500);
+/// The worker to which the prefills of engines without a name are attributed. It gets no requests, but the workers that a
+/// new gateway names begin with the speed of their model.
+const UNNAMED_INSTANCE: &str = "(unnamed)";
 /// The label of all models of tenants in metrics. With their own names, one tenant could use up the values of the label.
 const TENANTS_LABEL: &str = "(tenants)";
 
@@ -126,8 +130,10 @@ impl Routing {
         if namespace == NamespaceId::DEFAULT && !report.prefills.is_empty() {
             let prefills = report.prefills.iter().map(prefill_report).collect();
             let measurements = WorkerReport { prefills, ..WorkerReport::default() };
-            for (_, worker) in workers_of(&recorded.engine) {
-                self.fleet().apply_report(worker, &measurements, unix_ms());
+            let key =
+                recorded.engine.worker.clone().map_or_else(|| WorkerKey::new(UNNAMED_INSTANCE, 0), Ok)?;
+            for family in report.models.iter().filter_map(|model| default_family(model)) {
+                self.fleet().apply_report(family.worker(&key), &measurements, unix_ms());
             }
         }
         Ok(ReportEngineResponse { interval_ms: recorded.interval_ms, other_traits: Vec::new() })

@@ -142,6 +142,9 @@ impl<'a> PlacementCandidates<'a> {
                 names.push((known.worker.instance(), known.worker.dp_rank()));
             }
         }
+        if found.workers.is_empty() {
+            return Err(ApiError::NoNamedEngine);
+        }
         if workers.is_empty() {
             return Err(ApiError::UnknownWorker);
         }

@@ -50,6 +50,11 @@ enum CompatError {
     Follow(#[from] FollowError),
     #[error("no worker of this name is registered for this model; see /workers")]
     UnknownWorker,
+    #[error(
+        "{}; engines have stored blocks under these served names: {served_names:?}",
+        SelectError::UnknownPartition
+    )]
+    UnknownModel { served_names: Vec<String> },
     #[error(transparent)]
     Select(#[from] SelectError),
     #[error(transparent)]
@@ -68,7 +73,9 @@ impl CompatError {
                 CommandError::Uncommitted(_) | CommandError::Refused { reason: RefusalReason::Version, .. },
             )) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Follow(_) => StatusCode::TOO_MANY_REQUESTS,
-            Self::UnknownWorker | Self::Select(SelectError::UnknownPartition) => StatusCode::NOT_FOUND,
+            Self::UnknownWorker | Self::UnknownModel { .. } | Self::Select(SelectError::UnknownPartition) => {
+                StatusCode::NOT_FOUND
+            }
             Self::Select(SelectError::Ambiguous { .. }) => StatusCode::BAD_REQUEST,
         }
     }
@@ -151,6 +158,9 @@ fn find_matches(routing: &Routing, prefix_query: &PrefixQuery) -> Result<Instanc
     let store = routing.find_stored(&prefix_query.store_query());
     let partitions = match partitions(routing, prefix_query) {
         Err(SelectError::UnknownPartition) if store.block_tokens().is_some() => Vec::new(),
+        Err(SelectError::UnknownPartition) => {
+            return Err(CompatError::UnknownModel { served_names: routing.served_names() });
+        }
         partitions => partitions?,
     };
     let rolled;

@@ -24,6 +24,8 @@ BIGRAM_ALGORITHMS = "EAGLE", "EAGLE3", "FROZEN_KV_MTP"
 """The methods of speculative decoding with which SGLang hashes each token together with the next one."""
 CHECKPOINT_POOLS = "mamba", "swa"
 """The pools of which a load needs only the last pages."""
+HEALTH_CHECK_PREFIX = "HEALTH_CHECK"
+"""The beginning of the ids of SGLang's own requests, which would lower the hit rate of an idle engine."""
 
 _reporters: "WeakSet[EngineReporter]" = WeakSet()
 
@@ -93,8 +95,8 @@ def _observe_requests() -> None:
 
 
 def _count(request: Any) -> None:
-    if not request.output_ids:
-        # The request has ended before its prompt was computed.
+    # A request without output has ended before its prompt was computed.
+    if not request.output_ids or request.rid.startswith(HEALTH_CHECK_PREFIX):
         return
     loaded = request.cached_tokens_storage
     cached = max(loaded, request.cached_tokens)
