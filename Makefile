@@ -32,6 +32,7 @@ help:
 	@echo "make dist          builds the wheel, the Debian package, the tarball and the image in dist/"
 	@echo "make gpu-bundle    packs the check of a GPU host, for a machine without network or Rust"
 	@echo "make bench-agents  compares Hearth with LMCache and Mooncake on real engines (8 GB, 40 minutes)"
+	@echo "make bench-hosts   shows whether a new gateway finds the host that stores a session (needs root)"
 	@echo "CONTRIBUTING.md lists the targets that run one suite."
 
 # Setup

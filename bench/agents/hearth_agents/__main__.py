@@ -71,6 +71,19 @@ def build_parser() -> ArgumentParser:
     stores, routers = ["none", "lmcache", "mooncake", "hearth"], ["sticky", "smg", "dynamo"]
     compare.add_argument("--stores", nargs="+", choices=stores, default=stores, help="stores to measure")
     compare.add_argument("--routers", nargs="+", choices=routers, default=routers, help="routers to try for LMCache and Mooncake")
+    hosts = add_command(
+        "hosts",
+        "Compares routers on two hosts with a limited link, after a restart of their engines. Needs root.",
+        store_gib=(2, "memory of each node"),
+        sessions=(40, "returning sessions in each row of the table"),
+        history_tokens=(1_024, "length of the first prompt of a session"),
+        turn_tokens=(64, "length of the message with which a session returns"),
+        sessions_per_s=(1.0, "average rate at which sessions return"),
+        link_mbit=(400, "rate of the link in each direction, in Mbit/s"),
+        seed=(1, "seed of the prompts, their hosts and their times"),
+    )
+    others = ["control", "round-robin", "smg", "dynamo"]
+    hosts.add_argument("--routers", nargs="*", choices=others, default=others, help="routers to measure beside the gateway")
     agentx = add_command(
         "agentx",
         "Replays AgentX with aiperf against the gateway, scaled down.",

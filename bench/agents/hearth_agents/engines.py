@@ -43,6 +43,7 @@ class Engine:
     """The name and the addresses of an engine, which it keeps over a restart."""
 
     name: str
+    address: str = "127.0.0.1"
     port: int = field(default_factory=free_port)
     events: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
     replay: str = field(default_factory=lambda: f"tcp://127.0.0.1:{free_port()}")
@@ -50,7 +51,7 @@ class Engine:
     @property
     def url(self) -> str:
         """The address of the engine's HTTP API."""
-        return f"http://127.0.0.1:{self.port}"
+        return f"http://{self.address}:{self.port}"
 
 
 @dataclass
@@ -73,8 +74,9 @@ class EngineGroup:
         self.engines += [Engine(f"engine-{index}") for index in range(len(self.engines), max(indexes) + 1)]
         for index in indexes:
             self._spawn(index)
-        for engine in (self.engines[index] for index in indexes):
-            self.processes.wait_for_url(engine.name, f"{engine.url}/health")
+        for index in indexes:
+            engine = self.engines[index]
+            self.processes_of(index).wait_for_url(engine.name, f"{engine.url}/health")
             for _ in range(2):
                 message = {"role": "user", "content": random_text(random.Random(), min(WARM_UP_TOKENS, self.context_tokens // 2))}
                 fetch(f"{engine.url}/v1/chat/completions", {"messages": [message], "max_tokens": 2})
@@ -84,26 +86,36 @@ class EngineGroup:
         metrics = "".join(fetch(f"{engine.url}/metrics") for engine in self.engines)
         return Counter({name: int(sum_metric(metrics, f"vllm:{name}_total")) for name in COUNTERS})
 
+    def processes_of(self, index: int) -> Processes:
+        """Returns the processes of an engine's host."""
+        return self.processes
+
     def _spawn(self, index: int) -> None:
         engine, variables = self.engines[index], dict(self.store.variables)
-        # vLLM listens only on an address with a wildcard.
-        events = {"endpoint": engine.events.replace("127.0.0.1", "*"), "replay_endpoint": engine.replay}
         options = [
-            *("--served-model-name", MODEL_NAME, "--host", "127.0.0.1", "--port", engine.port),
+            *("--served-model-name", MODEL_NAME, "--host", engine.address, "--port", engine.port),
             *("--block-size", BLOCK_TOKENS, "--max-model-len", self.context_tokens),
             # vLLM reserves one block.
             *("--num-gpu-blocks-override", self.cache_tokens // BLOCK_TOKENS + 1),
-            *("--kv-events-config", json.dumps({"enable_kv_cache_events": True} | events)),
             *("--enable-prompt-tokens-details", "--disable-uvicorn-access-log"),
+            *self._store_options(index),
         ]
-        if connector := self.store.connector(engine.name):
-            common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
-            options += ["--kv-transfer-config", json.dumps(common | connector)]
         if is_cpu():
             options += CPU_OPTIONS
         else:
             variables["CUDA_VISIBLE_DEVICES"] = choose_gpu(index)
-        self.processes.start(engine.name, "vllm", "serve", self.model, *options, *self.options, **variables)
+        self.processes_of(index).start(engine.name, "vllm", "serve", self.model, *options, *self.options, **variables)
+
+    def _store_options(self, index: int) -> list[str]:
+        """Returns the options with which an engine uses the store and publishes KV events."""
+        engine = self.engines[index]
+        # vLLM listens only on an address with a wildcard.
+        events = {"endpoint": engine.events.replace(engine.address, "*"), "replay_endpoint": engine.replay}
+        options = ["--kv-events-config", json.dumps({"enable_kv_cache_events": True} | events)]
+        if connector := self.store.connector(engine.name):
+            common = {"kv_role": "kv_both", "kv_load_failure_policy": "recompute"}
+            options += ["--kv-transfer-config", json.dumps(common | connector), *self.store.engine_options]
+        return options
 
 
 def choose_gpu(index: int) -> str:

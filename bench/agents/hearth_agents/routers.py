@@ -5,6 +5,7 @@ import sys
 import time
 import uuid
 from dataclasses import replace
+from itertools import cycle
 
 from aiohttp import ClientSession
 
@@ -48,6 +49,18 @@ class StickyRouter(Router):
 
     def _start(self) -> None:
         self._first_count = len(self._group.engines)
+
+
+class RoundRobinRouter(Router):
+    """The engines in turn, whatever the session. Clients call the engines directly."""
+
+    name = "round robin"
+
+    async def send(self, client: ClientSession, turn: Turn) -> Answer:
+        return await ask(client, next(self._engines).url, turn.session, turn.request)
+
+    def _start(self) -> None:
+        self._engines = cycle(self._group.engines)
 
 
 class HearthGateway(Router):

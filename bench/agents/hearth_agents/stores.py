@@ -13,6 +13,8 @@ class Store:
     """No store, and the interface of all stores. A constructor returns when its store is ready."""
 
     name = "no store"
+    engine_options: tuple[str, ...] = ()
+    """Options of `vllm serve` that the store needs beside its connector."""
 
     def __init__(self, processes: Processes, capacity_gib: int, segment_tokens: int) -> None:
         """`segment_tokens` is the number of tokens that the store keeps as one unit, if it has such a setting."""
@@ -32,6 +34,7 @@ class HearthStore(Store):
     """One node of Hearth."""
 
     name = "Hearth"
+    engine_options = ("--prefix-caching-hash-algo", "sha256_cbor")
 
     def connector(self, engine: str) -> dict[str, Any]:
         settings = {"addr": self.addr, "instance": engine, "segment_tokens": self._segment_tokens}

@@ -21,7 +21,8 @@ from typing import Any
 
 import psutil
 
-from . import RunError
+from .. import RunError
+from .namespaces import enter_namespace, inside_namespace
 
 START_SECONDS_MAX = 1_800
 """Large models take many minutes to load and to compile."""
@@ -29,6 +30,7 @@ FIRST_PORT, PORT_COUNT = 20_000, 12_000
 """A range below the kernel's ephemeral ports, so that no connection takes a port before its server."""
 PACKAGES = {
     "aiperf": "aiperf==0.13.0",
+    "hearth": "hearth_kv-*.whl",
     "hearth-gateway": "hearth_kv-*.whl",
     "hearthd": "hearth_kv-*.whl",
     "mooncake_master": "mooncake-transfer-engine",
@@ -40,8 +42,10 @@ _ports = count(os.getpid() * 97)
 class Processes(ExitStack):
     """A temporary folder, and processes that are killed with their children at the end of the `with` block."""
 
-    def __init__(self) -> None:
+    def __init__(self, namespace: str | None = None) -> None:
+        """`namespace` is the network namespace in which `start` runs programs, if it is not that of the caller."""
         super().__init__()
+        self._namespace = namespace
         self.folder = Path(self.enter_context(TemporaryDirectory(prefix="hearth-agents-")))
         self._running: dict[str, psutil.Process] = {}
 
@@ -52,12 +56,12 @@ class Processes(ExitStack):
         if program in ("vllm", "lmcache") and is_cpu():
             # A small engine spends most of its start on imports, and a comparison starts hundreds of engines.
             context = multiprocessing.get_context("forkserver")
-            context.set_forkserver_preload(["hearth_agents.preload"])
-            process = context.Process(target=run_forked, args=(command, variables, log))
+            context.set_forkserver_preload(["hearth_agents.processes.preload"])
+            process = context.Process(target=run_forked, args=(command, variables, log, self._namespace))
             process.start()
             self._running[name] = psutil.Process(process.pid)
         else:
-            with log.open("w") as file:
+            with log.open("w") as file, inside_namespace(self._namespace):
                 streams = {"stdin": subprocess.DEVNULL, "stdout": file, "stderr": file}
                 self._running[name] = psutil.Popen(command, env=os.environ | variables, start_new_session=True, **streams)
         self.callback(self.kill, name)
@@ -101,9 +105,11 @@ class Processes(ExitStack):
         self.wait_until(name, lambda: fetch(url) is not None)
 
 
-def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path) -> None:
+def run_forked(command: Sequence[str], variables: Mapping[str, str], log: Path, namespace: str | None) -> None:
     """Runs a Python program in this process, which has imported vLLM already. Its children inherit the imports too."""
     os.setsid()
+    if namespace is not None:
+        enter_namespace(namespace)
     with log.open("w") as file:
         for stream in (sys.stdout, sys.stderr):
             os.dup2(file.fileno(), stream.fileno())

@@ -1,0 +1,280 @@
+"""Sessions that return to two hosts after a restart of their engines, behind Hearth's gateway and other routers.
+
+Each host has a node and an engine, and a limited link connects the hosts. The first turn of a session goes directly to a random
+engine, which stores it on its own node. Then both engines restart and the routers start, so only the directory knows the host of
+a session. Each session returns once, through one router, because its return changes the caches and the store.
+"""
+
+import asyncio
+import json
+import math
+import os
+import sys
+import time
+from argparse import Namespace
+from contextlib import ExitStack
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from random import Random
+from statistics import mean
+from typing import Any
+
+from hearth.engine.segments import SEGMENT_TOKENS
+
+from .. import RunError
+from ..engines import write_tiny_model
+from ..processes import Processes
+from ..processes.namespaces import inside_namespace
+from ..routers import DynamoRouter, HearthGateway, RoundRobinRouter, Router, SmgRouter
+from ..sessions import BLOCK_TOKENS
+from ..stores import HearthStore
+from .cluster import HostEngines, HostNode, describe_engine, read_cached_blocks
+from .network import Network, create_network
+from .returning import ANSWER_TOKENS, ReturnedSession, StoredSession, send_first_turns, send_second_turns, warm_up
+
+SHARE_MIN = 0.9
+"""Share of the returning sessions that the gateway must send to the host that stores them."""
+CACHE_SESSIONS = 6
+"""Sessions that fit into the cache of an engine."""
+ROUND_SESSIONS = 10
+"""Sessions that a router serves before the next router has its turn."""
+SAVE_SECONDS_MAX = 60
+PEERS = {"round-robin": RoundRobinRouter, "smg": SmgRouter, "dynamo": DynamoRouter}
+TITLES = {
+    "first": "Hearth's gateway, first sessions",
+    "gateway": "Hearth's gateway",
+    "control": "the gateway without the directory",
+    "round-robin": "round robin",
+    "smg": "SMG",
+    "dynamo": "Dynamo's router",
+}
+COLUMNS = {
+    "to the storing host": ("storing_host_share", ".1%"),
+    "if that was idle": ("idle_storing_host_share", ".1%"),
+    "on the link (MB)": ("link_mb", ",.1f"),
+    "cached tokens": ("cached_share", ".1%"),
+    "first token, p50 (ms)": ("first_token_p50_ms", ",.0f"),
+    "p90 (ms)": ("first_token_p90_ms", ",.0f"),
+    "mean (ms)": ("first_token_mean_ms", ",.0f"),
+}
+
+
+@dataclass
+class Contender:
+    """A row of the table: the sessions of one router, and their results."""
+
+    name: str
+    sessions: list[StoredSession]
+    returned: list[ReturnedSession] = field(default_factory=list)
+    link_bytes: int = 0
+    unrouted_count: int = 0
+    """Requests that a gateway has placed by their session, because it had no answer of the router."""
+
+    def measure(self, router: Router, network: Network, count: int) -> None:
+        """Lets the next `count` sessions return. No other requests may run meanwhile, because they would use the link too."""
+        sessions = self.sessions[len(self.returned) :][:count]
+        bytes_before = network.read_link_bytes()
+        unrouted_before = count_unrouted(router)
+        self.returned += asyncio.run(send_second_turns(router, sessions))
+        self.link_bytes += network.read_link_bytes() - bytes_before
+        self.unrouted_count += count_unrouted(router) - unrouted_before
+
+    def summarize(self, engine_blocks: list[set[tuple[int, ...]]]) -> dict[str, Any]:
+        """Returns the figures. `engine_blocks` has the blocks that each engine has cached since its restart."""
+        requests = []
+        for returned in self.returned:
+            session, answer = returned.session, returned.answer
+            hosts = [host for host, blocks in enumerate(engine_blocks) if session.last_block() in blocks]
+            if len(hosts) != 1:
+                raise RunError(f"the KV events of {len(hosts)} engines have the prompt of session {session.second.session}")
+            requests.append(
+                {
+                    "began_ms": round(1_000 * (returned.began_s - self.returned[0].began_s)),
+                    "stored_on": session.host,
+                    "served_on": hosts[0],
+                    "prompt_tokens": answer.prompt_tokens,
+                    "cached_tokens": answer.prompt_tokens - answer.computed_tokens,
+                    "first_token_ms": round(1_000 * answer.first_token_s, 1),
+                }
+            )
+        times_ms = sorted(request["first_token_ms"] for request in requests)
+        with_idle_host = [request for request in requests if not is_storing_host_busy(request, requests)]
+        return {
+            "storing_host_share": mean(request["stored_on"] == request["served_on"] for request in requests),
+            "idle_storing_host_share": mean(request["stored_on"] == request["served_on"] for request in with_idle_host),
+            "link_mb": self.link_bytes / 1e6,
+            "cached_share": mean(request["cached_tokens"] / request["prompt_tokens"] for request in requests),
+            **{f"first_token_p{rank}_ms": times_ms[math.ceil(len(times_ms) * rank / 100) - 1] for rank in (50, 90)},
+            "first_token_mean_ms": round(mean(times_ms), 1),
+            "unrouted_requests": self.unrouted_count,
+            "requests": requests,
+        }
+
+
+def run(options: Namespace, folder: Path) -> None:
+    """Measures all routers, and prints the table.
+
+    Raises:
+        RunError: The gateway has sent less than `SHARE_MIN` of the sessions to the host that stores them.
+    """
+    if options.history_tokens < SEGMENT_TOKENS:
+        raise RunError(f"--history-tokens must be at least {SEGMENT_TOKENS}, because engines store only complete segments")
+    with ExitStack() as cleanup:
+        network = create_network(cleanup, options.link_mbit)
+        model = options.model or write_tiny_model(folder)
+        contenders = generate_contenders(options, model)
+        sessions = [session for contender in contenders for session in contender.sessions]
+        cleanup.enter_context(inside_namespace(network.client_namespace))
+        group = create_cluster(cleanup, network, options, model, sessions)
+
+        log("starting the engines")
+        group.restart()
+        log(f"storing {len(sessions)} sessions")
+        bytes_before = network.read_link_bytes()
+        store_sessions(group, sessions)
+        fill_link_bytes = network.read_link_bytes() - bytes_before
+        log("restarting the engines")
+        group.restart()
+        measure(cleanup, network, group, contenders, options.seed)
+
+        engine_blocks = [read_cached_blocks(engine) for engine in group.engines]
+        results = {contender.name: contender.summarize(engine_blocks) for contender in contenders}
+
+    report = {
+        "options": {name: value for name, value in vars(options).items() if name != "output"},
+        "cores": len(os.sched_getaffinity(0)),
+        "link_mb_while_storing": fill_link_bytes / 1e6,
+        "routers": results,
+    }
+    (options.output / "hosts.json").write_text(json.dumps(report, indent=1) + "\n")
+    print(f"{format_table(results)}\n")
+    for name, result in results.items():
+        if result["unrouted_requests"]:
+            print(f"{TITLES[name]}: {result['unrouted_requests']} requests were placed without an answer of the router.")
+    print(f"While the sessions were stored, the link carried {fill_link_bytes / 1e6:.1f} MB.")
+    print(f"Each row has {options.sessions} sessions. The report is {options.output / 'hosts.json'}.")
+    share = min(results[name]["storing_host_share"] for name in ("first", "gateway"))
+    if share < SHARE_MIN:
+        raise RunError(f"the gateway sent {share:.1%} of the sessions to the host that stores them; the goal is {SHARE_MIN:.0%}")
+
+
+def generate_contenders(options: Namespace, model: str) -> list[Contender]:
+    """Returns the rows of the table, each with sessions of its own."""
+    from transformers import AutoTokenizer
+
+    tokenizer = AutoTokenizer.from_pretrained(model)
+
+    def tokenize(messages: list[dict[str, str]]) -> list[int]:
+        return tokenizer.apply_chat_template(messages, add_generation_prompt=True, return_dict=False)
+
+    contenders = []
+    for position, name in enumerate(dict.fromkeys(["first", "gateway", *options.routers])):
+        sessions = []
+        for index in range(options.sessions):
+            session = StoredSession.generate(position * options.sessions + index, options, tokenize)
+            if contenders:
+                # All routers get the same hosts and times, so that none has an easier load.
+                pattern = contenders[0].sessions[index]
+                session = replace(session, host=pattern.host, second=replace(session.second, tool_s=pattern.second.tool_s))
+            sessions.append(session)
+        contenders.append(Contender(name, sessions))
+    return contenders
+
+
+def create_cluster(
+    cleanup: ExitStack, network: Network, options: Namespace, model: str, sessions: list[StoredSession]
+) -> HostEngines:
+    """Starts the nodes, and returns their engines, which do not run yet."""
+    nodes = []
+    for host in network.hosts:
+        processes = cleanup.enter_context(Processes(host.namespace))
+        nodes.append(HostNode(processes, host, network.hosts[0], options.store_gib))
+    context_tokens = max(len(session.second.prompt) for session in sessions) + ANSWER_TOKENS + BLOCK_TOKENS
+    cache_tokens = CACHE_SESSIONS * context_tokens
+    clients = cleanup.enter_context(Processes())
+    engines = [describe_engine(index, host) for index, host in enumerate(network.hosts)]
+    return HostEngines(clients, nodes[0], model, cache_tokens, context_tokens, options.engine_option, engines, nodes)
+
+
+def store_sessions(group: HostEngines, sessions: list[StoredSession]) -> None:
+    """Sends the first turns, and waits until each node has the segments of its sessions.
+
+    Raises:
+        RunError: A node has fewer segments in the end.
+    """
+    expected_puts = [node.count_puts() for node in group.nodes]
+    for session in sessions:
+        expected_puts[session.host] += len(session.first.prompt) // SEGMENT_TOKENS
+    asyncio.run(send_first_turns(group.engines, sessions))
+    end = time.monotonic() + SAVE_SECONDS_MAX
+    for node, expected in zip(group.nodes, expected_puts, strict=True):
+        while (puts := node.count_puts()) < expected:
+            if time.monotonic() > end:
+                raise RunError(f"the node at {node.addr} has stored {puts} of {expected} segments: raise --store-gib")
+            time.sleep(0.1)
+
+
+def measure(cleanup: ExitStack, network: Network, group: HostEngines, contenders: list[Contender], seed: int) -> None:
+    """Starts the routers, and lets all sessions return."""
+    first, *others = contenders
+    # Hearth's router learns the speed of the link from all loads, also from those that other routers cause. So the gateway
+    # serves its first sessions before any other router.
+    log(f"measuring {TITLES[first.name]}")
+    gateway = start_router(cleanup, group, "gateway")
+    first.measure(gateway, network, len(first.sessions))
+
+    routers = {"gateway": gateway}
+    for contender in others:
+        if contender.name not in routers:
+            routers[contender.name] = start_router(cleanup, group, contender.name)
+    # The routers take turns, so that other load on the machine affects all of them alike.
+    random = Random(seed)
+    round_count = math.ceil(len(first.sessions) / ROUND_SESSIONS)
+    for index in range(round_count):
+        log(f"round {index + 1} of {round_count}")
+        for contender in random.sample(others, len(others)):
+            contender.measure(routers[contender.name], network, ROUND_SESSIONS)
+
+
+def start_router(cleanup: ExitStack, group: HostEngines, name: str) -> Router:
+    """Starts a router in the namespace of the clients."""
+    if name == "gateway":
+        router = HearthGateway(group)
+    elif name == "control":
+        # This gateway calls the router of another cluster, which follows the same engines but has an empty directory.
+        processes = cleanup.enter_context(Processes())
+        empty_store = HearthStore(processes, 1, SEGMENT_TOKENS)
+        router = HearthGateway(replace(group, processes=processes, store=empty_store))
+    else:
+        router = PEERS[name](group)
+    asyncio.run(warm_up(router))
+    return router
+
+
+def count_unrouted(router: Router) -> int:
+    """Returns the requests that a gateway has placed without Hearth's router so far; 0 for other routers."""
+    if not isinstance(router, HearthGateway):
+        return 0
+    return int(router.read_metric('placements_total{by="session"}'))
+
+
+def is_storing_host_busy(request: dict[str, Any], requests: list[dict[str, Any]]) -> bool:
+    """Returns whether an earlier request still waited for its first token on the host that stores the session of `request`."""
+    for other in requests:
+        is_waiting = other["began_ms"] < request["began_ms"] < other["began_ms"] + other["first_token_ms"]
+        if is_waiting and other["served_on"] == request["stored_on"]:
+            return True
+    return False
+
+
+def format_table(results: dict[str, dict[str, Any]]) -> str:
+    """Returns the figures as Markdown."""
+    rows = [["router", *COLUMNS], ["---"] * (1 + len(COLUMNS))]
+    for name, result in results.items():
+        rows.append([TITLES[name], *(format(result[key], style) for key, style in COLUMNS.values())])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
+
+
+def log(step: str) -> None:
+    """Shows the progress on standard error."""
+    print(f"{time.strftime('%H:%M:%S')} {step}", file=sys.stderr)
