@@ -29,7 +29,7 @@ class Engine:
     def __init__(
         self, folder: Path, model: str, log: Path, flags: dict[str, Any], options: dict[str, Any]
     ) -> None:
-        options = options | flags
+        options = flags | options
         variables = options.pop("variables", {})
         environment = os.environ | {
             "HF_HUB_OFFLINE": "1",

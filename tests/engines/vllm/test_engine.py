@@ -1,7 +1,5 @@
 """vLLM engines with three nodes: engines load the blocks that others have computed, and their answers do not change."""
 
-import json
-import os
 import random
 import time
 import urllib.request
@@ -16,8 +14,6 @@ import zmq
 from conftest import LOAD_TIMEOUT_MS, Engine
 from nodes import Node, free_port, until
 from vllm.distributed.kv_events import BlockStored, KVEventBatch
-
-import hearth
 
 BLOCK_TOKENS, BLOCK_BYTES = 32, 2 << 20
 SEGMENT_TOKENS = 256
@@ -158,22 +154,20 @@ def test_engines_compute_a_new_prompt_once(later: LaterEngines):
     assert 0.9 * len(asked) <= loaded <= len(asked), "one engine loads what the other one computes"
 
 
-def test_routers_measure_how_fast_an_engine_loads(later, cluster: list[Node], router):
-    worker = {"instance_id": INSTANCE, "model_name": later.other.model, "block_size": BLOCK_TOKENS}
-    ask(cluster[0], "register", worker | {"endpoint": f"tcp://127.0.0.1:{router.port}"})
+def test_routers_measure_how_fast_an_engine_loads(later, cluster: list[Node]):
+    """The engine's own reports identify it, so it needs no registration."""
     stored = prompt(9, 2 * SEGMENT_TOKENS)
     before = count_tokens(later.restarted.serve([3, 4, 5]), "saved")
     later.restarted.serve(stored)
     until(lambda: count_tokens(later.restarted.serve([3, 4, 5]), "saved") >= before + len(stored))
     later.other.serve(stored)
-    until(lambda: "hearth_router_loaded_bytes_total" in "".join(ask(node, "metrics") for node in cluster))
+    until(lambda: "hearth_router_loaded_bytes_total" in "".join(map(read_metrics, cluster)))
+    workers = cluster[0].lookup(later.other.model, stored)["workers"]
+    assert [(worker["instance"], worker["stored_blocks"] * BLOCK_TOKENS) for worker in workers] == [(INSTANCE, len(stored))]
 
 
-def ask(node: Node, what: str, request_fields: dict[str, Any] | None = None) -> str:
-    """Returns the HTTP response of a node."""
-    body = None if request_fields is None else json.dumps(request_fields).encode()
-    request = urllib.request.Request(f"http://{node.http}/{what}", body, {"content-type": "application/json"})
-    with urllib.request.urlopen(request, timeout=10) as answer:
+def read_metrics(node: Node) -> str:
+    with urllib.request.urlopen(f"http://{node.http}/metrics", timeout=10) as answer:
         return answer.read().decode()
 
 
@@ -197,23 +191,6 @@ def test_engines_publish_stored_blocks_by_their_own_hashes(later, router):
     assert (first.parent_block_hash, second.parent_block_hash) == (None, first.block_hashes[-1])
 
 
-def fill(node: Node) -> None:
-    """Puts blocks of another layout on a node until it evicts some of them. Engines' blocks have a higher priority."""
-    with hearth.Client(node.addr, layout=hearth.Layout("another"), deadline_ms=20_000) as client:
-
-        def put() -> list[bytes]:
-            keys = [os.urandom(32) for _ in range(64)]
-            client.put_from(keys, [block] * len(keys), priority=0, durable=True)
-            return keys
-
-        block = os.urandom(BLOCK_BYTES)
-        first = put()
-        # Twice the capacity of the cluster. Lookups in between would keep the first blocks stored.
-        for _ in range(48):
-            put()
-        until(lambda: not all(client.exists(first)))
-
-
 def test_an_engine_of_another_revision_loads_no_blocks(plain, later, engine):
     stranger = engine(settings={"revision": "other"})
     stranger.wait()
@@ -223,9 +200,7 @@ def test_an_engine_of_another_revision_loads_no_blocks(plain, later, engine):
     stranger.end()
 
 
-def test_blocks_of_another_layout_are_misses_and_logged(plain, later, cluster: list[Node]):
-    # The engines store their blocks on this node.
-    fill(cluster[0])
+def test_blocks_of_another_layout_are_misses_and_logged(plain, later):
     answer = later.wider.serve(STORED)
     assert answer["tokens"] == plain(STORED)["tokens"]
     assert count_tokens(answer, "loaded") == 0

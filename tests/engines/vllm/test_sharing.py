@@ -42,7 +42,7 @@ OTHERS: dict[str, dict[str, Any]] = {
     "YaRN": {"hf_overrides": {"rope_parameters": YARN}},
     "rms_norm_eps": {"hf_overrides": {"rms_norm_eps": 0.1}},
     "sliding_window": {"hf_overrides": {"architectures": ["MistralForCausalLM"], "sliding_window": 128}},
-    "prefix_caching_hash_algo": {"prefix_caching_hash_algo": "sha256_cbor"},
+    "prefix_caching_hash_algo": {"prefix_caching_hash_algo": "sha256"},
     "PYTHONHASHSEED": {"variables": {"PYTHONHASHSEED": "8"}},
     "tensor_parallel_size": {"tensor_parallel_size": 2},
     "pipeline_parallel_size": {"pipeline_parallel_size": 2},

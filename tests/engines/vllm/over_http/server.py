@@ -34,8 +34,9 @@ class Server:
 
     def __init__(self, model: Path, log: Path, flags: str, *options: str, **environment: str) -> None:
         with socket.create_server(("127.0.0.1", 0)) as free:
-            self.port = free.getsockname()[1]
-        command = [Path(sys.executable).with_name("vllm"), "serve", model, "--port", str(self.port), *shlex.split(flags)]
+            port = free.getsockname()[1]
+        self.url = f"http://127.0.0.1:{port}"
+        command = [Path(sys.executable).with_name("vllm"), "serve", model, "--port", str(port), *shlex.split(flags)]
         # The rest is not about Hearth: a small engine that reports how many tokens it had cached.
         command += ["--max-model-len", "8192", "--max-num-seqs", "4", "--block-size", "32", "--enforce-eager"]
         command += ["--enable-prompt-tokens-details", "--dtype", "float32", *options]
@@ -49,7 +50,7 @@ class Server:
         end = time.monotonic() + START_SECONDS_MAX
         while True:
             try:
-                if httpx.get(f"http://127.0.0.1:{self.port}/health").is_success:
+                if httpx.get(f"{self.url}/health").is_success:
                     return
             except httpx.TransportError:
                 pass
@@ -72,7 +73,7 @@ class Server:
             "ignore_eos": True,
             **options,
         }
-        answer = httpx.post(f"http://127.0.0.1:{self.port}/v1/chat/completions", json=request, timeout=START_SECONDS_MAX)
+        answer = httpx.post(f"{self.url}/v1/chat/completions", json=request, timeout=START_SECONDS_MAX)
         assert answer.is_success, answer.text
         usage = answer.json()["usage"]
         cached = (usage.get("prompt_tokens_details") or {}).get("cached_tokens") or 0
@@ -80,7 +81,7 @@ class Server:
 
     def post(self, path: str, **body: Any) -> Any:
         """Sends a request that must succeed, and returns the JSON of its response, if it has any."""
-        answer = httpx.post(f"http://127.0.0.1:{self.port}/{path}", json=body, timeout=START_SECONDS_MAX)
+        answer = httpx.post(f"{self.url}/{path}", json=body, timeout=START_SECONDS_MAX)
         assert answer.is_success, answer.text
         return answer.json() if answer.content else None
 
@@ -91,10 +92,10 @@ class Server:
         cached = (answer["usage"].get("prompt_tokens_details") or {}).get("cached_tokens") or 0
         return Completion(answer["choices"][0]["token_ids"], cached, answer.get("kv_transfer_params"))
 
-    def counter(self, name: str) -> float:
-        """Returns the sum of a metric over its labels."""
-        metrics = httpx.get(f"http://127.0.0.1:{self.port}/metrics").text.splitlines()
-        return sum(float(line.split()[-1]) for line in metrics if line.startswith(f"vllm:{name}{{"))
+    def counter(self, name: str, label: str = "") -> float:
+        """Returns the sum of a metric over all its series, or over those with a `label` such as `engine="0"`."""
+        metrics = httpx.get(f"{self.url}/metrics").text.splitlines()
+        return sum(float(line.split()[-1]) for line in metrics if line.startswith(f"vllm:{name}{{") and label in line)
 
     def wait_until_saved(self) -> None:
         """Waits until the number of saved blocks does not change any more."""

@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 from conftest import print_engine_flags
-from nodes import Node
+from nodes import Node, until
 from PIL import Image
 from served_model import write_adapter, write_model
 from server import Server
@@ -13,7 +13,8 @@ from server import Server
 MODEL = "served"
 ADAPTERS = ("first", "second")
 TEXT_BYTES = 1_030
-HASHES = {"sha256": {}, "xxhash": {"PYTHONHASHSEED": "7"}}
+STORED_TOKENS = 1_024
+HASHES = {"sha256_cbor": {}, "xxhash": {"PYTHONHASHSEED": "7"}}
 
 
 def text() -> str:
@@ -28,7 +29,7 @@ def serve(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iter
     for seed, name in enumerate(ADAPTERS):
         write_adapter(folder / name, seed)
 
-    def start(hashes: str = "sha256", with_hearth: bool = True) -> Server:
+    def start(hashes: str = "sha256_cbor", with_hearth: bool = True) -> Server:
         flags = print_engine_flags(cluster) if with_hearth else ""
         options = ["--served-model-name", MODEL, "--prefix-caching-hash-algo", hashes]
         options += ["--enable-lora", "--max-lora-rank", "8", "--max-loras", "2", "--lora-modules"]
@@ -42,8 +43,19 @@ def serve(cluster: list[Node], tmp_path_factory: pytest.TempPathFactory) -> Iter
         server.kill()
 
 
+def check_router(node: Node, tokens: list[int], hashes: str) -> None:
+    """Checks that the router finds a prompt under the keys that the engine has used, if it can compute those hashes."""
+    if hashes != "sha256_cbor":
+        (layout,) = node.lookup(MODEL, tokens)["layouts"]
+        assert hashes in layout["problem"]
+        return
+    chains = [{}, {"cache_salt": "tenant"}, *({"lora": name} for name in ADAPTERS)]
+    until(lambda: all(node.stored_tokens(MODEL, tokens, **chain) == STORED_TOKENS for chain in chains))
+    assert node.stored_tokens(MODEL, tokens, cache_salt="other") == 0
+
+
 @pytest.mark.parametrize("hashes", HASHES)
-def test_servers_share_prompts_with_adapters_salts_and_images(serve: Callable[..., Server], hashes: str):
+def test_servers_share_prompts_with_adapters_salts_and_images(serve: Callable[..., Server], cluster: list[Node], hashes: str):
     first, second = serve(hashes), serve(hashes)
     for server in (first, second):
         server.wait()
@@ -62,6 +74,7 @@ def test_servers_share_prompts_with_adapters_salts_and_images(serve: Callable[..
     assert [cached > 0.3 for _, cached in computed] == [False, False, False, False, True]
     assert len({answer for answer, _ in computed}) == len({*range(len(requests))} - {3})
     first.wait_until_saved()
+    check_router(cluster[0], first.post("tokenize", messages=[{"role": "user", "content": asked}])["tokens"], hashes)
     for request, (answer, _) in zip(requests, computed, strict=True):
         loaded, cached = second.chat(asked, **request)
         assert loaded == answer and cached >= 0.9
