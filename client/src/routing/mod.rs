@@ -21,6 +21,10 @@ use crate::trace::{self, with_trace};
 pub use error::RouteError;
 use error::refusal;
 
+/// Shortest timeout of a placement that is shared between attempts on several nodes. A share of a shorter one would often end
+/// before the router can answer.
+const SHARED_TIMEOUT_MIN: Duration = Duration::from_millis(150);
+
 /// The request router of a cluster. Cheap to clone.
 ///
 /// After a [`RouteError`] the caller chooses a worker itself, so that no request depends on a router.
@@ -66,8 +70,9 @@ impl Routing {
             request.request_id = uuid::Uuid::new_v4().simple().to_string();
         }
         let call = async |channel, request| service(channel).place_prompt(request).await;
-        // Callers wait only milliseconds, and a second node would ask the same router.
-        let outcome = self.state.call_peers(request, deadline, RetryPolicy::LongPoll, call, stop_at_refusal);
+        let is_short = deadline < Instant::now() + SHARED_TIMEOUT_MIN;
+        let policy = if is_short { RetryPolicy::LongPoll } else { RetryPolicy::FewNodes };
+        let outcome = self.state.call_peers(request, deadline, policy, call, stop_at_refusal);
         with_trace(trace::current_or_new(), outcome).await.map_err(RouteError::Unanswered)?
     }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier};
+use hearth_proto::{BlockKey, DirectoryGroups, GroupId, NamespaceId, NodeId, Tier, v1};
 
 use super::harness::{
     LIMIT, Member, block, declare_down, electing, eventually, join, key, leader_of, sees, start_alone,
@@ -220,6 +220,11 @@ fn a_leader_that_becomes_a_storage_node_stays_registered() {
     let leader = leader_of(&members, GroupId::DIRECTORY);
     members.push(join(&members[0], 4, |_| ()));
     eventually("a fourth directory node", || members[3].cluster().holds_directory());
+    // A node can hold the directory before it has registered. Only registered nodes count for a resize.
+    let is_up = |node: v1::Node| node.state() == v1::NodeState::Up;
+    eventually("four registered nodes", || {
+        members.iter().all(|member| members[3].cluster().node(member.id).is_some_and(is_up))
+    });
     let former = &members[leader];
     former
         .block_on(async |cluster| cluster.drain_node(former.id, false, Instant::now() + LIMIT).await)

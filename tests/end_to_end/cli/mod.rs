@@ -183,7 +183,8 @@ async fn status_and_nodes_show_which_processes_run() {
     let status = hearth(&address, &["status", "-o", "json"]);
     assert_eq!(status.code, Some(0), "{}", status.error);
     let table = hearth(&address, &["status"]).out;
-    assert!(table.starts_with("capacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
+    assert!(table.starts_with("engines       none"), "{table}");
+    assert!(table.contains("\ncapacity      3.0 GiB on 3 of 3 nodes\nused "), "{table}");
     assert!(table.contains("GROUP") && table.contains("LEADER"), "{table}");
     assert_eq!(table.matches("[1, 2, 3]").count(), 3, "each group is shown once: {table}");
     let shown = hearth(&address, &["directory", "show"]).out;
@@ -264,7 +265,11 @@ async fn engine_config_prints_settings_for_every_engine() {
         Command::new("sh").args(["-c", &format!("printf '%s\\n' {flags}")]).output().expect("a shell");
     let words = String::from_utf8(shell.stdout).expect("text");
     let words: Vec<&str> = words.lines().collect();
-    let [transfer_flag, transfer, events_flag, events] = words[..] else { panic!("{words:?}") };
+    let [transfer_flag, transfer, "--prefix-caching-hash-algo", "sha256_cbor", events_flag, events] =
+        words[..]
+    else {
+        panic!("{words:?}")
+    };
     assert_eq!((transfer_flag, events_flag), ("--kv-transfer-config", "--kv-events-config"));
     let [transfer, events] =
         [transfer, events].map(|value| serde_json::from_str::<Value>(value).expect("JSON"));

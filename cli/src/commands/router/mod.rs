@@ -324,6 +324,7 @@ mod tests {
                     gpu_blocks: 1,
                     host_blocks: 2,
                     disk_blocks: 3,
+                    stored_blocks: 4,
                     ..WorkerMatch::default()
                 },
                 WorkerMatch { instance: "b".into(), disk_blocks: 4, ..WorkerMatch::default() },
@@ -344,7 +345,7 @@ mod tests {
     #[test]
     fn each_worker_and_node_has_a_row() {
         let rows: Vec<_> = worker_rows(&lookup_response()).map(|row| row.join(" ")).collect();
-        assert_eq!(rows, ["a 1 1 2 3 48", "b 0 0 0 4 64", "c 0 0 0 0 0"]);
+        assert_eq!(rows, ["a 1 1 2 3 48 64", "b 0 0 0 4 64 0", "c 0 0 0 0 0 0"]);
         let rows: Vec<_> = node_rows(&lookup_response()).map(|row| row.join(" ")).collect();
         assert_eq!(rows, ["7 n 0 4 64", "all together 1 4 64"]);
     }

@@ -127,9 +127,9 @@ fn the_last_token_is_always_computed() {
 }
 
 #[test]
-fn a_worker_loads_from_at_most_four_sources() {
+fn a_worker_loads_from_at_most_six_sources() {
     let source = at(Tier::Host, NODE, 5, 1e9);
-    let mut prefix = all_of(&[source; 4]);
+    let mut prefix = all_of(&[source; 6]);
     assert_eq!(prefix.add(source), Err(TooManySources));
-    assert_eq!(prefix.sources().len(), 4);
+    assert_eq!(prefix.sources().len(), 6);
 }
