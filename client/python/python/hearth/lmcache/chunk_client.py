@@ -17,6 +17,7 @@ from ..engine.reports.compatibility import report_untested
 from ..engine.reports.layouts import LAYOUT_TAG_BYTES, EngineLayout
 from ..engine.reports.reporter import EngineReporter
 from ..engine.weight_versions import UsedBlocks
+from ..engine.weights import digest_of
 from ..errors import ConfigError
 from .layout import RELEASE, TESTED, UNKNOWN_FORMAT, key_of, layout_of, traits_of
 from .settings import Settings
@@ -81,8 +82,8 @@ class ChunkClient:
         self._in_flight: dict[Job, tuple[ChunkCall, int]] = {}
         self._thread_local = threading.local()
         self._known_formats = {UNKNOWN_FORMAT}
-        # The reporter for each model and kind of chunks.
-        self._reporters: dict[tuple[str, str], EngineReporter] = {}
+        # The reporter for each model, kind and format of chunks.
+        self._reporters: dict[str, EngineReporter] = {}
         self._has_logged_refusal = False
 
     @property
@@ -176,7 +177,8 @@ class ChunkClient:
         for job in list(self._in_flight):
             job.wait()
         for reporter in list(self._reporters.values()):
-            reporter.close()
+            # These reports have no tokens, so the last one is not worth a wait.
+            reporter.close(timeout_seconds=0)
         self._client.close()
 
     def _keys(self, names: Sequence[str]) -> list[bytes]:
@@ -194,10 +196,12 @@ class ChunkClient:
         is compared with those of other servers, and can be erased by the model's name.
         """
         model, kind, traits = traits_of(name, chunk_format, self._settings.revision)
-        if (model, kind) not in self._reporters and len(self._reporters) < REPORTERS_MAX:
-            self._reporters[model, kind] = EngineReporter(self._client, model)
-        if reporter := self._reporters.get((model, kind)):
-            reporter.set_layout(EngineLayout(kind, self._client.layout.id[:LAYOUT_TAG_BYTES].hex()), traits)
+        # The format is in the keys and not in the layout's id, so only this digest distinguishes the registrations.
+        variant = digest_of([model, kind, traits])
+        if variant not in self._reporters and len(self._reporters) < REPORTERS_MAX:
+            self._reporters[variant] = EngineReporter(self._client, model)
+        if reporter := self._reporters.get(variant):
+            reporter.set_layout(EngineLayout(kind, self._client.layout.id[:LAYOUT_TAG_BYTES].hex(), variant), traits)
 
     def _submit(
         self,

@@ -105,11 +105,11 @@ class EngineReporter:
         with self._lock:
             self._prefills.append({"new_tokens": new_tokens, "cached_tokens": cached_tokens, "seconds": seconds})
 
-    def close(self) -> None:
+    def close(self, timeout_seconds: float = CLOSE_SECONDS) -> None:
         """Sends the last report, and waits briefly for it."""
         self._is_stopping = True
         self._wake.set()
-        self._thread.join(CLOSE_SECONDS)
+        self._thread.join(timeout_seconds)
 
     def _send(self) -> float | None:
         """Sends a report. Returns the seconds until the next one; `None` after the last."""
