@@ -87,9 +87,10 @@ class Engine:
         return self._node.post("v1/place", {"chain": self._chain(tokens), "session": session})
 
     def report(self, **tokens: int) -> None:
-        """Reports the totals of its prompt tokens, as Hearth's connector does."""
+        """Reports the totals of its prompt tokens, as Hearth's connector does after its first report without any."""
         with hearth.Client(self._node.addr, deadline_ms=TIMEOUT_MS) as client:
-            assert client.report_engine({"process": self._model, "models": [self._model], "tokens": tokens})
+            for totals in [{}, tokens]:
+                assert client.report_engine({"process": self._model, "models": [self._model], "tokens": totals})
 
     def _chain(self, tokens: list[int]) -> dict:
         return {"model": self._model, "token_ids": tokens}

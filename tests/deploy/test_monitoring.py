@@ -333,8 +333,8 @@ def test_blocks_are_counted_and_only_readers_see_names(deployment: Deployment) -
 def test_reports_of_engines_count_the_saved_tokens(deployment: Deployment) -> None:
     report = {"process": "counted", "models": ["counted"]}
     with hearth.Client(deployment.nodes[1].addr, deadline_ms=10_000) as client:
-        # A rate needs a counter that Prometheus has seen grow.
-        for prompts in [1, 2]:
+        # An engine reports from its start. The metrics count what it adds to its first report.
+        for prompts in [0, 1, 2]:
             tokens = {"engine": 10 * prompts, "hearth": 70 * prompts, "computed": 20 * prompts, "saved_ms": 5 * prompts}
             until(lambda tokens=tokens: client.report_engine(report | {"tokens": tokens}))
             for source in ["engine", "hearth", "computed"]:
