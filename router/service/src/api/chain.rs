@@ -175,9 +175,8 @@ mod tests {
         let numbers = StoredChain { layout_id: layout_id.clone(), prefix_hashes: Vec::new() };
         let hashes = vec![bytes::Bytes::from(1_u64.to_be_bytes().to_vec()), vec![0; 32].into()];
         let prefixed = StoredChain { layout_id: layout_id.clone(), prefix_hashes: hashes };
-        let (numbers, prefixed) =
-            (keys(&with(Some(numbers))).expect("keys"), keys(&with(Some(prefixed))).expect("keys"));
-        let (numbers, prefixed) = (numbers.expect("some").1, prefixed.expect("some").1);
+        let (_, numbers) = keys(&with(Some(numbers))).expect("keys").expect("some");
+        let (_, prefixed) = keys(&with(Some(prefixed))).expect("keys").expect("some");
         assert_eq!((numbers.len(), prefixed.len(), numbers[0]), (2, 2, prefixed[0]));
         assert_ne!(numbers[1], prefixed[1]);
         let short = StoredChain { layout_id, prefix_hashes: vec![vec![0; 8].into()] };
